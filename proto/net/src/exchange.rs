@@ -26,18 +26,19 @@ pub(crate) async fn call_over_link(
     context: &EndpointContext,
     link: Arc<Link>,
     request: request::Kind,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<reply::Kind, CallError> {
     let limit = reply_limit(&request);
     let (head, frame) =
         frame::encode(&wire::Request { kind: Some(request) }, Vec::new()).map_err(CallError::BadRequest)?;
-    Ok(exchange(context, link, head, frame, limit, Instant::now() + deadline).await?.0)
+    Ok(exchange(context, link, head, frame, limit, Instant::now() + timeout).await?.0)
 }
 
 /// The limit for the reply. Only `GetShard` returns a payload, and no more than the requested blocks.
 pub(crate) fn reply_limit(request: &request::Kind) -> FrameLimit {
     let payload = match request {
         request::Kind::GetShard(get) | request::Kind::GetGivenShard(get) if get.length > 0 => {
+            // A range is served in whole blocks, which can add up to one block at each end.
             let blocks = get.length.saturating_add(2 * BLOCK_LEN as u64);
             usize::try_from(blocks).map_or(wire::PAYLOAD_LIMIT, |blocks| blocks.min(wire::PAYLOAD_LIMIT))
         }
@@ -47,7 +48,7 @@ pub(crate) fn reply_limit(request: &request::Kind) -> FrameLimit {
     FrameLimit { message: wire::MESSAGE_LIMIT, payload }
 }
 
-/// Sends an encoded request and waits until `end` for a reply of at most `limit`.
+/// Sends an encoded request and waits until `deadline` for a reply of at most `limit`.
 ///
 /// Closes the link, and fails early, if the peer stops acknowledging packets.
 pub(crate) async fn exchange(
@@ -56,13 +57,13 @@ pub(crate) async fn exchange(
     head: FrameHeader,
     frame: Vec<Bytes>,
     limit: FrameLimit,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<(reply::Kind, Bytes), CallError> {
     let _busy = link.mark_busy();
     link.start_liveness_check();
     let mut round_trip = pin!(send_and_receive(context, &link, head, frame, limit));
     loop {
-        let next_check = end.min(Instant::now() + LIVENESS_CHECK_INTERVAL);
+        let next_check = deadline.min(Instant::now() + LIVENESS_CHECK_INTERVAL);
         if let Ok(result) = timeout_at(next_check, &mut round_trip).await {
             return result;
         }
@@ -70,21 +71,21 @@ pub(crate) async fn exchange(
             return Err(CallError::Closed("its connection has outlasted a pause".into()));
         }
         let silence = link.silence();
-        let is_past_deadline = Instant::now() >= end;
+        let is_past_deadline = Instant::now() >= deadline;
+        let unreachable =
+            || CallError::Unreachable { peer: link.caller.key, reason: "its connection has fallen silent".into() };
         if silence >= DEAD_AFTER {
             link.connection.close(close_code::UNUSED, b"silent");
             if link.caller.is_relayed() && !is_past_deadline {
                 // The relay may be gone rather than the peer, so another relay is worth a try.
                 return Err(CallError::Closed("its relayed connection has fallen silent".into()));
             }
-        } else if !is_past_deadline {
-            continue;
-        } else if silence < UNREACHABLE_AFTER {
-            // The peer acknowledges packets, so it is only slow.
-            return Err(CallError::Deadline);
+            return Err(unreachable());
         }
-        let reason = "its connection has fallen silent".into();
-        return Err(CallError::Unreachable { peer: link.caller.key, reason });
+        if is_past_deadline {
+            // A peer that still acknowledges packets is only slow.
+            return Err(if silence < UNREACHABLE_AFTER { CallError::Deadline } else { unreachable() });
+        }
     }
 }
 

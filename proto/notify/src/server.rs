@@ -68,25 +68,30 @@ impl FromStr for SmtpServer {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let after = |scheme: &str| text.split_at_checked(scheme.len()).filter(|it| it.0.eq_ignore_ascii_case(scheme));
-        let (login, rest) = split_login(after("smtps://").or(after("smtp://")).map_or(text, |(_, rest)| rest));
+        let strip_scheme = |scheme: &str| {
+            let (prefix, rest) = text.split_at_checked(scheme.len())?;
+            prefix.eq_ignore_ascii_case(scheme).then_some(rest)
+        };
+        let after_scheme = strip_scheme("smtps://").or(strip_scheme("smtp://"));
+        let (login, rest) = split_login(after_scheme.unwrap_or(text));
         let (authority, greeting) = rest.split_once('/').unwrap_or((rest, ""));
         let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
             Some((host, port)) => (host, Some(port.parse().map_err(|_| SYNTAX_HINT)?)),
             None => (authority, None),
         };
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        let ipv6 =
-            host.strip_prefix('[').and_then(|it| it.strip_suffix(']')).filter(|it| it.parse::<Ipv6Addr>().is_ok());
+        let bracketed_host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let ipv6 = bracketed_host.filter(|address| address.parse::<Ipv6Addr>().is_ok());
         let greeting = greeting.trim_matches('/');
-        let is_other_scheme = login.as_ref().is_some_and(|(user, password)| {
-            password.starts_with("//") && after("smtps://").or(after("smtp://")).is_none() && is_name(user)
-        });
+        // `http://user@host` would otherwise pass as the user `http` with the password `//user`.
+        let is_other_scheme = login
+            .as_ref()
+            .is_some_and(|(user, password)| password.starts_with("//") && after_scheme.is_none() && is_name(user));
         if host.is_empty() || !(ipv6.is_some() || is_name(host)) || !is_name(greeting) || is_other_scheme {
             return Err(SYNTAX_HINT.into());
         }
         Ok(Self {
-            asks_for_tls: after("smtps://").is_some(),
+            asks_for_tls: strip_scheme("smtps://").is_some(),
             login: login.filter(|(_, password)| !password.is_empty()),
             host: ipv6.unwrap_or(host).to_lowercase(),
             port,

@@ -5,31 +5,22 @@
 //! not exist. An operation that writes begins a transaction, applies its changes, and passes their result to
 //! `ObjectTransaction::end`, which commits only on success.
 
-use std::collections::BTreeMap;
+mod copies;
+mod lists;
 
 use async_trait::async_trait;
-use axum::http::HeaderMap;
-use futures_util::TryStreamExt;
-use potluck_engine::Entry;
-use potluck_engine::human::hex;
-use potluck_engine::vault::path;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, dto};
 
 use super::bucket::{Bucket, FileSource, Object};
-use super::checksums::{BodyChecksums, CHECKSUM_PREFIX};
-use super::listing::{ListQuery, MAX_PAGE_LEN};
-use super::multipart::{ListPosition, MultipartUpload, part_name};
-use super::names::unhex;
+use super::checksums::CHECKSUM_PREFIX;
+use super::listing::MAX_PAGE_LEN;
+use super::multipart::{MultipartUpload, part_name};
 use super::object::{TAGS_HEADER, headers_of};
-use super::validation::no_version;
-use super::{attributes, checksums, listing, multipart, object};
-use crate::body::{FIRST_BYTE, buffer_start, header_text};
-use crate::caller::{Caller, modified};
+use super::{attributes, checksums, multipart, object};
+use crate::body::{FIRST_BYTE, buffer_start};
+use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
-
-/// Most buckets on a page.
-const MAX_BUCKETS_PER_PAGE: i32 = 10_000;
 
 /// For a PUT of more bytes than this, the preconditions are also checked before the body is read, so that no upload is
 /// wasted.
@@ -57,41 +48,14 @@ macro_rules! with_checksums {
         }
     }};
 }
+use with_checksums;
 
 pub(super) struct Operations;
 
 #[async_trait]
 impl S3 for Operations {
     async fn list_buckets(&self, request: S3Request<dto::ListBucketsInput>) -> OperationResult<dto::ListBucketsOutput> {
-        let caller = caller(&request)?;
-        let input = request.input;
-        let view = caller.objects().view().await.map_err(GatewayError::from)?;
-        let mut listing = view.list(&caller.access_key.folder).map_err(GatewayError::from)?;
-        let mut found = BTreeMap::new();
-        let page_len = input.max_buckets.unwrap_or(MAX_BUCKETS_PER_PAGE).clamp(1, MAX_BUCKETS_PER_PAGE) as usize;
-        while let Some(child) = Box::pin(listing.next()).await.map_err(GatewayError::from)? {
-            let name = String::from_utf8_lossy(path::name(&child.key)).into_owned();
-            let is_requested = name.starts_with(input.prefix.as_deref().unwrap_or_default())
-                && Some(&name) > input.continuation_token.as_ref();
-            if is_requested && child.key.ends_with(b"/") && s3s::path::check_bucket_name(&name) {
-                found.insert(name, modified(&child.entry.unwrap_or_else(Entry::dir)));
-            }
-            if found.len() > page_len + 1 {
-                found.pop_last();
-            }
-        }
-        let continuation_token = found.keys().nth(page_len - 1).filter(|_| found.len() > page_len).cloned();
-        let buckets = found.into_iter().take(page_len).map(|(name, time)| dto::Bucket {
-            name: Some(name),
-            creation_date: Some(time.into()),
-            ..Default::default()
-        });
-        respond(dto::ListBucketsOutput {
-            buckets: Some(buckets.collect()),
-            continuation_token,
-            owner: owner(),
-            prefix: input.prefix,
-        })
+        lists::list_buckets(request).await
     }
 
     async fn create_bucket(
@@ -107,8 +71,8 @@ impl S3 for Operations {
             return Err(GatewayError::unsupported("object locks").into());
         }
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let made = bucket.caller.ensure_folder(&mut transaction, &bucket.folder).await;
-        transaction.end(made).await?;
+        let result = bucket.caller.ensure_folder(&mut transaction, &bucket.folder).await;
+        transaction.end(result).await?;
         respond(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
     }
 
@@ -118,8 +82,8 @@ impl S3 for Operations {
     ) -> OperationResult<dto::DeleteBucketOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let removed = bucket.remove(&mut transaction).await;
-        transaction.end(removed).await?;
+        let result = bucket.remove(&mut transaction).await;
+        transaction.end(result).await?;
         empty()
     }
 
@@ -179,90 +143,21 @@ impl S3 for Operations {
     }
 
     async fn list_objects(&self, request: S3Request<dto::ListObjectsInput>) -> OperationResult<dto::ListObjectsOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
-        let page = query.page(&bucket, input.marker.as_deref()).await?;
-        respond(dto::ListObjectsOutput {
-            name: Some(input.bucket),
-            prefix: query.encode_key(&query.prefix),
-            delimiter: query.delimiter(),
-            encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
-            is_truncated: Some(page.next.is_some()),
-            common_prefixes: Some(page.prefixes),
-            marker: query.encode_key(&input.marker.unwrap_or_default()),
-            next_marker: page.next.and_then(|key| query.encode_key(&key)),
-            contents: contents(page.objects, true),
-            ..Default::default()
-        })
+        lists::list_objects(request).await
     }
 
     async fn list_objects_v2(
         &self,
         request: S3Request<dto::ListObjectsV2Input>,
     ) -> OperationResult<dto::ListObjectsV2Output> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
-        // A continuation token is the last key of the previous page, in hexadecimal.
-        let marker = match input.continuation_token.as_deref() {
-            None | Some("") => input.start_after.clone(),
-            Some(token) => {
-                let last_key = unhex(token).and_then(|bytes| String::from_utf8(bytes).ok());
-                Some(last_key.ok_or(S3ErrorCode::InvalidArgument)?)
-            }
-        };
-        let page = query.page(&bucket, marker.as_deref()).await?;
-        respond(dto::ListObjectsV2Output {
-            key_count: (page.objects.len() + page.prefixes.len()).try_into().ok(),
-            name: Some(input.bucket),
-            prefix: query.encode_key(&query.prefix),
-            delimiter: query.delimiter(),
-            encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
-            is_truncated: Some(page.next.is_some()),
-            common_prefixes: Some(page.prefixes),
-            continuation_token: input.continuation_token,
-            start_after: input.start_after.and_then(|key| query.encode_key(&key)),
-            next_continuation_token: page.next.map(|key| hex(key.as_bytes())),
-            contents: contents(page.objects, input.fetch_owner == Some(true)),
-            ..Default::default()
-        })
+        lists::list_objects_v2(request).await
     }
 
     async fn list_object_versions(
         &self,
         request: S3Request<dto::ListObjectVersionsInput>,
     ) -> OperationResult<dto::ListObjectVersionsOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
-        let page = query.page(&bucket, input.key_marker.as_deref()).await?;
-        let version = |(key, object): (_, Object)| dto::ObjectVersion {
-            key,
-            e_tag: object.etag(),
-            last_modified: object.time(),
-            size: object.size(),
-            is_latest: Some(true),
-            version_id: Some("null".into()),
-            owner: owner(),
-            ..Default::default()
-        };
-        respond(dto::ListObjectVersionsOutput {
-            name: Some(input.bucket),
-            prefix: query.encode_key(&query.prefix),
-            delimiter: query.delimiter(),
-            encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
-            is_truncated: Some(page.next.is_some()),
-            common_prefixes: Some(page.prefixes),
-            key_marker: query.encode_key(&input.key_marker.unwrap_or_default()),
-            next_version_id_marker: page.next.as_ref().map(|_| "null".into()),
-            next_key_marker: page.next.and_then(|key| query.encode_key(&key)),
-            versions: Some(page.objects.into_iter().map(version).collect()),
-            ..Default::default()
-        })
+        lists::list_object_versions(request).await
     }
 
     async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> OperationResult<dto::HeadObjectOutput> {
@@ -307,10 +202,10 @@ impl S3 for Operations {
             trailers: request.trailing_headers,
             unsized_body: request.extensions.get(),
         };
-        let (file, sums) = checksums::receive(&bucket.caller, &input.key, body, None).await?;
-        notes.extend(sums.clone());
+        let (file, checksum_notes) = checksums::receive(&bucket.caller, &input.key, body, None).await?;
+        notes.extend(checksum_notes.clone());
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let put = async {
+        let result = async {
             let object = Object {
                 entry: bucket.caller.store_upload(&mut transaction, input.key.as_bytes(), file).await?,
                 notes,
@@ -318,37 +213,12 @@ impl S3 for Operations {
             bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
         }
         .await;
-        transaction.end(put).await?;
-        Ok(S3Response::with_headers(Default::default(), headers_of(&sums, |_| true)))
+        transaction.end(result).await?;
+        Ok(S3Response::with_headers(Default::default(), headers_of(&checksum_notes, |_| true)))
     }
 
     async fn copy_object(&self, request: S3Request<dto::CopyObjectInput>) -> OperationResult<dto::CopyObjectOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let headers = &request.headers;
-        let (from, key) = parse_copy_source(&bucket, &input.copy_source)?;
-        // By default a copy keeps the source's metadata and tags. Each can be replaced by those of the request.
-        let [new_metadata, new_tags] = ["metadata", "tagging"]
-            .map(|what| header_text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
-        if (&from.folder, key) == (&bucket.folder, &input.key) {
-            bucket.caller.require(AccessRights::ReadWrite)?;
-            if !new_metadata && !new_tags && input.storage_class.is_none() {
-                return Err(GatewayError::bad_request("a copy onto itself must change the metadata").into());
-            }
-        }
-        let is_new = |name: &str| (new_metadata && object::is_metadata(name)) || (new_tags && name == TAGS_HEADER);
-        let given = object::metadata(headers)?.into_iter().filter(|(name, _)| is_new(name));
-        let mut transaction = bucket.caller.begin_transaction().await?;
-        let result = async {
-            let mut object = load_copy_source(&from, FileSource::Pending(&transaction), key, headers).await?;
-            object.notes.retain(|name, _| !is_new(name));
-            object.notes.extend(given);
-            bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
-        }
-        .await;
-        let object = transaction.end(result).await?;
-        let result = dto::CopyObjectResult { e_tag: object.etag(), last_modified: object.time(), ..Default::default() };
-        respond(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
+        copies::copy_object(request).await
     }
 
     async fn delete_object(
@@ -376,7 +246,7 @@ impl S3 for Operations {
         let mut transaction = bucket.caller.begin_transaction().await?;
         let mut deleted = Vec::new();
         let mut errors = Vec::new();
-        let done = async {
+        let result = async {
             for dto::ObjectIdentifier { key, version_id, e_tag, size, last_modified_time: time } in input.delete.objects
             {
                 let precondition = |old: &Object| {
@@ -402,7 +272,7 @@ impl S3 for Operations {
             Ok(())
         }
         .await;
-        transaction.end(done).await?;
+        transaction.end(result).await?;
         respond(dto::DeleteObjectsOutput {
             deleted: (input.delete.quiet != Some(true)).then_some(deleted),
             errors: Some(errors),
@@ -473,62 +343,22 @@ impl S3 for Operations {
             trailers: request.trailing_headers,
             unsized_body: request.extensions.get(),
         };
-        let (file, sums) = checksums::receive(&bucket.caller, &name, body, required_checksum).await?;
+        let (file, checksum_notes) = checksums::receive(&bucket.caller, &name, body, required_checksum).await?;
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let added = async {
+        let result = async {
             let entry = transaction.store_file(file).await?;
-            upload.add_part(&mut transaction, &name, entry, &sums).await
+            upload.add_part(&mut transaction, &name, entry, &checksum_notes).await
         }
         .await;
-        transaction.end(added).await?;
-        Ok(S3Response::with_headers(Default::default(), headers_of(&sums, |_| true)))
+        transaction.end(result).await?;
+        Ok(S3Response::with_headers(Default::default(), headers_of(&checksum_notes, |_| true)))
     }
 
     async fn upload_part_copy(
         &self,
         request: S3Request<dto::UploadPartCopyInput>,
     ) -> OperationResult<dto::UploadPartCopyOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let caller = &bucket.caller;
-        let name = part_name(input.part_number)?;
-        let (from, key) = parse_copy_source(&bucket, &input.copy_source)?;
-        caller.require(AccessRights::AppendOnly)?;
-        let view = bucket.view().await?;
-        let mut sums = BodyChecksums::new(upload.required_checksum(&view).await?)?;
-        let source_entry = load_copy_source(&from, FileSource::Committed(&view), key, &request.headers).await?.entry;
-        let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
-            None => 0..source_entry.size,
-            Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source_entry.size => first..last + 1,
-            Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
-                return Err(GatewayError::s3(S3ErrorCode::InvalidRange, "the range ends beyond the source").into());
-            }
-            Some(_) => {
-                return Err(
-                    GatewayError::s3(S3ErrorCode::InvalidArgument, "write the range as bytes=FIRST-LAST").into()
-                );
-            }
-        };
-        // The bytes are read to compute their checksums, but not stored again.
-        let mut buffers = caller.store.read(&view, source_entry.clone(), range.clone());
-        while let Some(buffer) = buffers.try_next().await? {
-            sums.update(&buffer);
-        }
-        let notes = sums.finish();
-        let mut transaction = caller.begin_transaction().await?;
-        let added = async {
-            let current_entry = from.get(FileSource::Pending(&transaction), key).await?.entry;
-            if !caller.has_same_content(&current_entry, &source_entry) {
-                return Err(GatewayError::unavailable("the source has changed meanwhile"));
-            }
-            let entry = caller.store.with_fresh_metadata(transaction.concatenate(&[(current_entry, range)]).await?);
-            upload.add_part(&mut transaction, &name, entry.clone(), &notes).await.map(|()| Object { entry, notes })
-        }
-        .await;
-        let part = transaction.end(added).await?;
-        let result = with_checksums!(part, CopyPartResult { last_modified: part.time() });
-        respond(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
+        copies::upload_part_copy(request).await
     }
 
     async fn complete_multipart_upload(
@@ -540,8 +370,8 @@ impl S3 for Operations {
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let parts = input.multipart_upload.and_then(|listing| listing.parts).unwrap_or_default();
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let completed = upload.complete(&mut transaction, &parts, &request.headers).await;
-        let object = transaction.end(completed).await?;
+        let result = upload.complete(&mut transaction, &parts, &request.headers).await;
+        let object = transaction.end(result).await?;
         let location = request.uri.path().to_owned();
         let kind = object.note(checksums::CHECKSUM_TYPE_HEADER).map(|value| value.to_owned().into());
         respond(with_checksums!(
@@ -563,85 +393,20 @@ impl S3 for Operations {
         let input = request.input;
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let aborted = upload.abort(&mut transaction).await;
-        transaction.end(aborted).await?;
+        let result = upload.abort(&mut transaction).await;
+        transaction.end(result).await?;
         empty()
     }
 
     async fn list_parts(&self, request: S3Request<dto::ListPartsInput>) -> OperationResult<dto::ListPartsOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let page_len = listing::page_len(input.max_parts)?;
-        let mut parts = upload.list_parts(input.part_number_marker.unwrap_or(0), page_len + 1).await?;
-        let has_more = parts.len() > page_len;
-        parts.truncate(page_len);
-        let is_truncated = Some(has_more && page_len > 0);
-        let part = |(number, part): &(i32, Object)| {
-            with_checksums!(part, Part { part_number: Some(*number), size: part.size(), last_modified: part.time() })
-        };
-        respond(dto::ListPartsOutput {
-            bucket: Some(input.bucket),
-            key: Some(input.key),
-            upload_id: Some(input.upload_id),
-            max_parts: input.max_parts.or(Some(MAX_PAGE_LEN)),
-            part_number_marker: input.part_number_marker,
-            next_part_number_marker: parts.last().map(|(number, _)| *number),
-            is_truncated,
-            parts: Some(parts.iter().map(part).collect()),
-            owner: owner(),
-            ..Default::default()
-        })
+        lists::list_parts(request).await
     }
 
     async fn list_multipart_uploads(
         &self,
         request: S3Request<dto::ListMultipartUploadsInput>,
     ) -> OperationResult<dto::ListMultipartUploadsOutput> {
-        let bucket = bucket(&request, &request.input.bucket)?;
-        let input = request.input;
-        let query = ListQuery::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type.as_ref())?;
-        let marker = ListPosition {
-            key: input.key_marker.unwrap_or_default(),
-            upload_id: input.upload_id_marker.clone().filter(|id| !id.is_empty()),
-        };
-        let mut found = multipart::list(&bucket, &query, &marker).await?;
-        let has_more = found.len() > query.page_len;
-        if has_more {
-            found.pop_last();
-        }
-        let next_marker = if has_more { found.keys().next_back().cloned() } else { None };
-        let mut uploads = Vec::new();
-        let mut prefixes = Vec::new();
-        for (ListPosition { key, upload_id }, entry) in found {
-            let key = query.encode_key(&key);
-            let initiated = Some(modified(&entry).into());
-            match upload_id {
-                Some(_) => uploads.push(dto::MultipartUpload {
-                    key,
-                    upload_id,
-                    initiated,
-                    owner: owner(),
-                    ..Default::default()
-                }),
-                None => prefixes.push(dto::CommonPrefix { prefix: key }),
-            }
-        }
-        respond(dto::ListMultipartUploadsOutput {
-            bucket: Some(input.bucket),
-            prefix: query.encode_key(&query.prefix),
-            delimiter: query.delimiter(),
-            encoding_type: input.encoding_type,
-            key_marker: query.encode_key(&marker.key),
-            upload_id_marker: input.upload_id_marker,
-            max_uploads: input.max_uploads.or(Some(MAX_PAGE_LEN)),
-            is_truncated: Some(next_marker.is_some()),
-            next_key_marker: next_marker.as_ref().and_then(|marker| query.encode_key(&marker.key)),
-            next_upload_id_marker: next_marker.and_then(|marker| marker.upload_id),
-            uploads: Some(uploads),
-            common_prefixes: Some(prefixes),
-            ..Default::default()
-        })
+        lists::list_multipart_uploads(request).await
     }
 }
 
@@ -653,6 +418,7 @@ fn empty<T: Default>() -> OperationResult<T> {
     respond(T::default())
 }
 
+/// Returns the caller that authentication has attached to the request.
 fn caller<T>(request: &S3Request<T>) -> GatewayResult<Caller> {
     request.extensions.get().cloned().ok_or_else(|| GatewayError::denied("the request has shown no key"))
 }
@@ -665,45 +431,12 @@ fn owner() -> Option<dto::Owner> {
     Some(dto::Owner { id: Some(OWNER.into()), display_name: Some(OWNER.into()) })
 }
 
+/// Returns the only access list that exists: full control for the owner.
 fn grants() -> Option<Vec<dto::Grant>> {
     let dto::Owner { id, display_name } = owner()?;
     let type_ = dto::Type::from_static(dto::Type::CANONICAL_USER);
     let grantee = Some(dto::Grantee { id, display_name, type_, email_address: None, uri: None });
     Some(vec![dto::Grant { grantee, permission: Some(dto::Permission::from_static(dto::Permission::FULL_CONTROL)) }])
-}
-
-fn contents(objects: Vec<(Option<String>, Object)>, with_owner: bool) -> Option<Vec<dto::Object>> {
-    let listed = |(key, object): (_, Object)| dto::Object {
-        key,
-        e_tag: object.etag(),
-        last_modified: object.time(),
-        size: object.size(),
-        owner: with_owner.then(owner).flatten(),
-        storage_class: Some(dto::ObjectStorageClass::from_static(dto::ObjectStorageClass::STANDARD)),
-        ..Default::default()
-    };
-    Some(objects.into_iter().map(listed).collect())
-}
-
-/// Returns the source bucket and key of a copy.
-fn parse_copy_source<'a>(target: &Bucket, copy_source: &'a dto::CopySource) -> GatewayResult<(Bucket, &'a str)> {
-    match copy_source {
-        dto::CopySource::Bucket { version_id: Some(id), .. } if &**id != "null" => Err(no_version()),
-        dto::CopySource::Bucket { bucket, key, .. } => Ok((Bucket::new(target.caller.clone(), bucket)?, key)),
-        _ => Err(GatewayError::unsupported("access points")),
-    }
-}
-
-/// Returns the source object of a copy, if it meets the `x-amz-copy-copy_source-if-*` conditions.
-async fn load_copy_source(
-    from: &Bucket,
-    files: FileSource<'_>,
-    key: &str,
-    headers: &HeaderMap,
-) -> GatewayResult<Object> {
-    let object = from.get(files, key).await?;
-    object::Conditions::on_copy_source(headers).require_all(&object)?;
-    Ok(object)
 }
 
 /// Replaces an object's tags, which are given in URL query form.
@@ -712,7 +445,7 @@ async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
     let has_tags = !object::parse_tags(&tags)?.is_empty();
     caller.require(AccessRights::ReadWrite)?;
     let mut transaction = caller.begin_transaction().await?;
-    let tagged = async {
+    let result = async {
         let (location, mut object) =
             bucket.find(FileSource::Pending(&transaction), key).await?.ok_or_else(GatewayError::not_found)?;
         object.notes.remove(TAGS_HEADER);
@@ -722,5 +455,5 @@ async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
         caller.put(&mut transaction, location, caller.objects().with_notes(object.entry, &object.notes)).await
     }
     .await;
-    transaction.end(tagged).await
+    transaction.end(result).await
 }

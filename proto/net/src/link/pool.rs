@@ -1,7 +1,8 @@
 //! The connection pool: tracks each peer's links, running dial and back-off, and decides which link a call uses or
 //! whether to dial. It is synchronous and does no I/O.
 //!
-//! A *link* is an established connection to an admitted peer, and a *dial* is the attempt to make one.
+//! A *link* is an established connection to an admitted peer, and a *dial* is the attempt to make one. A link's
+//! `caller` is the peer, whichever side has dialled.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -109,8 +110,9 @@ impl Pool {
     /// Returns whether `peer` has an address that the running dial does not try. Returns true at most once per dial.
     pub(crate) fn take_address_change(&mut self, peer: &Peer) -> bool {
         let dial = self.peers.get_mut(&peer.key).and_then(|entry| entry.dial.as_mut());
-        let lacks = |tried: &mut Vec<SocketAddr>| peer.addresses.iter().any(|address| !tried.contains(address));
-        dial.and_then(|dial| dial.addresses.take_if(lacks)).is_some()
+        let lacks_an_address =
+            |tried: &mut Vec<SocketAddr>| peer.addresses.iter().any(|address| !tried.contains(address));
+        dial.and_then(|dial| dial.addresses.take_if(lacks_an_address)).is_some()
     }
 
     /// Returns the link that calls to `key` use.
@@ -140,8 +142,8 @@ impl Pool {
 
     /// Returns the relayed peers that are due for an attempt at a direct connection, and records that attempt.
     pub(crate) fn due_for_direct_attempt(&self, now: Instant) -> Vec<PublicKey> {
-        let used = self.peers.values().filter_map(|entry| preferred_link(self.own_key, &entry.links));
-        used.filter(|link| link.start_direct_attempt(now)).map(|link| link.caller.key).collect()
+        let active_links = self.peers.values().filter_map(|entry| preferred_link(self.own_key, &entry.links));
+        active_links.filter(|link| link.start_direct_attempt(now)).map(|link| link.caller.key).collect()
     }
 
     /// How long `key` has left a dial or call unanswered, beyond normal round trips. It is zero while no peer is
@@ -160,14 +162,14 @@ impl Pool {
         now.saturating_duration_since(dial.started_at).saturating_sub(expected_time)
     }
 
-    /// Records a dial's result. `wait` maps the number of consecutive failures to the back-off.
+    /// Records a dial's result. `backoff_for` maps the number of consecutive failures to the back-off.
     pub(crate) fn finish_dial(
         &mut self,
         key: PublicKey,
         addresses: Vec<SocketAddr>,
         result: Result<Arc<Link>, CallError>,
         now: Instant,
-        wait: impl FnOnce(u32) -> Duration,
+        backoff_for: impl FnOnce(u32) -> Duration,
     ) {
         let entry = self.peers.entry(key).or_default();
         match &result {
@@ -176,7 +178,7 @@ impl Pool {
             Err(_) if preferred_link(self.own_key, &entry.links).is_some() => {}
             Err(error) => {
                 let failures = entry.backoff.as_ref().map_or(0, |backoff| backoff.failures).saturating_add(1);
-                let until = now + wait(failures);
+                let until = now + backoff_for(failures);
                 entry.backoff = Some(Backoff { failures, until, addresses, error: error.clone() });
             }
         }
@@ -197,10 +199,13 @@ impl Pool {
             dial.complete(Ok(link.clone()));
         }
         if entry.links.len() > MAX_LINKS_PER_PEER {
-            let keep = preferred_link(own_key, &entry.links).cloned();
-            let worst = entry.links.iter().position(|link| keep.as_ref().is_none_or(|keep| !Arc::ptr_eq(keep, link)));
-            if let Some(worst) = worst {
-                entry.links.remove(worst).connection.close(close_code::UNUSED, b"spare");
+            let preferred = preferred_link(own_key, &entry.links).cloned();
+            let oldest_spare = entry
+                .links
+                .iter()
+                .position(|link| preferred.as_ref().is_none_or(|preferred| !Arc::ptr_eq(preferred, link)));
+            if let Some(oldest_spare) = oldest_spare {
+                entry.links.remove(oldest_spare).connection.close(close_code::UNUSED, b"spare");
             }
         }
     }
@@ -230,17 +235,18 @@ impl Pool {
         self.peers.retain(|_, entry| {
             // A link with an inflated round-trip time works until its first lost packet, and then stalls.
             entry.links.retain(|link| link.is_open() && !link.close_if_rtt_inflated());
-            let used = preferred_link(own_key, &entry.links).cloned();
+            let preferred = preferred_link(own_key, &entry.links).cloned();
             for link in entry.links.iter().filter(|link| link.is_outgoing) {
-                let spare = used.as_ref().is_some_and(|used| !Arc::ptr_eq(used, link));
-                let keep = if spare { SPARE_LINK_TIMEOUT } else { limits.unused_timeout };
-                if link.idle_time(now) >= keep {
+                let is_spare = preferred.as_ref().is_some_and(|preferred| !Arc::ptr_eq(preferred, link));
+                let idle_timeout = if is_spare { SPARE_LINK_TIMEOUT } else { limits.unused_timeout };
+                if link.idle_time(now) >= idle_timeout {
                     link.connection.close(close_code::UNUSED, b"unused");
                 }
             }
             // Keep the count of failures for a while after the back-off has ended, so that the next one is longer.
+            let (_, longest_backoff) = limits.backoff;
             let failed_recently =
-                entry.backoff.as_ref().is_some_and(|backoff| now < backoff.until + limits.backoff.1 * 4);
+                entry.backoff.as_ref().is_some_and(|backoff| now < backoff.until + longest_backoff * 4);
             !entry.links.is_empty() || entry.dial.is_some() || failed_recently
         });
     }
