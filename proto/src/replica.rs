@@ -164,7 +164,7 @@ impl Replica {
         self.superseded.iter()
     }
 
-    /// Keeps the guests' heads that were superseded since `before`.
+    /// Keeps the guests' heads that were superseded since `previous_list`.
     pub fn keep_superseded(&mut self, before: &Replica, now_ms: u64) {
         self.superseded.follow(&before.heads, &self.heads, now_ms);
     }
@@ -205,8 +205,8 @@ impl Replica {
         self.behind &= self.heads.losses() <= accepted_before;
     }
 
-    /// Switches to `list`, and returns whether that is a change. `before` is the list that was current before this node
-    /// learned of the vault or joined the ring. It matters only for the first list.
+    /// Switches to `list`, and returns whether that is a change. `previous_list` is the list that was current before
+    /// this node learned of the vault or joined the ring. It matters only for the first list.
     pub fn switch_list(&mut self, list: &ReplicaList, previous_list: Option<&ReplicaList>) -> bool {
         if self.list == *list {
             return false;

@@ -293,8 +293,9 @@ impl Session {
         if has_right { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
-    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::provide_phrase`. A
-    /// locked computer without the phrase is neither an owner nor a guest.
+    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::provide_phrase`.
+    /// It is false on a locked computer without the phrase, although merges and commits treat that computer as an owner
+    /// because it is not a guest.
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.secret().is_ok()

@@ -254,7 +254,7 @@ impl Shares {
         Self(accounts)
     }
 
-    /// Drops the members who have departed and store next to nothing, for display. The `own_vault` vault's account
+    /// Drops the members who have departed and store next to nothing, for display. The account of `own_vault`
     /// stays.
     #[must_use]
     pub fn without_departed(mut self, table: &MemberTable, own_vault: Option<VaultId>) -> Self {

@@ -61,8 +61,8 @@ impl MemberTable {
         merge.add_all(&table.vault_policies, VaultPolicy::decode, |entry| self.insert_vault_policy(entry));
 
         if merge.stats.added > 0 {
-            // Drop invalid certificates only now. An inviting node's dismissal comes with renewed certificates for its
-            // vaults, and those are merged after it.
+            // Drop surplus void certificates only now. An inviting node's dismissal comes with renewed certificates for
+            // its vaults, and those are merged after it.
             self.drop_surplus_certificates();
             self.count_votes();
         }

@@ -408,7 +408,7 @@ impl CopyFolder {
         Ok(expired_stripes)
     }
 
-    /// Returns how many of the `wanted_bytes` bytes would not fit on the disk even if these stripes were deleted.
+    /// Returns how many of the `wanted_bytes` would not fit on the disk even if these stripes were deleted.
     pub(crate) fn missing_space_after_deleting<'a>(
         &self,
         wanted_bytes: u64,

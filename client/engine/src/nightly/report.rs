@@ -181,7 +181,7 @@ impl RunReport {
         self.record_gaps_and_stuck_steps(journal, now_ms);
     }
 
-    /// Saves the maintenance state and the runs from the agent's `agent_journal` copy of the journal, with the
+    /// Saves the maintenance state and the runs from `agent_journal`, the agent's own copy of the journal, with the
     /// maintenance's exit `code`. The other fields are read from the disk again, because a manual run may have changed
     /// them.
     pub fn save_maintenance(

@@ -146,7 +146,7 @@ impl LocationCache {
         self.stripes.len()
     }
 
-    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `is_gone`.
+    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently gone.
     /// Returns the nodes that have come back. They count as absent until they report their lineage.
     pub fn apply_view(
         &mut self,

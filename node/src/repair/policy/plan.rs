@@ -382,7 +382,7 @@ fn in_leader_order(preference_list: &[NodeId], holders: impl Iterator<Item = Nod
     holders
 }
 
-/// Returns a node's position in the preference list `preference_list`, or `usize::MAX` if it is not in it.
+/// Returns a node's position in `preference_list`, or `usize::MAX` if it is not in it.
 pub(super) fn preference_position(preference_list: &[NodeId], node: &NodeId) -> usize {
     preference_list.iter().position(|other| other == node).unwrap_or(usize::MAX)
 }

@@ -146,7 +146,7 @@ impl FetchProgress<'_> {
 }
 
 impl StripeRepair<'_> {
-    /// Fetches k distinct shards, or returns `None`. Skips the `bad_sources` sources (node and index), which have sent
+    /// Fetches k distinct shards, or returns `None`. Skips `bad_sources` (node and index), which have sent
     /// corrupt bytes, and tries further holders if one fails or is slow. Verifies nothing. `is_urgent` is set for a
     /// stripe that is at risk.
     pub(super) async fn fetch(

@@ -45,7 +45,7 @@ pub(super) struct Slots<'a> {
 }
 
 impl StripeRepair<'_> {
-    /// Waits until it is this node's turn to rebuild the first of the `missing_shards` shards, each given as its index
+    /// Waits until it is this node's turn to rebuild the first of `missing_shards`, each given as its index
     /// and its possible targets.
     ///
     /// While it waits, two kinds of shard are removed from `missing_shards`: those that no node would take, and those

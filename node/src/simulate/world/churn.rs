@@ -125,7 +125,7 @@ impl World<'_> {
         }
     }
 
-    /// Kills a node with its shards. If its death is `is_known_to_peers` to the others, repair does not wait for it.
+    /// Kills a node with its shards. If its death is known to the others, repair does not wait for it.
     pub(super) fn kill(&mut self, node_index: usize, is_known_to_peers: bool) {
         let node = &mut self.nodes[node_index];
         if node.died_at.is_some() {

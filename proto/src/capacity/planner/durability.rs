@@ -90,7 +90,7 @@ impl SchemePlanner {
         DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, transfer_ms, total_bytes) }
     }
 
-    /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes` bytes. For each shard, one of them
+    /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes`. For each shard, one of them
     /// reads k shards and writes one, at the median of the known `rates`.
     pub(crate) fn transfer_time_ms(&self, scheme: Scheme, lost_bytes: u64, rates: impl Iterator<Item = u64>) -> u64 {
         let mut rates = Vec::from_iter(rates.filter(|median_rate| *median_rate > 0));

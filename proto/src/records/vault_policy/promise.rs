@@ -32,7 +32,7 @@ impl RankPromise {
     /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
-    /// Decodes a request and verifies its signature.
+    /// Decodes a promise and verifies its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
         decoder.version("promise", VAULT_POLICY_VERSION)?;

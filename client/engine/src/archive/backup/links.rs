@@ -73,7 +73,7 @@ fn read_literal_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the canonical path of a link's target, if that target has data to lose. If the link dangles, this returns
-/// its `literal_target` target, provided that a removable disk may be mounted there.
+/// its `literal_target`, provided that a removable disk may be mounted there.
 fn target_with_data(link: &Path, literal_target: PathBuf) -> Option<PathBuf> {
     let Ok(target) = canonical(link) else { return is_in_mount_folder(&literal_target).then_some(literal_target) };
     let metadata = target.metadata().ok()?;

@@ -203,7 +203,7 @@ impl<'r> ParentScan<'r> {
 
     /// Marks a disk as absent if the walk did not find its mount point, and that is because the mount point no longer
     /// exists. Desktops remove it when its disk is unplugged. Nothing is marked if a pattern excludes the mount point,
-    /// or one of the `deleted_keys` folders above it.
+    /// or a folder above it in `deleted_keys`.
     fn check_removed_mount_point(&mut self, key: &Bytes, deleted_keys: &[Bytes]) {
         let local_path = local_path_of(key);
         let mut folders =
@@ -223,7 +223,7 @@ impl<'r> ParentScan<'r> {
         self.possible_clones.covers(key) && !is_transient(key) && is_absent()
     }
 
-    /// Returns whether a file on a possible clone is older than its `old_entry` entry.
+    /// Returns whether a file on a possible clone is older than its `old_entry`.
     pub(super) fn is_stale_on_clone(&self, local: &WalkEntry, old_entry: &Entry) -> bool {
         local.metadata.is_file()
             && is_older(&local.metadata, old_entry)

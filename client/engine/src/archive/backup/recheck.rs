@@ -231,7 +231,7 @@ impl<'a> Rechecker<'a> {
         }
     }
 
-    /// Compares a file with its `old_entry` entry in the `parent`, if that is due.
+    /// Compares a file with its `old_entry` in the `parent`, if that is due.
     pub(super) async fn recheck(&mut self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
         if old_entry.kind != EntryKind::File
             || old_entry.size == 0
@@ -274,7 +274,7 @@ impl<'a> Rechecker<'a> {
     }
 
     /// Turns a comparison into a result, and remembers a file that differs. `is_skipped` means that the backup keeps
-    /// the `old_entry` entry unless there is a difference.
+    /// the `old_entry` unless there is a difference.
     async fn interpret(
         &mut self,
         parent: &Reader,
@@ -323,7 +323,7 @@ impl<'a> Rechecker<'a> {
         }
     }
 
-    /// Returns whether the backup would keep the `old_entry` entry, unless a comparison finds a difference.
+    /// Returns whether the backup would keep the `old_entry`, unless a comparison finds a difference.
     fn is_skipped_as_unchanged(&self, file: &WalkEntry, old_entry: &Entry) -> bool {
         !self.backup.options.reread && attributes_if_unchanged(old_entry, file).is_some()
     }

@@ -236,7 +236,7 @@ impl Renamer {
         Self { open_batch: Arc::default(), policy, worker: None, pending_count: 0 }
     }
 
-    /// Queues a complete file. Without a temporary `temp_name`, it is already in place and is only synced. Call
+    /// Queues a complete file. Without a `temp_name`, it is already in place and is only synced. Call
     /// `collect` after each call.
     pub(super) fn add(&mut self, item: RestoreItem, file: File, temp_name: Option<TempName>) -> io::Result<()> {
         if self.worker.is_none() && !simulated::is_on() {

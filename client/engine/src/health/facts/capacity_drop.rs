@@ -1,7 +1,7 @@
 //! Detects that the capacity of this member's *share* (how much the member may store) has dropped, and determines why.
 //!
 //! Each health check compares the current capacity with a *baseline*, the capacity that earlier checks have seen. The
-//! baseline is kept in `capacity.json`.
+//! baseline is kept in `room.json`.
 
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};

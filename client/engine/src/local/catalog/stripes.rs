@@ -6,7 +6,7 @@
 //! | table | contents |
 //! |---|---|
 //! | `stripes` | `stripe` (the key), `id`, `sweep` (the number of a live set under which the stripe was alive) and `facts` (encrypted header fields) |
-//! | `sweep` | one row, with the `number` and the encrypted `live_set_hash` of the live set that the catalog follows |
+//! | `sweep` | one row, with the `number` and that live set, encrypted (`list`) of the live set that the catalog follows |
 //! | `objects`, `footprints` | cached tree nodes, and the stripe ranges that each subtree references |
 //! | `packs`, `covered`, `uncommitted` | the deduplication index (see `chunks.rs`) |
 //! | `spared` | temporary: the stripes whose objects stay although the live set omits them |

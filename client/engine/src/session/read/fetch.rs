@@ -6,7 +6,7 @@
 //! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache (`load_object`);
 //!   then the cluster (`fetch_object`).
 //! - For file data (`chunk_range`): the memory cache; then the disk cache, if there is one; then one fetch that
-//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks`, which caches nothing.
+//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_in_turn`, which caches nothing.
 //!
 //! The memory cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
 //! wherever they are stored. Decryption and verification run on the executor.

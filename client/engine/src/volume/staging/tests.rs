@@ -343,7 +343,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
     }
 }
 
-/// Golden: LOCAL-CHECKPOINT_FILE.md, "Staging".
+/// Golden: LOCAL-STATE.md, "Staging".
 #[test]
 fn a_frame_and_a_state_are_as_documented() {
     let disk = FaultyDisk::default();

@@ -347,7 +347,7 @@ impl RepairLedger {
         self.shortages.get(stripe).map(|shortage| now - shortage.since)
     }
 
-    /// Records how a repair ended, and whether it `has_placed_shard` any shard. After a failure the next pass finds the
+    /// Records how a repair ended, and whether it placed any shard. After a failure the next pass finds the
     /// reason.
     pub(crate) fn record_outcome(
         &mut self,

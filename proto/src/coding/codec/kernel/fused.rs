@@ -187,7 +187,7 @@ impl InputBlock<'_> {
     }
 }
 
-/// Loads `VECTORS_PER_STEP` vectors of an input from offset `offset`, prepared for multiplication.
+/// Loads `VECTORS_PER_STEP` vectors of an input from `offset`, prepared for multiplication.
 #[inline(always)]
 fn load<V: Vectors, const VECTORS_PER_STEP: usize>(
     vectors: V,

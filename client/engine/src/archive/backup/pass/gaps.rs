@@ -238,7 +238,7 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Records a file that cannot be read, unless it is empty or a locked scratch file. A locked file that has an
-    /// `old_entry` entry in the parent is reported only the first time.
+    /// `old_entry` in the parent is reported only the first time.
     pub(super) fn record_unreadable(&mut self, file: &WalkEntry, error: io::Error, old_entry: Option<&Entry>) {
         let is_locked = potluck_sys::os::is_in_use(&error);
         let is_empty_file = file.metadata.is_file() && file.size() == 0;

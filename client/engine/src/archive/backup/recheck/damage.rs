@@ -46,7 +46,7 @@ impl Rechecker<'_> {
         }
     }
 
-    /// Returns the offset at which the file with the key `key` is known to differ from this version. It is 0 if the
+    /// Returns the offset at which the file at `key` is known to differ from this version. It is 0 if the
     /// local record is gone, and only a gap of the previous snapshot shows the damage.
     pub(super) fn damaged_offset(&self, key: &str, intact: &Entry) -> Option<u64> {
         if let Some(damage) = self.record.damaged.get(key)
@@ -92,7 +92,7 @@ impl Rechecker<'_> {
         self.loaded_record.damaged.iter().filter(|(_, damage)| is_alike(damage)).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns whether a new file has exactly the damage that is known under the `former_key` key. If so, the damage is
+    /// Returns whether a new file has exactly the damage that is known under `former_key`. If so, the damage is
     /// recorded under the new key too.
     pub(in crate::archive::backup) async fn adopt_damage_if_moved(
         &mut self,
