@@ -310,7 +310,7 @@ fn encode_part_sizes(parts: &[Object]) -> String {
 
 /// Removes an upload's folder with its parts.
 async fn remove_folder(transaction: &mut ObjectTransaction, folder: &Bytes) -> GatewayResult {
-    for (entry_path, _) in transaction.list(folder, ObjectTransaction::LIMIT).await? {
+    for (entry_path, _) in transaction.list(folder, ObjectTransaction::MAX_CHANGED_KEYS).await? {
         transaction.remove(entry_path)?;
     }
     Ok(())

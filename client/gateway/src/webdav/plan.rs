@@ -95,7 +95,7 @@ impl ChangePlan {
                     remove(caller, transaction, &path_key).await?;
                 }
                 PlanStep::Copy { from, to } => {
-                    let entries = entries_at(transaction, &from, ObjectTransaction::LIMIT + 1).await?;
+                    let entries = entries_at(transaction, &from, ObjectTransaction::MAX_CHANGED_KEYS + 1).await?;
                     write_entries(caller, transaction, entries, &from, &to).await?;
                 }
                 PlanStep::Move { from, to } => {
@@ -201,7 +201,7 @@ async fn remove(
     transaction: &mut ObjectTransaction,
     path_key: &Bytes,
 ) -> GatewayResult<Vec<(Bytes, Entry)>> {
-    let entries = entries_at(transaction, path_key, ObjectTransaction::LIMIT + 1).await?;
+    let entries = entries_at(transaction, path_key, ObjectTransaction::MAX_CHANGED_KEYS + 1).await?;
     for (entry_key, _) in &entries {
         caller.remove(transaction, entry_key.clone())?;
     }
