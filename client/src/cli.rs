@@ -414,7 +414,7 @@ fn parse_and_run() -> std::process::ExitCode {
 /// Parses the process's arguments. Exits after printing the help or a usage error.
 fn parse_arguments() -> Arguments {
     let command = help::with_short_help(Arguments::command());
-    let command = setup::with_own_node(command);
+    let command = setup::with_local_node_default(command);
     let words =
         if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
     let matches = command

@@ -111,7 +111,7 @@ async fn guard(ConnectInfo(connection): ConnectInfo<ConnectionInfo>, request: Re
 }
 
 async fn answer(source: Arc<PanelSource>, seconds: u64) -> Response {
-    match tokio::task::spawn_blocking(move || source.board(seconds)).await.map_err(Into::into).flatten() {
+    match tokio::task::spawn_blocking(move || source.query_panels(seconds)).await.map_err(Into::into).flatten() {
         Ok(board) => Json(board).into_response(),
         Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")).into_response(),
     }

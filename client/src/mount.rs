@@ -50,7 +50,7 @@ pub(crate) use self::kernel::{ExistingMount, Mountpoint};
 use self::kernel::{KernelMount, UnmountMode};
 pub(crate) use self::leftovers::{upload, upload_to_successor};
 use self::server::StagingServer;
-pub(crate) use self::staging_folder::Claim;
+pub(crate) use self::staging_folder::RequestOutcome;
 pub use self::staging_folder::StagingFolder;
 
 /// The interval between attempts to unmount a busy mount.
@@ -77,13 +77,13 @@ pub async fn run(
     (settings, flags): (VolumeSettings, MountFlags),
     mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
-    let mountpoint = Mountpoint::named(mountpoint)?;
+    let mountpoint = Mountpoint::resolve(mountpoint)?;
     let owner = mountpoint.prepare(session.folder(), &mut notify).await?;
     let settings = VolumeSettings { owner, ..settings };
     let staging_folder = StagingFolder::of(session.folder(), mountpoint.path());
     let uses_staging = !flags.read_only || shows_stranded_changes(session, state, &settings, &staging_folder);
     if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
-        notify(MountEvent::Uncached(error.to_string()));
+        notify(MountEvent::CacheUnavailable(error.to_string()));
     }
 
     let (event_sender, events) = mpsc::channel(EVENTS_LIMIT);
@@ -129,7 +129,7 @@ fn shows_stranded_changes(
     // The state comes from the local cache only if the cluster is unreachable.
     let is_offline = state.is_cached();
     let cannot_upload = session.ended().is_some() || session.may_change().is_err() || is_offline;
-    cannot_upload && settings.content == VolumeContent::Files && staging_folder.folder().exists()
+    cannot_upload && settings.content == VolumeContent::Files && staging_folder.path().exists()
 }
 
 /// Starts the volume's background work, and the upload of the changes that earlier mounts have left behind.

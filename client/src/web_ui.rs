@@ -146,7 +146,7 @@ impl WebUiServer {
 
     /// Logs the URL for LAN access, if that is enabled. Returns whether it is, in which case the agent must keep
     /// running.
-    pub(crate) fn announce(&self) -> bool {
+    pub(crate) fn announce_lan_access(&self) -> bool {
         if let Some(lan) = &self.lan {
             lan.announce();
         }
@@ -168,7 +168,7 @@ impl WebUiServer {
     }
 
     /// Ends the sessions if they are idle, and returns whether any is left.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn expire_sessions_and_check_open(&self) -> bool {
         let mut sessions = self.sessions.lock();
         // Another reference means that a download or a restore is still using the session.
         if sessions.iter().any(|ui_session| Arc::strong_count(ui_session) > 1) {

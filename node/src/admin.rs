@@ -29,8 +29,8 @@ use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
 use serde::{Deserialize, Serialize};
 
-pub use self::about::{NodeFacts, NodeInfo};
 use self::about::DescribeWhen;
+pub use self::about::{NodeDescription, NodeInfo};
 use self::client::AdminClient;
 use self::disks::AddOptions;
 pub use self::doctor::ReachabilityReport;
@@ -48,13 +48,16 @@ pub enum Reply {
     /// The request has succeeded, and has no result.
     Done,
     /// A description of the node, or `None` if the data folder has no node.
-    Facts(Option<Box<NodeFacts>>),
+    #[serde(rename = "Facts")]
+    NodeDescription(Option<Box<NodeDescription>>),
     /// The new capacity was saved. Unless `is_live`, it takes effect only when the node restarts.
     Resized { is_live: bool },
     /// The display name of the member that was found at the given addresses.
-    Met(String),
+    #[serde(rename = "Met")]
+    MemberFound(String),
     /// The result of a reachability test.
-    Examined(ReachabilityReport),
+    #[serde(rename = "Examined")]
+    Reachability(ReachabilityReport),
     /// How a change would affect the cluster's capacity and redundancy.
     #[serde(rename = "Foreseen")]
     Preview(ChangePreview),
@@ -62,15 +65,18 @@ pub enum Reply {
     #[serde(rename = "JoinForeseen")]
     JoinPreview(JoinForecast),
     /// The schemes that the cluster can choose, the current one first.
-    Choices(Vec<SchemeChoice>),
+    #[serde(rename = "Choices")]
+    SchemeChoices(Vec<SchemeChoice>),
     /// The invite that was created.
     Invited(CreatedInvite),
     /// The invites that can still be redeemed, or those that the request has cancelled.
     Invites(Vec<OpenInvite>),
     /// The 24 words of the cluster key, numbered.
-    Key(String),
+    #[serde(rename = "Key")]
+    KeyRecoveryPhrase(String),
     /// Why the node could not leave, or `None` if it could.
-    Obstacle(Option<String>),
+    #[serde(rename = "Obstacle")]
+    LeaveBlocker(Option<String>),
 }
 
 /// Resolves a node's name, or a prefix of its id, as a person has typed it.
@@ -108,28 +114,32 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
     let parse_settings = |settings: &[(Setting, String)]| ConfigUpdate::parse(data, settings, parse);
     Ok(match request {
         // Creating the node.
-        Request::Found { settings } => create_node(data, &parse_settings(&settings)?, NodeOrigin::NewCluster).await?,
-        Request::Join { token, doors: addresses, settings } => {
+        Request::CreateCluster { settings } => {
+            create_node(data, &parse_settings(&settings)?, NodeOrigin::NewCluster).await?
+        }
+        Request::Join { token, addresses, settings } => {
             let origin = NodeOrigin::Invite { token, extra_addresses: parse_addresses(&addresses)? };
             create_node(data, &parse_settings(&settings)?, origin).await?
         }
-        Request::Rejoin { readmission, settings } => {
+        Request::Readmit { readmission, settings } => {
             create_node(data, &parse_settings(&settings)?, NodeOrigin::ClusterKey(readmission)).await?
         }
 
         // Its state and its settings.
-        Request::About { wait } => {
+        Request::Describe { wait } => {
             let when = if wait { DescribeWhen::Ready } else { DescribeWhen::Now };
-            Reply::Facts(about::describe_node(data, when).await?.map(Box::new))
+            Reply::NodeDescription(about::describe_node(data, when).await?.map(Box::new))
         }
         Request::Ping => with_node(data, async |node| node.status().await).await.map(|_| Reply::Done)?,
-        Request::Set { settings } => parse_settings(&settings)?.save().map(|()| Reply::Done)?,
+        Request::SaveSettings { settings } => parse_settings(&settings)?.save().map(|()| Reply::Done)?,
         Request::Resize { bytes } => Reply::Resized { is_live: setup::resize(data, bytes, parse).await? },
-        Request::AddDisks { disks, moves: move_shards, dry_run } => {
+        Request::AddDisks { disks, move_shards, dry_run } => {
             add_disks(data, &disks, AddOptions { move_shards, dry_run })?
         }
-        Request::Meet { doors: addresses } => Reply::Met(setup::meet(data, &parse_addresses(&addresses)?).await?),
-        Request::Examine => Reply::Examined(with_node(data, doctor::test_reachability).await?.report),
+        Request::ContactMember { addresses } => {
+            Reply::MemberFound(setup::contact_member(data, &parse_addresses(&addresses)?).await?)
+        }
+        Request::TestReachability => Reply::Reachability(with_node(data, doctor::test_reachability).await?.report),
 
         // Previews, which change nothing.
         Request::PreviewCapacity { bytes } => {
@@ -140,24 +150,24 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
             Reply::JoinPreview(with_node(data, async |node| preview::preview_join(node, &name, replaced).await).await?)
         }
         Request::PreviewDecisions { decisions } => preview_decisions(data, decisions).await?,
-        Request::Choices => Reply::Choices(with_node(data, preview::scheme_choices).await?),
+        Request::ListSchemes => Reply::SchemeChoices(with_node(data, preview::scheme_choices).await?),
 
         // Governing the cluster.
-        Request::Decide { decisions, key } => {
+        Request::ApplyDecisions { decisions, key } => {
             with_node(data, async |node| apply_decisions(node, &decisions, key).await).await?
         }
-        Request::Invite(terms) => {
+        Request::CreateInvite(terms) => {
             Reply::Invited(with_node(data, async |node| invite::create(node, &terms).await).await?)
         }
-        Request::Invites { cancel } => {
+        Request::ListOrCancelInvites { cancel } => {
             Reply::Invites(with_node(data, async |node| invite::list_or_cancel(node, cancel.as_deref()).await).await?)
         }
-        Request::ShowKey => Reply::Key(key::recovery_phrase(&key::read_from_disk(data)?)?),
-        Request::LockKey { key } => key::lock(data, key).await.map(|()| Reply::Done)?,
-        Request::TakeOver { key } => key::restore(data, key).await.map(|_| Reply::Done)?,
+        Request::ShowClusterKey => Reply::KeyRecoveryPhrase(key::recovery_phrase(&key::read_from_disk(data)?)?),
+        Request::LockClusterKey { key } => key::lock(data, key).await.map(|()| Reply::Done)?,
+        Request::RestoreClusterKey { key } => key::restore(data, key).await.map(|_| Reply::Done)?,
 
         // Leaving the cluster.
-        Request::CheckLeave => Reply::Obstacle(with_node(data, leave::obstacle).await?),
+        Request::CheckLeave => Reply::LeaveBlocker(with_node(data, leave::find_blocker).await?),
         Request::Leave => with_node(data, leave_and_wait).await?,
         Request::CancelLeave => with_node(data, leave::cancel).await.map(|()| Reply::Done)?,
     })
@@ -200,7 +210,7 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
 
     match origin {
         NodeOrigin::NewCluster => {
-            let (cluster_key, _) = setup::found(&config)?;
+            let (cluster_key, _) = setup::found_cluster(&config)?;
             setup::enable_shares(data, &cluster_key)?;
         }
         NodeOrigin::Invite { token, extra_addresses } => {

@@ -54,7 +54,7 @@ impl SaveSchedule {
 }
 /// Saves the running time and refreshes this node's record periodically, until `stop` is set. If the node is declared
 /// lost, it renews the record at once.
-pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn keep_saving_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let mut views = vaults.membership.watch();
     let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
     let mut schedule = SaveSchedule { saved_at: Instant::now(), saved_log_bytes: 0 };
@@ -80,9 +80,9 @@ pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::R
         let must_save = schedule.claim_due_save(&vaults);
         let result = vaults.blocking(move |vaults| {
             // If this node was declared lost, `refresh` signs the new record that announces its return.
-            vaults.record.refresh()?;
+            vaults.own_record.refresh()?;
             if must_save {
-                vaults.record.save_running_time()?;
+                vaults.own_record.save_running_time()?;
                 vaults.record_daily_usage()?;
             }
             Ok(())
@@ -102,7 +102,7 @@ pub(crate) fn save_member_table(ctx: &NodeContext, membership: &Membership) -> i
 /// Saves the member table whenever it changes, until `stop` is set.
 ///
 /// With an old copy, a node that loses its log would forget vaults and members, and could take its cluster for empty.
-pub(crate) async fn run_for_member_table(
+pub(crate) async fn keep_saving_member_table(
     ctx: Arc<NodeContext>,
     membership: Arc<Membership>,
     mut stop: watch::Receiver<bool>,

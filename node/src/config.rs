@@ -15,7 +15,7 @@ use std::{fmt, io};
 
 use potluck_net::{EndpointLimits, MIN_RATE_LIMIT};
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
-use potluck_proto::records::advertisement::NAMES_LIMIT;
+use potluck_proto::records::advertisement::MAX_HOST_NAMES;
 use potluck_proto::text::node_name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, format_parse_error};
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ pub struct Config {
     /// Addresses at which others reach this node. If empty, the node discovers them.
     pub advertise: Vec<SocketAddr>,
     /// The advertised host names of this node, each with its port.
-    pub names: Vec<(String, u16)>,
+    pub host_names: Vec<(String, u16)>,
     /// Whether the router is asked to open a port.
     pub port_mapping: bool,
     /// Whether to discover members on the local network, by mDNS.
@@ -240,7 +240,7 @@ impl ConfigSources {
                 other => other?.1,
             },
         };
-        self.settings.clone().over(file).finish(data)
+        self.settings.clone().layered_over(file).finish(data)
     }
 }
 
@@ -279,7 +279,7 @@ impl Settings {
 
     /// Fills the absent settings from `below`.
     #[must_use]
-    pub fn over(self, below: Self) -> Self {
+    pub fn layered_over(self, below: Self) -> Self {
         Self {
             name: self.name.or(below.name),
             listen: self.listen.or(below.listen),
@@ -308,7 +308,7 @@ impl Settings {
     pub fn finish(self, data: PathBuf) -> Result<Config, ConfigError> {
         // A user who limits uploads does not expect relaying to saturate the uplink.
         let relay_budget = self.relay_budget.or(self.limit_upload.map(|_| ByteSize(1_000_000)));
-        let merged = Self { relay_budget, ..self }.over(Self::defaults());
+        let merged = Self { relay_budget, ..self }.layered_over(Self::defaults());
 
         let missing = |key| ConfigError::Invalid { key, reason: "is not set".into() };
         let checked_time = |key, span: Option<Span>, min: Duration| match span {
@@ -320,7 +320,7 @@ impl Settings {
 
         let listen = merged.listen.ok_or_else(|| missing("listen"))?;
         let mut advertise = Vec::new();
-        let mut names = Vec::new();
+        let mut host_names = Vec::new();
         // Port 0 in an advertised address stands for the listening port.
         let port_or_default = |port: u16| if port == 0 { listen.port() } else { port };
         for address in merged.advertise.unwrap_or_default() {
@@ -328,7 +328,7 @@ impl Settings {
                 Address::Numeric(address) => {
                     advertise.push(SocketAddr::new(address.ip(), port_or_default(address.port())))
                 }
-                Address::Named(name, port) => names.push((name, port_or_default(port))),
+                Address::Named(name, port) => host_names.push((name, port_or_default(port))),
             }
         }
 
@@ -337,7 +337,7 @@ impl Settings {
             name: merged.name,
             listen,
             advertise,
-            names,
+            host_names,
             port_mapping: merged.port_mapping == Some(Switch::On),
             beacon: merged.beacon == Some(Switch::On),
             dht: merged.dht.map(|switch| switch == Switch::On),
@@ -373,8 +373,11 @@ impl Config {
 
     /// Checks the values against their limits and against each other.
     fn check(&self) -> Result<(), ConfigError> {
-        if self.advertise.len() > ADVERTISE_LIMIT || self.names.len() > NAMES_LIMIT {
-            return Err(invalid("advertise", format!("at most {ADVERTISE_LIMIT} addresses and {NAMES_LIMIT} names")));
+        if self.advertise.len() > ADVERTISE_LIMIT || self.host_names.len() > MAX_HOST_NAMES {
+            return Err(invalid(
+                "advertise",
+                format!("at most {ADVERTISE_LIMIT} addresses and {MAX_HOST_NAMES} names"),
+            ));
         }
         for address in &self.advertise {
             if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {

@@ -56,7 +56,7 @@ pub enum IdentityError {
     },
     /// Another process holds the folder's lock.
     #[error("{} is in use by another process: stop that one first", .0.display())]
-    Locked(PathBuf),
+    FolderInUse(PathBuf),
     /// A key or the certificate is damaged.
     #[error("{} is damaged ({why}): restore it from a copy", path.display())]
     Damaged {
@@ -289,7 +289,7 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
     crate::os::owner::hand_over(&path);
     match file.try_lock() {
         Ok(()) => Ok(FolderLock(file)),
-        Err(TryLockError::WouldBlock) => Err(IdentityError::Locked(folder.into())),
+        Err(TryLockError::WouldBlock) => Err(IdentityError::FolderInUse(folder.into())),
         Err(TryLockError::Error(source)) => Err(failed(source)),
     }
 }
@@ -322,7 +322,7 @@ mod tests {
         let (opened, lock) = Identity::open(folder.path()).unwrap();
         assert_eq!(opened.cert, cert);
         assert_eq!(opened.cluster_key.as_ref().unwrap().public(), cluster_key.public());
-        assert!(matches!(Identity::open(folder.path()), Err(IdentityError::Locked(_))));
+        assert!(matches!(Identity::open(folder.path()), Err(IdentityError::FolderInUse(_))));
         assert!(read_credentials(folder.path()).is_ok());
         drop(lock);
         assert!(Identity::open(folder.path()).is_ok());

@@ -45,9 +45,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::completeness::Completeness;
-pub(crate) use self::completeness::replicated;
+pub(crate) use self::completeness::replicated_vaults;
 use self::file::{FileEntry, InventoryFile};
-use self::holdings::{Holding, MAX_RANGES_PER_CALL, MAX_VAULTS_PER_CALL, bounds, shard_checksum};
+use self::holdings::{Holding, MAX_RANGES_PER_CALL, MAX_VAULTS_PER_CALL, range_bounds, shard_checksum};
 use self::local_source::LocalSource;
 use self::report::CachedCounts;
 use self::sources::{Poll, PollResult, Sources};
@@ -69,7 +69,7 @@ const STRIPES_PER_RANGE: usize = 128;
 
 /// An acknowledged stripe, as it is added to the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EnrolledStripe {
+pub(crate) struct ListedStripe {
     pub(crate) stripe: StripeId,
     /// The number of a live set. The stripe is needed until a later live set omits it.
     pub(crate) live_set: u64,
@@ -77,9 +77,9 @@ pub(crate) struct EnrolledStripe {
     pub(crate) bytes: u32,
 }
 
-impl EnrolledStripe {
+impl ListedStripe {
     /// Decodes the stripes of a call.
-    pub(crate) fn read(stripes: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
+    pub(crate) fn decode_all(stripes: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
         if stripes.len() > wire::ENROLL_LIMIT {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
         }
@@ -98,12 +98,12 @@ impl EnrolledStripe {
 /// The inventory's entry for one stripe.
 pub(crate) struct InventoryEntry {
     /// Whether the stripe is listed, only reported by holders, or pruned.
-    pub(crate) need: ListState,
+    pub(crate) list_state: ListState,
     pub(crate) scheme: Option<Scheme>,
     /// It has at least as many holders as a writer needs to consider an upload successful.
-    pub(crate) is_placed: bool,
+    pub(crate) has_enough_holders: bool,
     /// A shard is known to be gone.
-    pub(crate) has_lost: bool,
+    pub(crate) has_lost_shard: bool,
     /// Each live shard's holder and index.
     pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
 }
@@ -112,38 +112,38 @@ pub(crate) struct InventoryEntry {
 struct InventoryState {
     vaults: BTreeMap<VaultTag, VaultInventory>,
     /// The vaults whose holders are tracked, sorted.
-    counted: Vec<VaultTag>,
-    /// The vaults that have a new live set to apply, or holders to forget. `Inventory::revise` does that.
-    unrevised: BTreeSet<VaultTag>,
+    tracked_vaults: Vec<VaultTag>,
+    /// The vaults that have a new live set to apply, or holders to forget. `Inventory::prune_vault` does that.
+    vaults_to_prune: BTreeSet<VaultTag>,
     sources: Sources,
     /// The evidence on whether the list is complete.
-    assurance: Completeness,
+    completeness: Completeness,
     /// No holder knows an acknowledged stripe that is not listed here.
     is_whole: bool,
     is_loaded: bool,
     /// The entries that have yet to be appended to the inventory file.
-    unwritten: Vec<FileEntry>,
+    unwritten_entries: Vec<FileEntry>,
     /// The number of entries in that file that are no longer needed.
-    outdated: u64,
+    outdated_entry_count: u64,
     /// Counts the changes of the stripes.
     version: u64,
     /// The `version` at which the holders were last saved.
-    saved: u64,
+    saved_version: u64,
     /// The last time at which all nodes that were up had reported their holdings.
-    complete: Option<Instant>,
-    cached: CachedCounts,
+    all_reported_at: Option<Instant>,
+    cached_counts: CachedCounts,
     /// For each vault, the replica that is sending most of its list, and when it last sent a part.
-    fillers: BTreeMap<VaultTag, (NodeId, Instant)>,
+    list_senders: BTreeMap<VaultTag, (NodeId, Instant)>,
 }
 
 impl InventoryState {
     /// Returns how many stripes rest only on the claim of the source with this number, or for `None` have no holder.
-    fn unproven(&self, source: Option<u16>) -> usize {
-        self.vaults.values().map(|vault| vault.stripes.unproven(source)).sum()
+    fn unproven_count(&self, source: Option<u16>) -> usize {
+        self.vaults.values().map(|vault| vault.stripes.unproven_count(source)).sum()
     }
 
     fn tracked_inventories(&self) -> impl Iterator<Item = (VaultTag, &VaultInventory)> {
-        self.counted.iter().filter_map(|tag| Some((*tag, self.vaults.get(tag)?)))
+        self.tracked_vaults.iter().filter_map(|tag| Some((*tag, self.vaults.get(tag)?)))
     }
 
     fn tracked_stripe_count(&self) -> usize {
@@ -166,7 +166,7 @@ impl InventoryState {
         for &tag in vaults {
             let Some(vault) = self.vaults.get(&tag) else { continue };
             for range in replaced {
-                vault.stripes.held_by(source, *range, &mut |prefix, _, _| {
+                vault.stripes.for_each_shard_of(source, *range, &mut |prefix, _, _| {
                     if !reported.contains(&(tag, prefix)) {
                         holdings.push(Holding { vault: tag, prefix, shards: None });
                     }
@@ -192,7 +192,7 @@ pub(crate) struct Inventory {
     file: std::sync::Mutex<InventoryFile>,
     folder: PathBuf,
     /// What this node records about its own shards, for the inventories that poll it.
-    pub(crate) own: LocalSource,
+    pub(crate) local_source: LocalSource,
     /// Each of these four wakes one of the loops of `sync`.
     pub(crate) update_due: Notify,
     pub(crate) poll_due: Notify,
@@ -209,7 +209,7 @@ impl Inventory {
             state: Mutex::default(),
             file: InventoryFile::open(folder).into(),
             folder: folder.into(),
-            own: LocalSource::new(run),
+            local_source: LocalSource::new(run),
             update_due: Notify::new(),
             poll_due: Notify::new(),
             replication_due: Notify::new(),
@@ -232,8 +232,10 @@ impl Inventory {
     ) -> bool {
         let state = &mut *self.state.lock();
         let tracked: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
-        let has_lost_sources = state.sources.follow(view);
-        state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !tracked.contains(tag)));
+        let has_lost_sources = state.sources.sync_with_members(view);
+        state
+            .vaults_to_prune
+            .extend(state.tracked_vaults.iter().filter(|tag| has_lost_sources || !tracked.contains(tag)));
         for tag in &tracked {
             state.vaults.entry(*tag).or_default();
         }
@@ -241,29 +243,29 @@ impl Inventory {
             let Some(vault) = state.vaults.get_mut(&tag) else { continue };
             if !is_same_live_set(vault.live_set.as_ref(), live_set.as_ref()) {
                 vault.live_set = live_set;
-                state.unrevised.insert(tag);
+                state.vaults_to_prune.insert(tag);
             }
         }
-        let have_vaults_changed = !state.counted.iter().eq(&tracked);
+        let have_vaults_changed = !state.tracked_vaults.iter().eq(&tracked);
         if have_vaults_changed {
-            state.counted = tracked.into_iter().collect();
+            state.tracked_vaults = tracked.into_iter().collect();
             state.sources.poll_all();
         }
-        if !state.unrevised.is_empty() {
+        if !state.vaults_to_prune.is_empty() {
             self.maintenance_due.notify_one();
         }
-        state.is_whole = state.is_loaded && state.assurance.follow(view, Instant::now());
+        state.is_whole = state.is_loaded && state.completeness.update(view, Instant::now());
         have_vaults_changed
     }
 
     /// Takes the vaults that have a new live set to apply, or holders to forget.
-    pub(crate) fn take_unrevised(&self) -> BTreeSet<VaultTag> {
-        std::mem::take(&mut self.state.lock().unrevised)
+    pub(crate) fn take_vaults_to_prune(&self) -> BTreeSet<VaultTag> {
+        std::mem::take(&mut self.state.lock().vaults_to_prune)
     }
 
     /// Returns the vaults whose holders are tracked, sorted.
-    pub(crate) fn counted(&self) -> Vec<VaultTag> {
-        self.state.lock().counted.clone()
+    pub(crate) fn tracked_vaults(&self) -> Vec<VaultTag> {
+        self.state.lock().tracked_vaults.clone()
     }
 
     /// Returns a number that changes with every change of a stripe or its holders.
@@ -274,16 +276,16 @@ impl Inventory {
     /// Returns a stripe's entry, or `None` if its vault is not tracked here or the stripe is unknown.
     pub(crate) fn entry(&self, vault: VaultTag, stripe: &StripeId) -> Option<InventoryEntry> {
         let state = self.state.lock();
-        state.counted.binary_search(&vault).ok()?;
+        state.tracked_vaults.binary_search(&vault).ok()?;
         // The class has the properties that the stripe shares with others, such as its scheme and holders.
         let class = state.vaults.get(&vault)?.stripes.get(prefix(stripe))?.class;
-        let holder = |number: u16| state.sources.numbered[usize::from(number)];
+        let holder = |number: u16| state.sources.node_by_number[usize::from(number)];
         let shards = class.shards.iter().map(|shard| (holder(shard.node), shard.index.into())).collect();
         Some(InventoryEntry {
-            need: class.need,
+            list_state: class.list_state,
             scheme: class.scheme,
-            is_placed: class.is_placed(),
-            has_lost: class.has_lost,
+            has_enough_holders: class.has_enough_holders(),
+            has_lost_shard: class.has_lost_shard,
             shards,
         })
     }
@@ -298,10 +300,10 @@ impl Inventory {
 
     /// Returns the nodes that are up but whose holdings are not current. The value is true if they have stopped
     /// answering.
-    pub(crate) fn unreported(&self, view: &View) -> BTreeMap<NodeId, bool> {
+    pub(crate) fn unreported_nodes(&self, view: &View) -> BTreeMap<NodeId, bool> {
         let state = self.state.lock();
-        let up = state.sources.current.iter().filter(|(node, _)| view.is_up(node) && !state.counted.is_empty());
-        let unreported = up.filter(|(node, source)| !source.is_counted(view, node));
+        let up = state.sources.by_node.iter().filter(|(node, _)| view.is_up(node) && !state.tracked_vaults.is_empty());
+        let unreported = up.filter(|(node, source)| !source.is_available(view, node));
         unreported.map(|(node, source)| (*node, source.is_unresponsive())).collect()
     }
 
@@ -318,16 +320,16 @@ impl Inventory {
 
     /// Schedules a poll of a node that has announced a change of its holdings.
     pub(crate) fn poll_node(&self, node: &NodeId) {
-        self.state.lock().sources.note_change(node);
+        self.state.lock().sources.record_announced_change(node);
         self.poll_due.notify_one();
     }
 
     /// Returns the nodes to poll now. Each is polled at least once in a `period`.
-    pub(crate) fn due(&self, view: &View, period: Duration) -> Vec<NodeId> {
+    pub(crate) fn nodes_due_for_poll(&self, view: &View, period: Duration) -> Vec<NodeId> {
         let state = &mut *self.state.lock();
-        state.note_complete(view);
-        if state.is_loaded && !state.counted.is_empty() {
-            state.sources.due(view, period, Instant::now())
+        state.update_all_reported_at(view);
+        if state.is_loaded && !state.tracked_vaults.is_empty() {
+            state.sources.nodes_due_for_poll(view, period, Instant::now())
         } else {
             Vec::new()
         }
@@ -335,18 +337,18 @@ impl Inventory {
 
     /// Starts a poll of a node. Returns `None` if the node is down, or no longer a source.
     pub(crate) fn begin_poll(&self, view: &View, node: &NodeId) -> Option<Poll> {
-        self.state.lock().sources.begin(view, node, Instant::now())
+        self.state.lock().sources.begin_poll(view, node, Instant::now())
     }
 
     /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
     pub(crate) fn end_poll(&self, node: &NodeId, poll: &Poll, result: Option<PollResult>) -> u32 {
-        let failures = self.state.lock().sources.end(node, poll, result);
+        let failures = self.state.lock().sources.end_poll(node, poll, result);
         self.progress.send_replace(());
         failures
     }
 
     /// Waits until every node that is up has answered or failed a poll, and all live sets are applied.
-    pub(crate) async fn settled(&self, view: impl Fn() -> Arc<View>) {
+    pub(crate) async fn wait_until_settled(&self, view: impl Fn() -> Arc<View>) {
         let mut progress = self.progress.subscribe();
         let is_settled = |view: &View| {
             let state = self.state.lock();
@@ -354,7 +356,7 @@ impl Inventory {
                 vault.live_set.as_ref().is_none_or(|live_set| live_set.number() == vault.applied_live_set)
             };
             state.is_loaded
-                && (state.counted.is_empty() || state.sources.is_settled(view))
+                && (state.tracked_vaults.is_empty() || state.sources.have_all_answered_or_failed(view))
                 && state.tracked_inventories().all(|(_, vault)| is_live_set_applied(vault))
         };
         while !is_settled(&view()) && progress.changed().await.is_ok() {}
@@ -362,20 +364,20 @@ impl Inventory {
 
     /// Splits the stripe ids from the prefix `first` on into ranges. Returns as many as fit into one call, each with
     /// the checksum of what `node` is known to hold of these `vaults`.
-    pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
+    pub(crate) fn range_checksums(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
         let state = self.state.lock();
         let total_range_count = (state.tracked_stripe_count() / STRIPES_PER_RANGE).max(1);
         // The span is a range's width minus one, so that a single range can cover all prefixes.
         let span = u64::MAX / total_range_count as u64;
         let mut ranges = wire::Ranges { first, span, sums: vec![0; MAX_RANGES_PER_CALL] };
         // Drop the ranges that would lie beyond the last prefix.
-        ranges.sums.truncate(bounds(&ranges).count());
-        let last = bounds(&ranges).last().map_or(first, |(_, last)| last);
+        ranges.sums.truncate(range_bounds(&ranges).count());
+        let last = range_bounds(&ranges).last().map_or(first, |(_, last)| last);
 
         let Some(source) = state.sources.number(node) else { return ranges };
         for &tag in vaults {
             let Some(vault) = state.vaults.get(&tag) else { continue };
-            vault.stripes.held_by(source, (first, last), &mut |prefix, scheme, index| {
+            vault.stripes.for_each_shard_of(source, (first, last), &mut |prefix, scheme, index| {
                 let range_index = span.checked_add(1).map_or(0, |width| (prefix - first) / width);
                 let sum = &mut ranges.sums[range_index as usize];
                 *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
@@ -404,15 +406,15 @@ impl Inventory {
             state.version += 1;
         }
 
-        let may_add_stripes = state.unproven(Some(source)) < UNPROVEN_LIMIT;
+        let may_add_stripes = state.unproven_count(Some(source)) < UNPROVEN_LIMIT;
         let mut has_accepted_all = true;
         let mut has_lost = false;
         for Holding { vault, prefix, shards } in
-            holdings.iter().filter(|holding| state.counted.contains(&holding.vault))
+            holdings.iter().filter(|holding| state.tracked_vaults.contains(&holding.vault))
         {
             let Some(vault) = state.vaults.get_mut(vault) else { continue };
             let is_removal = shards.is_none();
-            if may_add_stripes || is_removal || vault.stripes.need(*prefix).is_some() {
+            if may_add_stripes || is_removal || vault.stripes.list_state(*prefix).is_some() {
                 has_lost |= vault.apply_holding(*prefix, (source, own_number), shards.as_ref());
             } else {
                 has_accepted_all = false;

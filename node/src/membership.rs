@@ -175,7 +175,7 @@ impl Membership {
     ///
     /// The result has the node's total running time, `running_ms`. It has the wall clock time only if peers confirm
     /// that.
-    pub(crate) fn stamp(&self, running_ms: u64) -> DualTimestamp {
+    pub(crate) fn timestamp(&self, running_ms: u64) -> DualTimestamp {
         DualTimestamp { wall_ms: self.clocks.confirmed_ms(self.now()), running_ms }
     }
 
@@ -247,7 +247,7 @@ impl Membership {
     /// Signs a new record of this node, and makes it durable before publishing it. Blocks on the disk.
     ///
     /// `build` makes the new record from the old one. After an error, the old one stays in force.
-    pub(crate) fn renew(&self, build: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
+    pub(crate) fn renew_own_record(&self, build: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
         let mut saved_digest = self.saved_digest.lock();
         let record = {
             let table = self.table.lock();
@@ -292,25 +292,25 @@ impl Membership {
 
     /// Returns this node's newest record if another process has signed it.
     #[must_use]
-    pub(crate) fn rival(&self) -> Option<SignedRecord> {
+    pub(crate) fn rival_record(&self) -> Option<SignedRecord> {
         let table = self.table.lock();
         let signed_here = self.last_signed_record()?;
         table.record(&self.me).filter(|record| **record != signed_here).cloned()
     }
 
     /// Records that peers know a later incarnation of this node, and therefore do not believe that it is up.
-    pub(crate) fn set_outlived(&self) {
+    pub(crate) fn set_superseded(&self) {
         self.is_superseded.store(true, Ordering::Relaxed);
         self.superseded_signal.notify_one();
     }
 
-    /// Waits until `set_outlived` is called.
-    pub(crate) async fn outlived(&self) {
+    /// Waits until `set_superseded` is called.
+    pub(crate) async fn wait_until_superseded(&self) {
         self.superseded_signal.notified().await;
     }
 
-    /// Returns whether `set_outlived` was called since the last call of this method.
-    pub(crate) fn take_outlived(&self) -> bool {
+    /// Returns whether `set_superseded` was called since the last call of this method.
+    pub(crate) fn take_superseded(&self) -> bool {
         self.is_superseded.swap(false, Ordering::Relaxed)
     }
 
@@ -336,7 +336,7 @@ impl Membership {
     }
 
     /// Waits until this node has caught up, as far as peers are reachable. Returns whether it had to wait.
-    pub(crate) async fn caught_up(&self) -> bool {
+    pub(crate) async fn wait_until_caught_up(&self) -> bool {
         if self.is_caught_up() {
             return false;
         }
@@ -347,7 +347,7 @@ impl Membership {
     }
 
     /// Waits until some task needs this node to catch up.
-    pub(crate) async fn catch_up_wanted(&self) {
+    pub(crate) async fn wait_for_catch_up_request(&self) {
         self.catch_up_requested.notified().await;
     }
 
@@ -395,7 +395,7 @@ impl Membership {
     }
 
     /// Records that a node is up or down. Returns whether that changed.
-    pub(crate) fn set_up(&self, node: NodeId, is_up: bool) -> bool {
+    pub(crate) fn set_liveness(&self, node: NodeId, is_up: bool) -> bool {
         self.view.send_if_modified(|view| {
             if node == view.me || view.is_up(&node) == is_up {
                 return false;
@@ -410,10 +410,10 @@ impl Membership {
     }
 
     /// Sets which nodes have been members for long enough to count as vetted.
-    pub(crate) fn set_aged(&self, vetted: AgedNodes) {
+    pub(crate) fn set_vetted_nodes(&self, vetted: AgedNodes) {
         self.view.send_if_modified(|view| {
             let vetted = Arc::new(vetted);
-            let has_changed = vetted != view.aged;
+            let has_changed = vetted != view.vetted;
             if has_changed {
                 *view = Arc::new(view.with_vetted_nodes(vetted));
             }
@@ -422,8 +422,8 @@ impl Membership {
         self.is_vetting_known.send_replace(true);
     }
 
-    /// Waits until `set_aged` has been called once.
-    pub(crate) async fn ages_are_known(&self) {
+    /// Waits until `set_vetted_nodes` has been called once.
+    pub(crate) async fn wait_until_vetting_is_known(&self) {
         // This cannot fail, since `self` owns the sender.
         let _ = self.is_vetting_known.subscribe().wait_for(|is_known| *is_known).await;
     }
@@ -436,8 +436,8 @@ impl Membership {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
                 up.retain(|node, _| !matches!(table.status(node), Some(MemberStatus::Evicted)));
-                let mut new_view = View::new(self.me, &table, table.ring_after(&view.ring), up);
-                new_view.aged = view.aged.clone();
+                let mut new_view = View::new(self.me, &table, table.ring_reusing(&view.ring), up);
+                new_view.vetted = view.vetted.clone();
                 *view = Arc::new(new_view);
             });
         }

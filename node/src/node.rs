@@ -125,7 +125,7 @@ impl Node {
         let open_store = {
             let open = parts.store.clone();
             let config = config.clone();
-            let progress = page.opening.clone();
+            let progress = page.replay_progress.clone();
             move || open(&config.data, &config, progress)
         };
         let store = parts.executor.run(open_store).await.map_err(io::Error::other)??;
@@ -170,8 +170,8 @@ impl Node {
             tracing::error!(%error, "the store was not closed cleanly");
         }
         let saved = self.subsystems.inventory_sync.blocking(|sync| {
-            sync.inventory.flush();
-            sync.inventory.save()
+            sync.inventory.flush_list();
+            sync.inventory.save_holders()
         });
         if let Err(error) = saved.await.flatten() {
             tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
@@ -207,7 +207,7 @@ impl Node {
     }
 
     /// Cancels `leave`. Returns false if the node has left already.
-    pub async fn stay(&self) -> io::Result<bool> {
+    pub async fn cancel_leave(&self) -> io::Result<bool> {
         self.subsystems.repair.stay().await
     }
 
@@ -329,7 +329,7 @@ fn announce_start(subsystems: &Subsystems) -> Result<(), StartError> {
     if let Err(error) = durable::replace(&ctx.config.data.join(LISTENING_FILE), address.to_string().as_bytes()) {
         tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
     }
-    if let Err(error) = record.renew(Renewal::NewLife) {
+    if let Err(error) = record.renew(Renewal::NewIncarnation) {
         if membership.view().table.record(&ctx.identity.node()).is_none() {
             return Err(error.into());
         }

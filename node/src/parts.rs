@@ -56,8 +56,8 @@ pub(crate) fn log_store() -> OpenStore {
         let options = StoreOptions {
             capacity,
             segment_bytes: segment_bytes(capacity.min(space.total)),
-            new_id: fresh_store()?,
-            trash_ms: config.trash_time.as_millis() as u64,
+            new_id: random_store_id()?,
+            trash_retention_ms: config.trash_time.as_millis() as u64,
             clock: system_clock(),
             threaded: true,
             index: Some(path.join(INDEX_FOLDER)),
@@ -68,12 +68,12 @@ pub(crate) fn log_store() -> OpenStore {
 }
 
 /// The files that a node writes only once it has a store, which therefore show that it has run before.
-pub const TRACES: [&str; 6] = [RUNNING_TIME_FILE, LISTENING_FILE, "scrub", "peers", "capacity", "invites"];
+pub const FILES_OF_A_PAST_RUN: [&str; 6] = [RUNNING_TIME_FILE, LISTENING_FILE, "scrub", "peers", "capacity", "invites"];
 
 /// Fails if the node has run before and its store is missing. Most likely the disk is not mounted, and a new store
 /// would make peers rebuild all its shards onto the disk under the mount point.
 fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
-    if has_store(store)? || !TRACES.iter().any(|name| data.join(name).exists()) {
+    if has_store(store)? || !FILES_OF_A_PAST_RUN.iter().any(|name| data.join(name).exists()) {
         return Ok(());
     }
     Err(std::io::Error::new(
@@ -103,7 +103,7 @@ pub fn has_store(folder: &Path) -> std::io::Result<bool> {
 }
 
 /// A random id for a new store.
-pub fn fresh_store() -> std::io::Result<StoreId> {
+pub fn random_store_id() -> std::io::Result<StoreId> {
     let mut fresh = [0; 16];
     rand::rngs::SysRng.try_fill_bytes(&mut fresh).map_err(std::io::Error::other)?;
     Ok(StoreId(fresh))
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_node_that_has_run_begins_no_new_store() {
-        for trace in TRACES {
+        for trace in FILES_OF_A_PAST_RUN {
             let data = tempfile::tempdir().unwrap();
             let store = data.path().join(STORE_FOLDER);
             let refused = || refuse_lost_store(data.path(), &store).err().map(|error| error.to_string());

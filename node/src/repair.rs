@@ -57,7 +57,7 @@ pub struct Repair {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) swim: SwimHandle,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) vaults: Arc<Vaults>,
@@ -73,7 +73,7 @@ pub struct Repair {
     /// The peers that have recently refused shards.
     pub(crate) refusals: Refusals,
     /// The shards that peers are rebuilding for this node.
-    pub(crate) awaited: RebuildReservations,
+    pub(crate) rebuild_reservations: RebuildReservations,
     /// The stripes that clients may still be uploading.
     pub(crate) uploads: Uploads,
     /// The work that is left, as the survey has last published it.
@@ -101,7 +101,7 @@ impl Subsystem for Repair {
 impl Repair {
     /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
     pub(crate) async fn leave(&self) -> io::Result<()> {
-        self.record.start_leaving().await?;
+        self.own_record.start_leaving().await?;
         // Fetch the newest live sets now, because the next regular check could be hours away. The node then need not
         // hand over shards that the others have garbage-collected while it was down.
         let newer_than_any_known = u64::MAX;
@@ -115,18 +115,18 @@ impl Repair {
     pub(crate) async fn stay(&self) -> io::Result<bool> {
         // While the node was leaving, no commit waited for it, so its inventory may lack stripes.
         let inventory = self.inventory.clone();
-        self.record.cancel_leaving(move || inventory.note_return()).await?;
-        Ok(!self.record.is_leaving())
+        self.own_record.cancel_leaving(move || inventory.record_rejoin()).await?;
+        Ok(!self.own_record.is_leaving())
     }
 
     /// Returns the current inputs of repair's decisions.
-    pub(crate) fn situation(&self) -> RepairContext<'_> {
+    pub(crate) fn repair_context(&self) -> RepairContext<'_> {
         RepairContext {
             view: self.membership.view(),
             scores: &self.scores,
             refusals: &self.refusals,
             config: &self.ctx.config,
-            leaving: self.record.is_leaving(),
+            leaving: self.own_record.is_leaving(),
             uptime: self.ctx.uptime(),
             now: Instant::now(),
         }
@@ -137,7 +137,7 @@ impl Repair {
     pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<ShardInfo> {
         let mut shards = self.store.shards_of(stripe);
         for shard in &mut shards {
-            shard.complete = shard.complete || self.inventory.lists(shard.vault, stripe);
+            shard.complete = shard.complete || self.inventory.is_listed(shard.vault, stripe);
         }
         shards
     }
@@ -151,7 +151,7 @@ impl Repair {
         let (stripe, index) = shard;
         let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);
         // A held shard is assigned too, because the caller may know that it is damaged.
-        let is_assigned_to_caller = self.awaited.assign(shard, node, duration, Instant::now());
+        let is_assigned_to_caller = self.rebuild_reservations.assign(shard, node, duration, Instant::now());
         RebuildingReply { is_held, is_awaited: !is_assigned_to_caller }
     }
 

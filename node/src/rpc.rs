@@ -1,7 +1,7 @@
 //! Answers incoming calls: checks the caller's rights, dispatches each call to its subsystem, and records its cost.
 //!
 //! A caller is a member *node*, a vault's *device*, or a *stranger* without a certificate. A node may use any vault, a
-//! device only its own, and a stranger may only ask for admission. A new call is added in `answer`.
+//! device only its own, and a stranger may only ask for admission. A new call is added in `answer_enroll`.
 
 pub(crate) mod admission;
 mod operator;
@@ -28,7 +28,7 @@ use self::admission::Admission;
 use self::spread::budget::HelperBudget;
 use crate::context::{NodeContext, Subsystem};
 use crate::inventory::sync::{InventorySync, replicate};
-use crate::inventory::{EnrolledStripe, sync};
+use crate::inventory::{ListedStripe, sync};
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimHandle;
 use crate::membership::own_record::OwnRecord;
@@ -40,7 +40,7 @@ use crate::repair::Repair;
 use crate::storage::Storage;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;
-use crate::vaults::live_sets::task::{check_claimed_live_set, follow_live_set};
+use crate::vaults::live_sets::task::{answer_hint, check_claimed_live_set};
 use crate::vaults::{Vaults, head_reads, last_backups};
 
 /// The subsystems that the handlers of incoming calls use.
@@ -48,7 +48,7 @@ pub(crate) struct Rpc {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) swim: SwimHandle,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) vaults: Arc<Vaults>,
@@ -63,7 +63,7 @@ pub(crate) struct Rpc {
     /// table.
     pub(crate) gate: MemberGate,
     /// The stripes that this node is spreading for devices, as a helper.
-    pub(crate) helping: HelperBudget,
+    pub(crate) helper_budget: HelperBudget,
 }
 
 impl Subsystem for Rpc {
@@ -142,7 +142,7 @@ async fn wait_for_current_table(rpc: &Rpc, caller: &Caller, request: &request::K
     if may_use_stale_table {
         return Ok(());
     }
-    let had_to_wait = rpc.membership.caught_up().await;
+    let had_to_wait = rpc.membership.wait_until_caught_up().await;
     if had_to_wait {
         rpc.gate.still_admitted(caller)?;
     }
@@ -206,7 +206,7 @@ async fn answer(
         Kind::Enroll(call) => {
             require_vault_access(caller, &call.vault, Rights::WRITE)?;
             check_stripes(rpc, caller, &call.stripes).await?;
-            reply::Kind::Enroll(replicate::answer(&rpc.inventory_sync, require_node(caller).ok(), call).await?)
+            reply::Kind::Enroll(replicate::answer_enroll(&rpc.inventory_sync, require_node(caller).ok(), call).await?)
         }
         Kind::Holdings(call) => {
             require_node(caller)?;
@@ -221,7 +221,7 @@ async fn answer(
         Kind::FollowLiveSet(call) => {
             require_vault_access(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
-            reply::Kind::FollowLiveSet(follow_live_set(&rpc.vaults, vault, call.live_set).await?)
+            reply::Kind::FollowLiveSet(answer_hint(&rpc.vaults, vault, call.live_set).await?)
         }
         Kind::VaultUse(call) => {
             require_vault_access(caller, &call.vault, Rights::READ)?;
@@ -240,7 +240,7 @@ async fn answer(
                 return Err(not_admitted());
             }
             let is_node = matches!(caller.role, PeerRole::Node(_));
-            reply::Kind::Status(rpc.monitor.report(call, is_node).await)
+            reply::Kind::Status(rpc.monitor.answer_status_call(call, is_node).await)
         }
         Kind::Admin(call) => reply::Kind::Admin(operator::admin(rpc, caller, call).await?),
 
@@ -265,7 +265,7 @@ fn exchange_members(rpc: &Rpc, caller: &Caller, call: &wire::Members) -> Result<
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
-    let stripes = EnrolledStripe::read(&call.stripes)?;
+    let stripes = ListedStripe::decode_all(&call.stripes)?;
     check_stripes(rpc, caller, &call.stripes).await?;
     let is_known_vault = rpc.membership.view().table.vault(&vault).is_some();
     // The stripes are listed even if the head is refused, because their puts were acknowledged.

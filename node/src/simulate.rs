@@ -85,7 +85,7 @@ pub enum ModelError {
     },
     /// Nothing would be simulated.
     #[error("files, stripes and time must all be greater than zero")]
-    Nothing,
+    EmptyModel,
     /// The fraction of time away is negative, or 1 or more.
     #[error("the time that nodes are away must be at least 0% and below 100%")]
     AlwaysAway,
@@ -93,7 +93,7 @@ pub enum ModelError {
     #[error(
         "rare losses can only be estimated if nodes die by chance: without a trace, with some loss, and with no silent loss"
     )]
-    NoChance,
+    NeedsRandomDeaths,
 }
 
 impl ClusterModel {
@@ -104,14 +104,14 @@ impl ClusterModel {
 
     fn check(&self) -> Result<(), ModelError> {
         if self.files == 0 || self.stripes == 0 || self.time.is_zero() {
-            return Err(ModelError::Nothing);
+            return Err(ModelError::EmptyModel);
         }
         if let Churn::Random { away, .. } = self.churn
             && !(0.0..1.0).contains(&away)
         {
             return Err(ModelError::AlwaysAway);
         }
-        let nodes = world::World::new(self).members();
+        let nodes = world::World::new(self).member_count();
         if nodes < self.scheme.n() {
             return Err(ModelError::TooFewNodes { scheme: self.scheme, nodes });
         }

@@ -60,7 +60,7 @@ pub struct ShardInfo {
     /// Whether k shards of the stripe were once confirmed to exist, so the stripe was written completely.
     pub complete: bool,
     /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
-    pub(crate) touched: u64,
+    pub(crate) protected_through_live_set: u64,
     /// The shard's length in bytes.
     pub len: u32,
     /// The stripe's erasure coding scheme.

@@ -16,11 +16,11 @@ use potluck_net::RateLimiter;
 use potluck_proto::time_units::DAY_MS;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::cost::{background_cost, seek_pause};
+use self::cost::{background_cost, idle_time_after_seeks};
 use crate::context::NodeContext;
 
 /// The file in the data folder that holds the end of a pause, in milliseconds since 1970.
-pub const PAUSE: &str = "pause";
+pub const PAUSE_FILE: &str = "pause";
 
 /// The longest pause that a node honours, in milliseconds. Its peers rely on its repairs.
 pub const LONGEST_PAUSE_MS: u64 = DAY_MS;
@@ -78,22 +78,22 @@ impl Throttle {
     }
 
     /// Returns how long background work should leave the disk idle after `seeks` seeks: zero if no client is active.
-    pub(crate) fn seek_pause(&self, seeks: u64) -> Duration {
-        seek_pause(seeks, self.since_client())
+    pub(crate) fn idle_time_after_seeks(&self, seeks: u64) -> Duration {
+        idle_time_after_seeks(seeks, self.since_client())
     }
 
-    /// Waits for `seek_pause`, or until no client is active any more.
+    /// Waits for `idle_time_after_seeks`, or until no client is active any more.
     pub(crate) async fn yield_disk(&self, seeks: u64) {
-        let end = Instant::now() + self.seek_pause(seeks);
-        while Instant::now() < end && !self.seek_pause(1).is_zero() {
-            sleep(self.seek_pause(1)).await;
+        let end = Instant::now() + self.idle_time_after_seeks(seeks);
+        while Instant::now() < end && !self.idle_time_after_seeks(1).is_zero() {
+            sleep(self.idle_time_after_seeks(1)).await;
         }
     }
 
     /// Returns whether the user has paused the node. A missing or malformed file means that the user has not.
     pub(crate) fn is_paused(&self) -> bool {
         let mut text = String::new();
-        let file = std::fs::File::open(self.ctx.identity.folder.join(PAUSE));
+        let file = std::fs::File::open(self.ctx.identity.folder.join(PAUSE_FILE));
         if file.and_then(|file| file.take(32).read_to_string(&mut text)).is_err() {
             return false;
         }

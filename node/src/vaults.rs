@@ -39,7 +39,7 @@ use crate::throttle::Throttle;
 pub struct Vaults {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) scores: Arc<PeerScores>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) throttle: Arc<Throttle>,
@@ -68,7 +68,7 @@ impl Vaults {
     /// Returns the bytes of a vault's local shards that count towards its quota, or its member's share of the cluster.
     pub(crate) fn charged_bytes(&self, vault: &VaultId) -> u64 {
         // `shares` determines which bytes are not held against the vault.
-        let uncharged = self.shares.uncharged.lock().of(vault);
+        let uncharged = self.shares.uncharged.lock().of_vault(vault);
         self.store.vault_bytes(vault).saturating_sub(uncharged)
     }
 
@@ -79,7 +79,7 @@ impl Vaults {
     }
 
     /// Returns the current wall clock time and running time, by which grace periods are measured.
-    fn stamp(&self) -> DualTimestamp {
-        self.membership.stamp(self.ctx.running_ms())
+    fn timestamp(&self) -> DualTimestamp {
+        self.membership.timestamp(self.ctx.running_ms())
     }
 }

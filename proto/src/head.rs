@@ -54,17 +54,18 @@ pub(crate) struct HeadSetLimit {
 
 impl HeadSetLimit {
     /// The limit for heads from writers.
-    pub(crate) const WRITTEN: HeadSetLimit = HeadSetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
+    pub(crate) const FROM_WRITERS: HeadSetLimit = HeadSetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
 
     /// The limit for heads from other replicas, which may each have accepted different ones. The whole set still fits
     /// into one message, together with the replica lists.
-    pub(crate) const LEARNED: HeadSetLimit = HeadSetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
+    pub(crate) const FROM_REPLICAS: HeadSetLimit =
+        HeadSetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
 
     /// No limit, for sets that peers cannot fill.
     const NONE: HeadSetLimit = HeadSetLimit { heads: usize::MAX, bytes: usize::MAX };
 }
 
-const _: () = assert!(HeadSetLimit::LEARNED.bytes + (1 << 20) <= crate::wire::MESSAGE_LIMIT);
+const _: () = assert!(HeadSetLimit::FROM_REPLICAS.bytes + (1 << 20) <= crate::wire::MESSAGE_LIMIT);
 const _: () = assert!(HEAD_LIMIT <= CONCURRENT_BYTES);
 
 /// How many commits of each device number a state includes.

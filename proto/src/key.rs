@@ -38,7 +38,7 @@ pub enum SignatureContext {
     /// A `MemberRecord`.
     MemberRecord,
     /// A `RemovalStatement`: a node is lost or evicted.
-    Statement,
+    RemovalStatement,
     /// A vote that a node is lost.
     Vote,
     /// A device `Revocation`.
@@ -48,19 +48,19 @@ pub enum SignatureContext {
     /// A head.
     Head,
     /// A `VaultEnding`.
-    Ending,
+    VaultEnding,
     /// A node's `Advertisement`.
     Advertisement,
     /// A `Delegation`.
     Delegation,
     /// A `TokenClaim`, which redeems a short token.
-    Claim,
+    TokenClaim,
     /// An `AdminRecord`.
     AdminRecord,
     /// A `VaultPolicy`.
     VaultPolicy,
-    /// A `RankPromise` for a vault policy.
-    Promise,
+    /// A `PrepareRequest` for a vault policy.
+    PrepareRequest,
 }
 
 impl SignatureContext {
@@ -70,18 +70,18 @@ impl SignatureContext {
             SignatureContext::VaultCert => b"potluck 1 vault cert\0",
             SignatureContext::DeviceCert => b"potluck 1 device cert\0",
             SignatureContext::MemberRecord => b"potluck 1 member record\0",
-            SignatureContext::Statement => b"potluck 1 statement\0",
+            SignatureContext::RemovalStatement => b"potluck 1 statement\0",
             SignatureContext::Vote => b"potluck 1 vote\0",
             SignatureContext::Revocation => b"potluck 1 revocation\0",
             SignatureContext::StripeHeader => b"potluck 1 stripe header\0",
             SignatureContext::Head => b"potluck 1 head\0",
-            SignatureContext::Ending => b"potluck 1 ending\0",
+            SignatureContext::VaultEnding => b"potluck 1 ending\0",
             SignatureContext::Advertisement => b"potluck 1 whereabouts\0",
             SignatureContext::Delegation => b"potluck 1 mandate\0",
-            SignatureContext::Claim => b"potluck 1 claim\0",
+            SignatureContext::TokenClaim => b"potluck 1 claim\0",
             SignatureContext::AdminRecord => b"potluck 1 decree\0",
             SignatureContext::VaultPolicy => b"potluck 1 charter\0",
-            SignatureContext::Promise => b"potluck 1 charter promise\0",
+            SignatureContext::PrepareRequest => b"potluck 1 charter promise\0",
         }
     }
 

@@ -363,7 +363,7 @@ impl MemberTable {
 
     /// Like [`MemberTable::ring`], but returns `old` if the ring is unchanged.
     #[must_use]
-    pub fn ring_after(&self, old: &Arc<Ring>) -> Arc<Ring> {
+    pub fn ring_reusing(&self, old: &Arc<Ring>) -> Arc<Ring> {
         Ring::rebuild_if_changed(old, self.ring_entries())
     }
 

@@ -164,7 +164,7 @@ impl Replica {
         self.superseded.iter()
     }
 
-    /// Keeps the guests' heads that were superseded since `previous_list`.
+    /// Keeps the guests' heads that were superseded since `before`.
     pub fn keep_superseded(&mut self, before: &Replica, now_ms: u64) {
         self.superseded.follow(&before.heads, &self.heads, now_ms);
     }
@@ -224,7 +224,7 @@ impl Replica {
     }
 
     /// Records that the vault is being created under the current list, so no earlier list can have acknowledged a head.
-    pub fn begin(&mut self) {
+    pub fn mark_vault_new(&mut self) {
         if self.heads.is_empty() && !self.forgotten {
             self.past.clear();
         }
@@ -278,7 +278,7 @@ impl Replica {
             // A settled replica has every acknowledged head, so it ignores a head that names an older live set. An
             // unsettled one must take that head, since it may have received the newer live set's head first.
             if head.live_set >= self.heads.live_set() || !self.settled {
-                let outcome = self.heads.offer_within(head, HeadSetLimit::LEARNED);
+                let outcome = self.heads.offer_within(head, HeadSetLimit::FROM_REPLICAS);
                 has_changed |= outcome == OfferOutcome::New;
                 is_any_refused |= outcome == OfferOutcome::OverLimit;
             }
@@ -296,7 +296,7 @@ impl Replica {
             return Err(RefusedHead::LiveSet);
         }
         let accepted_losses = self.heads.losses();
-        let outcome = self.heads.offer_within(head, HeadSetLimit::WRITTEN);
+        let outcome = self.heads.offer_within(head, HeadSetLimit::FROM_WRITERS);
         self.clear_behind_if_accepted(accepted_losses);
         match outcome {
             OfferOutcome::New => Ok(true),

@@ -90,10 +90,11 @@ pub struct Verdict {
     /// What to do, if anything.
     pub advice: Option<String>,
     /// How many more node failures all data tolerates, at least. `None` if that is unknown, or nothing is stored.
-    pub may_fail: Option<u64>,
+    #[serde(rename = "may_fail")]
+    pub tolerated_failures: Option<u64>,
     /// Whether the answer is unknown only because the nodes are still counting.
     #[serde(skip)]
-    pub counting: bool,
+    pub is_count_pending: bool,
 }
 
 impl Verdict {
@@ -102,7 +103,7 @@ impl Verdict {
     pub fn pending(reason: &str) -> Self {
         let text = format!("Not known yet: {reason}.");
         let advice = Some("Ask again in a moment.".into());
-        Self { answer: SafetyAnswer::Unknown, text, advice, may_fail: None, counting: true }
+        Self { answer: SafetyAnswer::Unknown, text, advice, tolerated_failures: None, is_count_pending: true }
     }
 }
 
@@ -112,7 +113,7 @@ pub struct ClusterOverview {
     /// Whether the data is safe.
     pub verdict: Verdict,
     /// Whether more than half of the ring has answered.
-    pub majority: bool,
+    pub has_majority: bool,
     /// The bytes that the members offer, including those that are away.
     pub capacity_bytes: u64,
     /// The bytes that the members hold.
@@ -150,7 +151,7 @@ impl ClusterAssessment {
         min_stripe_width: Option<usize>,
     ) -> (Self, VerdictText) {
         let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
-        let findings = cluster.by_vault(Some(ring));
+        let findings = cluster.findings_by_vault(Some(ring));
         let by_vault = findings
             .iter()
             .map(|(vault, findings_of_vault)| (*vault, rules::verdict(&cluster, findings_of_vault)))
@@ -158,7 +159,7 @@ impl ClusterAssessment {
         let worst = Findings::worst(findings.into_values());
         let vaults_without_quorum = worst.without_quorum.len();
         let wording =
-            rules::wording(&cluster, &worst, Audience { is_vault_owner: false, place: ReadingPlace::Dashboard });
+            rules::decide(&cluster, &worst, Audience { is_vault_owner: false, place: ReadingPlace::Dashboard });
         (Self { overview: ClusterOverview::from_findings(cluster, worst), by_vault, vaults_without_quorum }, wording)
     }
 }
@@ -169,7 +170,7 @@ pub struct MemberVerdict {
     /// The text for the terminal, which may name commands and ids.
     pub at_terminal: VerdictText,
     /// The text for the web UI, which names neither.
-    pub on_page: VerdictText,
+    pub in_web_ui: VerdictText,
 }
 
 impl MemberVerdict {
@@ -182,13 +183,13 @@ impl MemberVerdict {
         vault: VaultId,
     ) -> Self {
         let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
-        let mut findings = cluster.by_vault(None);
+        let mut findings = cluster.findings_by_vault(None);
         let own_findings = findings.remove(&vault);
         let is_vault_owner = own_findings.is_some();
         let worst = own_findings.unwrap_or_else(|| Findings::worst(findings.into_values()));
         Self {
-            at_terminal: rules::wording(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::Terminal }),
-            on_page: rules::wording(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::MemberPage }),
+            at_terminal: rules::decide(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::Terminal }),
+            in_web_ui: rules::decide(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::WebUi }),
         }
     }
 }
@@ -205,7 +206,7 @@ impl ClusterOverview {
         min_stripe_width: Option<usize>,
     ) -> Self {
         let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
-        let worst = Findings::worst(cluster.by_vault(None).into_values());
+        let worst = Findings::worst(cluster.findings_by_vault(None).into_values());
         Self::from_findings(cluster, worst)
     }
 
@@ -213,7 +214,7 @@ impl ClusterOverview {
         let not_lost = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
         Self {
             verdict: rules::verdict(&cluster, &worst),
-            majority: cluster.majority,
+            has_majority: cluster.has_majority,
             capacity_bytes: total(not_lost().map(|member| member.capacity_bytes)),
             used_bytes: total(not_lost().map(|member| member.used_bytes)),
             at_risk_bytes: if cluster.is_at_risk(&worst) { worst.weakest.bytes } else { 0 },
@@ -233,10 +234,9 @@ impl ClusterOverview {
         vault: VaultId,
     ) -> Option<Verdict> {
         let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
-        let findings = cluster.by_vault(None).remove(&vault)?;
+        let findings = cluster.findings_by_vault(None).remove(&vault)?;
         Some(
-            rules::wording(&cluster, &findings, Audience { is_vault_owner: true, place: ReadingPlace::Terminal })
-                .into(),
+            rules::decide(&cluster, &findings, Audience { is_vault_owner: true, place: ReadingPlace::Terminal }).into(),
         )
     }
 }

@@ -635,7 +635,7 @@ impl ChurnRun {
         })?;
         (self.report.healing, self.report.packets) = (began.elapsed().as_secs(), self.cluster.network.stats().sent);
         let are_released = |cluster: &SimCluster| {
-            cluster.running().all(|node| stripes.iter().all(|stripe| node.store().damaged(stripe).is_empty()))
+            cluster.running().all(|node| stripes.iter().all(|stripe| node.store().impaired_shards(stripe).is_empty()))
         };
         self.cluster.until("no damaged shard is left", CLEANUP_TIMEOUT, are_released).await?;
         (0..self.cluster.len()).for_each(|number| self.count(number));

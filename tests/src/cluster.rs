@@ -90,7 +90,7 @@ impl Slot {
     /// Cuts the power. Unsynced writes may or may not survive.
     fn crash(&mut self) -> anyhow::Result<()> {
         self.store = None;
-        self.disk.crash();
+        self.disk.power_cycle();
         self.store = Some(open(&self.disk, self.capacity)?);
         Ok(())
     }
@@ -470,12 +470,14 @@ impl SimCluster {
     /// Corrupts the middle byte of a shard's record. For a short shard, that byte is in the headers. Returns false if
     /// the shard is missing.
     pub fn damage_one_byte(&self, number: usize, key: ShardKey) -> bool {
-        self.flip_byte(number, key, |entry| entry.extent() / 2)
+        self.flip_byte(number, key, |entry| entry.record_len() / 2)
     }
 
     fn flip_byte(&self, number: usize, key: ShardKey, offset: impl FnOnce(&ShardEntry) -> u64) -> bool {
         let Some(entry) = self.store(number).with_table(|table| table.entry(&key)) else { return false };
-        self.slots[number].disk.damage(&segment_name(entry.location.segment), entry.location.offset + offset(&entry))
+        self.slots[number]
+            .disk
+            .corrupt_byte(&segment_name(entry.location.segment), entry.location.offset + offset(&entry))
     }
 
     /// All running nodes.

@@ -34,8 +34,11 @@ pub fn synthetic_members(cluster: &SecretKey, numbers: Range<u64>, start_count: 
             software: potluck_node::context::SOFTWARE.into(),
         };
         let mut one = MemberTable::new(cluster.public().into());
-        let said =
-            Advertisement { reachability: Reachability::Punched, name: zone.parse().ok(), ..Advertisement::default() };
+        let said = Advertisement {
+            reachability: Reachability::Punched,
+            display_name: zone.parse().ok(),
+            ..Advertisement::default()
+        };
         one.add_record(record.sign(&key));
         one.add_advertisement(said.sign(one.cluster(), 1, &key));
         one.add_vault(VaultCert::issue(cluster, vault, 0, 0));

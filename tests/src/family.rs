@@ -276,7 +276,7 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<SyntheticStripe>]) -> Res
             capacity: CAPACITY,
             segment_bytes: 64 << 20,
             new_id: store,
-            trash_ms: 0,
+            trash_retention_ms: 0,
             clock: Arc::new(|| 0),
             threaded: false,
             index: None,

@@ -120,7 +120,7 @@ impl ProcessCluster {
     /// It does not join or does not come up.
     pub fn add(&mut self, data: PathBuf, zone: &str, settings: Settings) -> Result<usize> {
         let token = self.invite(&["--zone", zone])?;
-        let settings = settings.over(self.settings.clone());
+        let settings = settings.layered_over(self.settings.clone());
         self.node(["join", &token], Some(&data), &settings)?.ok()?;
         self.slots.push(Slot { data, settings, running: None });
         self.start(self.slots.len() - 1)?;

@@ -119,7 +119,7 @@ pub fn open_store(disk: Arc<dyn Disk>, segment_bytes: u64, index: Option<PathBuf
         capacity: u64::MAX >> 1,
         segment_bytes,
         new_id: StoreId([9; 16]),
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock: Arc::new(|| 1_700_000_000_000),
         threaded: true,
         index,

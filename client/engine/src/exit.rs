@@ -101,7 +101,7 @@ impl ExitCode {
     #[must_use]
     pub fn of_verdict(verdict: &Verdict) -> Self {
         match verdict.answer {
-            SafetyAnswer::Unknown if !verdict.counting => Self::Unavailable,
+            SafetyAnswer::Unknown if !verdict.is_count_pending => Self::Unavailable,
             SafetyAnswer::Yes | SafetyAnswer::Unknown => Self::Success,
             SafetyAnswer::Careful => Self::Careful,
             SafetyAnswer::No => Self::Unreadable,

@@ -84,7 +84,7 @@ impl VaultStore {
 }
 
 /// Returns an entry's modification time for HTTP, which has whole seconds and no dates before 1970.
-pub(crate) fn modified(entry: &Entry) -> SystemTime {
+pub(crate) fn modified_time(entry: &Entry) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(entry.mtime_ns / 1_000_000_000).unwrap_or(0))
 }
 
@@ -172,7 +172,7 @@ impl Caller {
     }
 
     /// Fails unless the access key may remove `path`. An append-only key may remove restic's locks.
-    pub(crate) fn may_remove(&self, path: &[u8]) -> GatewayResult {
+    pub(crate) fn require_may_remove(&self, path: &[u8]) -> GatewayResult {
         self.require(if is_restic_file(path, "locks") { AccessRights::AppendOnly } else { AccessRights::ReadWrite })
     }
 
@@ -200,7 +200,7 @@ impl Caller {
 
     /// Removes an entry, if the access key may do that.
     pub(crate) fn remove(&self, transaction: &mut ObjectTransaction, path_key: Bytes) -> GatewayResult {
-        self.may_remove(&path_key)?;
+        self.require_may_remove(&path_key)?;
         Ok(transaction.remove(path_key)?)
     }
 

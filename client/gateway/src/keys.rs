@@ -62,7 +62,7 @@ pub struct AccessKey {
 
 impl AccessKey {
     /// Returns the path of the key's folder in the vault.
-    pub(crate) fn root(&self) -> Bytes {
+    pub(crate) fn root_path_key(&self) -> Bytes {
         self.folder.clone().into()
     }
 }
@@ -93,13 +93,13 @@ pub struct AccessKeyStore(PathBuf);
 impl AccessKeyStore {
     /// Returns the key store of this vault.
     #[must_use]
-    pub fn of(vault: &VaultFolder) -> Self {
+    pub fn for_vault(vault: &VaultFolder) -> Self {
         Self(vault.path().join("gateway-keys.json"))
     }
 
     /// Returns all keys, the oldest first.
     pub fn list(&self) -> Result<Vec<AccessKey>, GatewaySetupError> {
-        let KeyFile { mut all } = settings::read(&self.0)?.unwrap_or_default();
+        let KeyFile { mut all } = settings::read_json(&self.0)?.unwrap_or_default();
         for key in &mut all {
             key.folder = folder(&key.folder)?;
         }
@@ -145,7 +145,7 @@ impl AccessKeyStore {
         let secret = random_hex(20).map_err(file_error(&self.0))?[..SECRET_LEN].into();
         let key = AccessKey { name: name.into(), id, secret, rights, folder, snapshots };
         all.push(key.clone());
-        settings::write(&self.0, &KeyFile { all }).map(|()| key)
+        settings::write_json(&self.0, &KeyFile { all }).map(|()| key)
     }
 
     /// Removes the key with this name or id; `None` if there is none.
@@ -154,7 +154,7 @@ impl AccessKeyStore {
         let _lock = self.lock()?;
         let mut all = self.list()?;
         let key = all.extract_if(.., |key| key.id == name || text::same_name(&key.name, name)).next();
-        settings::write(&self.0, &KeyFile { all }).map(|()| key)
+        settings::write_json(&self.0, &KeyFile { all }).map(|()| key)
     }
 
     /// Locks the key file against other commands, waiting up to five seconds. Dropping the result unlocks it.

@@ -122,7 +122,7 @@ struct Gateway {
 
 /// Serves until the future is dropped. That is safe at any time, as nothing is acknowledged before it is stored.
 pub async fn serve(session: Session, listeners: Listeners) -> Result<Infallible, prometheus::Error> {
-    let keys = AccessKeyStore::of(session.folder());
+    let keys = AccessKeyStore::for_vault(session.folder());
     let store = VaultStore::new(ObjectStore::new(session));
     let metrics = Metrics::new(listeners.ports.iter().map(|(port, _)| port.protocol))?;
     let s3 = s3::Service::new(keys.clone());

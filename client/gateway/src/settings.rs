@@ -34,7 +34,7 @@ pub(crate) fn file_error<E: ToString>(path: &Path) -> impl FnOnce(E) -> GatewayS
     move |why| GatewaySetupError::File(path.into(), why.to_string())
 }
 
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, GatewaySetupError> {
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, GatewaySetupError> {
     // The parser's own message could quote a secret.
     let damaged =
         |why: serde_json::Error| file_error(path)(format!("line {} is damaged: mend or delete the file", why.line()));
@@ -44,7 +44,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Gatewa
         .transpose()
 }
 
-pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), GatewaySetupError> {
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), GatewaySetupError> {
     durable::replace(path, &serde_json::to_vec_pretty(value).map_err(file_error(path))?).map_err(file_error(path))
 }
 
@@ -103,12 +103,12 @@ pub struct GatewaySettings {
 impl GatewaySettings {
     /// Reads the saved settings of a vault; `None` if the agent has nothing to serve for it.
     pub fn read(vault: &VaultFolder) -> Result<Option<Self>, GatewaySetupError> {
-        Ok(read::<Self>(&vault.path().join(FILE))?.filter(|settings| !settings.listen.is_empty()))
+        Ok(read_json::<Self>(&vault.path().join(FILE))?.filter(|settings| !settings.listen.is_empty()))
     }
 
     /// Saves the settings for the agent.
     pub fn write(&self, vault: &VaultFolder) -> Result<(), GatewaySetupError> {
-        write(&vault.path().join(FILE), self)
+        write_json(&vault.path().join(FILE), self)
     }
 
     /// Adds the protocols that only the `earlier` settings have. Fails if that would change TLS or `append_only` for

@@ -99,8 +99,8 @@ pub(crate) async fn answer(state: Arc<WebdavState>, caller: Caller, request: Req
         return Err(GatewayError::denied("backups cannot be changed"));
     }
     if method == "DELETE" {
-        caller.may_remove(&path_key)?;
-        state.overwrites.may_delete(&caller.access_key.id, &path_key)?;
+        caller.require_may_remove(&path_key)?;
+        state.overwrites.check_deletion(&caller.access_key.id, &path_key)?;
     }
 
     // After a failed PUT, rclone deletes the file, because it expects a partial one. That would lose the intact old
@@ -214,7 +214,7 @@ impl Operation<'_> {
 
     /// Returns whether the request's path, at which there is no file, is a folder.
     async fn is_folder(&self, tree: &RequestTree) -> GatewayResult<bool> {
-        let is_root = self.path_key == self.caller.access_key.root();
+        let is_root = self.path_key == self.caller.access_key.root_path_key();
         let is_virtual =
             tree.snapshots.as_ref().is_some_and(|snapshots| snapshots.virtual_folder(&self.path_key).is_some());
         if is_root || is_virtual {

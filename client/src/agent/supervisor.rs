@@ -78,7 +78,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         return Ok(true);
     }
     let Some(agent_lock) = folder.lock_agent(web_ui.port).await? else { return Ok(false) };
-    let serves_lan = web_ui.announce();
+    let serves_lan = web_ui.announce_lan_access();
     // Detect an upgrade by the file's identity, because some systems give every executable the same modification time.
     let installed_version = || crate::os::identity(program);
     let running_version = installed_version();
@@ -89,8 +89,8 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
 
         // When nothing is running, re-execute after an upgrade, or to free the memory that the web UI has used.
         // That changes the web UI's port, so it must wait until the user has opened any login URL.
-        let is_busy = web_ui.is_open() || supervisors.has_running_jobs();
-        let may_reexec = !is_busy && installed_version().is_some() && !folder.has_unused_code();
+        let is_busy = web_ui.expire_sessions_and_check_open() || supervisors.has_running_jobs();
+        let may_reexec = !is_busy && installed_version().is_some() && !folder.has_unused_login_code();
         let is_outdated = may_reexec && installed_version() != running_version;
         supervisors.tick_gateways(program, is_ending || is_outdated).await;
 
@@ -358,7 +358,8 @@ impl VaultSupervisor {
         let may_search = self.disk_search.is_none() && !self.copy.is_running() && self.copy.has_backoff_elapsed();
         if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_INTERVAL_MS {
             let vault = self.vault.clone();
-            self.disk_search = Some(tokio::task::spawn_blocking(move || !copies::due(&vault, now_ms).is_empty()));
+            self.disk_search =
+                Some(tokio::task::spawn_blocking(move || !copies::due_copies(&vault, now_ms).is_empty()));
             self.disk_search_ms = now_ms;
         }
         let finished_search = self.disk_search.take_if(|search| search.is_finished());

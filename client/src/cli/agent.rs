@@ -24,7 +24,7 @@ use serde_json::json;
 pub(super) use self::set::{Notify, notify};
 use super::context::CommandContext;
 use super::failure::{NotFoundError, UsageError};
-use super::open::{start, start_with_node};
+use super::open::{start_agent, start_node_and_agent};
 use super::options::CommonOptions;
 use super::terminal::screen::Screen;
 use super::{signalled, status};
@@ -162,7 +162,9 @@ pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Re
         Some(AgentCommand::RevokeDevice { name }) => Box::pin(devices::revoke(context, &name)).await?,
         Some(AgentCommand::SetupWizard) => Box::pin(super::setup::run_wizard(context)).await?,
         Some(AgentCommand::WebUiAction) => Box::pin(super::setup::run_action(context)).await?,
-        Some(AgentCommand::TestReachability { deputy }) => super::setup::reach(context, deputy.as_deref())?,
+        Some(AgentCommand::TestReachability { deputy }) => {
+            super::setup::delegate_and_print_reachability(context, deputy.as_deref())?
+        }
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }
     Ok(ExitCode::Success)
@@ -182,7 +184,7 @@ fn start_in_background(context: &CommandContext<'_>) -> anyhow::Result<()> {
     if context.home.vaults()?.is_empty() {
         require_vault(context)?;
     }
-    let agent = start_with_node(context)?;
+    let agent = start_node_and_agent(context)?;
     Ok(context.screen.remark(format!("The agent runs, as process {}.", agent.pid))?)
 }
 
@@ -195,14 +197,14 @@ fn stop(context: &CommandContext<'_>) -> anyhow::Result<()> {
 /// Leaves a request for an immediate backup, and starts the agent unless it is running.
 fn request_backup(context: &CommandContext<'_>) -> anyhow::Result<()> {
     require_agent_enabled(context)?;
-    AgentFolder::of(&context.home).request_backup(&context.folder()?)?;
-    start(context)?;
+    AgentFolder::of(&context.home).request_backup(&context.vault_folder()?)?;
+    start_agent(context)?;
     Ok(context.screen.remark("The backup begins: 'potluck agent log' says how it goes.")?)
 }
 
 /// Prints the status as JSON. The field `page` has the form that the web UI shows.
 async fn print_status(context: &CommandContext<'_>) -> anyhow::Result<()> {
-    let status = Box::pin(status::unattended(context, None)).await?;
+    let status = Box::pin(status::unattended_status(context, None)).await?;
     let mut object = json!(status);
     object["page"] = json!(status.for_web_ui());
     Ok(context.screen.object(&object)?)
@@ -210,7 +212,7 @@ async fn print_status(context: &CommandContext<'_>) -> anyhow::Result<()> {
 
 /// Fails with the usual error if no vault can be selected.
 fn require_vault(context: &CommandContext<'_>) -> anyhow::Result<()> {
-    context.folder()?;
+    context.vault_folder()?;
     Ok(())
 }
 
@@ -221,7 +223,7 @@ fn require_agent_enabled(context: &CommandContext<'_>) -> anyhow::Result<()> {
 
 /// Reads what the agent does and has done for the selected vault. Fails if the agent is not enabled for that vault.
 fn read_report(context: &CommandContext<'_>) -> anyhow::Result<AgentReport> {
-    let report = AgentReport::of(&context.folder()?, (context.environment.clock)())?;
+    let report = AgentReport::of(&context.vault_folder()?, (context.environment.clock)())?;
     Ok(report.ok_or(NotFoundError("the agent does not look after this vault: 'potluck join' sets it up".into()))?)
 }
 

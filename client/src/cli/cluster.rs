@@ -67,7 +67,11 @@ async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::R
         // Scripts read the verdict from the output, and take any other exit code for a failure.
         return Ok(ExitCode::Success);
     }
-    verdict::print(screen, &reports.overview.verdict, &[tables::nodes(&reports), tables::facts(&reports)])?;
+    verdict::print(
+        screen,
+        &reports.overview.verdict,
+        &[tables::node_table(&reports), tables::cluster_table(&reports)],
+    )?;
     for warning in risks::warnings(&reports).into_iter().chain(scheme_warning) {
         screen.warn(warning);
     }

@@ -92,13 +92,13 @@ impl<'a> CommandContext<'a> {
         !self.options.sources.is_empty()
     }
     /// Returns the local folder of the selected vault.
-    pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
+    pub(super) fn vault_folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault.as_deref())?)
     }
 
     /// Opens the selected vault, asking for its passphrase if it has one.
     pub(super) async fn open(&self) -> anyhow::Result<Session> {
-        self.open_with(self.passphrase()?).await
+        self.open_with(self.ask_passphrase()?).await
     }
 
     /// Opens the selected vault with the owner's rights. Asks for the recovery phrase if this device does not store it.
@@ -123,9 +123,12 @@ impl<'a> CommandContext<'a> {
     }
 
     /// Asks for the selected vault's passphrase, if it has one.
-    pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
-        let folder =
-            if self.has_source_folders() { SourceFolders::of(self)?.local_vault(self) } else { Some(self.folder()?) };
+    pub(super) fn ask_passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
+        let folder = if self.has_source_folders() {
+            SourceFolders::of(self)?.local_vault(self)
+        } else {
+            Some(self.vault_folder()?)
+        };
         // Source folders of a vault that is not set up here are opened with the recovery phrase instead.
         let Some(folder) = folder else { return Ok(None) };
         let has_protected_key_file = folder.needs_passphrase()? == Some(true);
@@ -141,7 +144,7 @@ impl<'a> CommandContext<'a> {
             let with_cluster = true;
             return Box::pin(SourceFolders::of(self)?.open(self, passphrase, with_cluster)).await;
         }
-        let folder = self.folder()?;
+        let folder = self.vault_folder()?;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let open = Session::open(&self.environment, folder, passphrase);
         let session = waiting(self.screen, "any node of the cluster to answer", open).await?;
@@ -182,18 +185,18 @@ impl<'a> CommandContext<'a> {
     }
 
     /// Starts a transaction on the vault's newest state, showing a spinner while the nodes answer.
-    pub(super) async fn writer(&self, session: &Session) -> Result<Writer, SessionError> {
+    pub(super) async fn begin_transaction(&self, session: &Session) -> Result<Writer, SessionError> {
         waiting(self.screen, "the vault's newest state from enough nodes", session.writer()).await
     }
 
     /// Reads the vault's newest state from the nodes, and warns if it may be stale.
     pub(super) async fn read_state(&self, session: &Session) -> anyhow::Result<State> {
         let must_be_newest = false;
-        self.state(session, must_be_newest).await
+        self.read_state_checked(session, must_be_newest).await
     }
 
     /// Like `read_state`, but with `must_be_newest` (the flag `--certain`) a state that may be stale is an error.
-    pub(super) async fn state(&self, session: &Session, must_be_newest: bool) -> anyhow::Result<State> {
+    pub(super) async fn read_state_checked(&self, session: &Session, must_be_newest: bool) -> anyhow::Result<State> {
         let state = waiting(self.screen, "the vault's newest state", session.state()).await?;
         let warnings = staleness_warnings(&state);
         if must_be_newest && !warnings.is_empty() {
@@ -219,14 +222,15 @@ impl<'a> CommandContext<'a> {
         Ok(state)
     }
 
-    /// Reads the state as of `time_ms` from the vault's history. Without a time, this is the same as `state`.
-    pub(super) async fn state_at(
+    /// Reads the state as of `time_ms` from the vault's history. Without a time, this is the same as
+    /// `read_state_checked`.
+    pub(super) async fn read_state_at(
         &self,
         session: &Session,
         time_ms: Option<u64>,
         must_be_newest: bool,
     ) -> anyhow::Result<State> {
-        let Some(time_ms) = time_ms else { return self.state(session, must_be_newest).await };
+        let Some(time_ms) = time_ms else { return self.read_state_checked(session, must_be_newest).await };
         let read_past_state = async { session.history().past().await.state_at(time_ms).await };
         let state = waiting(self.screen, "the vault's history", read_past_state).await?;
         self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
@@ -249,7 +253,7 @@ impl<'a> CommandContext<'a> {
     }
 
     /// Lists the readable snapshots, and warns about the others.
-    pub(super) async fn snapshots(
+    pub(super) async fn list_snapshots(
         &self,
         session: &Session,
         state: &State,
@@ -267,7 +271,7 @@ impl<'a> CommandContext<'a> {
         if selector.snapshot.is_some() || state.file_count > 0 {
             return Ok(());
         }
-        let snapshots = self.snapshots(session, state).await?;
+        let snapshots = self.list_snapshots(session, state).await?;
         if let Some(newest) =
             latest(&snapshots, |snapshots| session.snapshot_list().counts_as_own(snapshots), session.now_ms())
         {
@@ -284,17 +288,17 @@ impl<'a> CommandContext<'a> {
 
     /// Returns the state that `selector` names: the live files or a snapshot. The name 'latest' prefers snapshots that
     /// contain `paths`.
-    pub(super) async fn selected_state(
+    pub(super) async fn read_selected_state(
         &self,
         session: &Session,
         selector: &StateSelector,
         paths: &[OsString],
     ) -> anyhow::Result<State> {
-        let state = self.state_at(session, selector.at, selector.certain).await?;
+        let state = self.read_state_at(session, selector.at, selector.certain).await?;
         match &selector.snapshot {
             None => Ok(state),
             Some(name) => {
-                let snapshots = self.snapshots(session, &state).await?;
+                let snapshots = self.list_snapshots(session, &state).await?;
                 let selected = pick_for_paths(self.screen, session, &snapshots, name, paths)?;
                 Ok(state.at(&selected.snapshot))
             }

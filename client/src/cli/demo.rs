@@ -153,7 +153,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
     }
     let victims = victims::first_victims(&nodes.zones(), nodes.founder(), &sheet_nodes(&sheet), scheme.m());
     narrator.holdings(nodes, &census, &victims)?;
-    narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
+    narrator.verdict(&nodes.await_verdict(scheme.m()).await?)?;
 
     let original = census.clone();
     let repaired_before = nodes.repaired_bytes();
@@ -161,7 +161,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
     nodes.kill(&victims).await?;
     narrator.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &victims)))?;
     let awaited_tolerance = 0;
-    narrator.verdict(&nodes.verdict(awaited_tolerance).await?)?;
+    narrator.verdict(&nodes.await_verdict(awaited_tolerance).await?)?;
     let (first_read, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut narrator, screen).await?;
 
     let verified_bytes = await_repair(nodes, &mut census, screen).await?;
@@ -178,7 +178,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
             human::size(verified_bytes)
         ),
     )?;
-    narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
+    narrator.verdict(&nodes.await_verdict(scheme.m()).await?)?;
 
     let second_victim_count = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
     let (last_read, state) =
@@ -263,7 +263,7 @@ async fn second_loss(
     screen: &Screen,
 ) -> anyhow::Result<usize> {
     let holders = census.current_and_original_holders(original, nodes);
-    let Some(second) = victims::second_victims(&nodes.alive(), &holders, scheme.m(), &sheet_nodes(sheet)) else {
+    let Some(second) = victims::second_victims(&nodes.running_ids(), &holders, scheme.m(), &sheet_nodes(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),

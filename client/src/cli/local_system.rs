@@ -17,8 +17,8 @@ use crate::system::node::LocalNode;
 
 /// Returns the `HostContext` for a command. Events are printed on the command's screen.
 pub(super) fn host_context<'a>(context: &'a CommandContext<'_>) -> HostContext<'a> {
-    let CommandContext { home, vault, environment, screen, cached_phrase: words, .. } = context;
-    HostContext { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
+    let CommandContext { home, vault, environment, screen, cached_phrase: recovery_phrase, .. } = context;
+    HostContext { home, vault: vault.as_deref(), recovery_phrase, environment, observer: *screen, listener: context }
 }
 
 /// Starts the local node if no service manager does. A failure only causes a warning.

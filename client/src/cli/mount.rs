@@ -123,7 +123,7 @@ async fn start_mount(
     } else if options.daemon {
         daemon::start(&context, |info| announce(context.screen, mountpoint, info))
     } else {
-        let vault = start::open(&context, context.passphrase()?).await?;
+        let vault = start::open(&context, context.ask_passphrase()?).await?;
         serve(&context, vault, mountpoint, options).await
     }
 }
@@ -204,7 +204,7 @@ fn report_end(reporter: &MountReporter<'_>, result: Result<(), MountError>) -> a
             reporter.finish();
             Ok(())
         }
-        Err(MountError::Yielded) => {
+        Err(MountError::Superseded) => {
             reporter.note("a new mount at the same place uploads the rest");
             Ok(())
         }

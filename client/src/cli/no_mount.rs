@@ -60,7 +60,7 @@ pub(super) mod leaving {
     use crate::operations::leave::{MountOutcome, StagedChanges};
 
     /// Uploads the staged changes before this computer leaves the cluster. There are none.
-    pub(crate) async fn settle(
+    pub(crate) async fn upload_before_leaving(
         _: &CommandContext<'_>,
         _: &VaultFolder,
         _: StagedChanges,
@@ -77,27 +77,27 @@ pub(super) mod staged {
     use super::{CommandContext, Screen};
 
     /// Returns a status line for each mount with staged changes, and whether its upload is stuck. There are none.
-    pub(crate) async fn waits(_: &Screen, _: &VaultFolder) -> Vec<(String, bool)> {
+    pub(crate) async fn pending_upload_lines(_: &Screen, _: &VaultFolder) -> Vec<(String, bool)> {
         Vec::new()
     }
 
     /// Whether a mount that has ended has left staged changes.
-    pub(crate) async fn has_leftovers(_: &Screen, _: &VaultFolder) -> bool {
+    pub(crate) async fn has_abandoned_changes(_: &Screen, _: &VaultFolder) -> bool {
         false
     }
 
     /// Warns about mounts that still use the device's previous key. There are none.
-    pub(crate) async fn tell_of_inherited(_: &Screen, _: &VaultFolder) {}
+    pub(crate) async fn warn_after_key_change(_: &Screen, _: &VaultFolder) {}
 
     /// Uploads or reports the changes that were staged before a vault was joined or recovered. There are none.
-    pub(crate) async fn rescue_stranded(_: &CommandContext<'_>, _: &Session) {}
+    pub(crate) async fn rescue_stranded_changes(_: &CommandContext<'_>, _: &Session) {}
 
     /// The staged changes of a vault that is about to be deleted. It is always empty.
-    pub(crate) struct Doomed;
+    pub(crate) struct ChangesToDiscard;
 
-    impl Doomed {
+    impl ChangesToDiscard {
         /// Locks the vault's staged changes, before the vault is deleted.
-        pub(crate) async fn take(_: &Screen, _: &Session) -> anyhow::Result<Self> {
+        pub(crate) async fn lock(_: &Screen, _: &Session) -> anyhow::Result<Self> {
             Ok(Self)
         }
 

@@ -43,7 +43,7 @@ use potluck_proto::human::error_line;
 use potluck_proto::id::NodeId;
 
 pub(crate) use self::flags::parse_settings;
-use self::flags::{ConfigFlags, path, variable};
+use self::flags::{ConfigFlags, env_unless_empty, path};
 pub(crate) use self::reports::reports;
 
 /// The most bytes that are read from standard input for a token or a recovery phrase.
@@ -125,7 +125,7 @@ pub(crate) struct RestoreArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DataDirArgs {
     /// The node's data folder
-    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
+    #[arg(long, env = env_unless_empty("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
 }
 

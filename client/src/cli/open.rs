@@ -40,20 +40,20 @@ pub(super) fn open(context: &CommandContext<'_>, args: &Open) -> anyhow::Result<
 
 /// Starts the node and the agent if necessary, and returns a URL with a one-time login code for the web UI.
 pub(super) fn page_address(context: &CommandContext<'_>) -> anyhow::Result<String> {
-    let vault = match context.folder() {
+    let vault = match context.vault_folder() {
         // There is no vault yet, so the web UI will run the setup wizard.
         Err(SessionError::Home(HomeError::NoVault(_))) if context.vault.is_none() => {
             context.home.vault(DEFAULT_VAULT)?
         }
         found => found?,
     };
-    refuse_passphrase(&vault)?;
-    let port = start_with_node(context)?.port;
+    require_unattended_key(&vault)?;
+    let port = start_node_and_agent(context)?.port;
     Ok(format!("http://127.0.0.1:{port}/#code={}", AgentFolder::of(&context.home).new_code(&vault)?))
 }
 
 /// Fails if the agent would need a passphrase to open `vault`.
-pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
+pub(super) fn require_unattended_key(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
     if unattended_key_folder(vault)?.needs_passphrase()? == Some(true) {
         Err(UsageError(why.into()).into())
@@ -63,13 +63,13 @@ pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
 }
 
 /// Starts whatever has not started by itself after a reboot. The node comes first, because a backup may be due at once.
-pub(super) fn start_with_node(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
+pub(super) fn start_node_and_agent(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
     super::local_system::resume_node(context);
-    start(context)
+    start_agent(context)
 }
 
 /// Starts the agent unless it is running.
-pub(super) fn start(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
+pub(super) fn start_agent(context: &CommandContext<'_>) -> anyhow::Result<RunningAgent> {
     let (running, service_error) = LocalAgent::of(&context.home)?.start(&program()?)?;
     if let Some(why) = service_error {
         context.screen.warn(format!("the agent runs in the background, not as a service: {why}"));

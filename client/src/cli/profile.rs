@@ -152,13 +152,13 @@ pub(super) async fn run_profile(args: RunArgs, options: &CommonOptions, screen: 
 /// and `disk_gone` are the flags of `RunArgs`.
 pub(super) async fn run_outside_agent(
     path: &Path,
-    retry: Duration,
+    retry_timeout: Duration,
     disk_gone: &[PathBuf],
     options: &CommonOptions,
     screen: &Screen,
 ) -> anyhow::Result<ExitCode> {
     let context = &CommandContext::new(options.clone(), screen)?;
-    let mut report = ProfileRun { context, path, is_agent_run: false, retry, disk_gone }.run().await;
+    let mut report = ProfileRun { context, path, is_agent_run: false, retry_timeout, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
         // Only the agent runs the maintenance step. After a good run with a usable key, clear any earlier failure of
         // it.

@@ -127,7 +127,7 @@ impl ServeArgs {
 }
 
 pub(super) async fn run(context: &CommandContext<'_>, mut args: ServeArgs) -> anyhow::Result<ExitCode> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     match args.command.take() {
         Some(ServeCommand::Key(command)) => key::run(context.screen, &vault, command)?,
         Some(ServeCommand::Stop(_)) => {
@@ -147,7 +147,7 @@ pub(super) async fn run(context: &CommandContext<'_>, mut args: ServeArgs) -> an
 
 /// Runs the gateway with the saved settings. The agent starts this in a child process.
 pub(super) async fn run_with_saved_settings(context: &CommandContext<'_>) -> anyhow::Result<()> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let gateway_lock = GatewayLock::of(&vault)?;
     serve(context, &GatewaySettings::read(&vault)?.context("the agent has no gateway to run")?, || gateway_lock.hold())
         .await
@@ -180,7 +180,7 @@ fn announce(
     self_issued: Option<&SelfIssuedCertificate>,
 ) -> anyhow::Result<()> {
     let screen = context.screen;
-    if AccessKeyStore::of(&context.folder()?).list()?.is_empty() {
+    if AccessKeyStore::for_vault(&context.vault_folder()?).list()?.is_empty() {
         screen.warn("no program can call it yet: make a key with 'potluck serve key add NAME'");
     }
     if self_issued.is_some_and(|self_issued| self_issued.is_replaced) {
@@ -252,7 +252,7 @@ async fn hand_over_to_agent(
         context.screen.note("the agent's gateway starts again as it was");
     }
     let (urls, self_issued) = test_result?;
-    open::start(context)?;
+    open::start_agent(context)?;
     let should_run = true;
     wait_for_gateway(vault, should_run)
         .await

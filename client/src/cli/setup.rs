@@ -39,7 +39,7 @@ pub(super) use self::leave::{Leave, leave};
 pub(super) use self::recover::{Recover, recover};
 pub(super) use self::service::Service;
 use self::terminal_prompter::TerminalPrompter;
-pub(super) use self::web_prompter::{reach, run_wizard};
+pub(super) use self::web_prompter::{delegate_and_print_reachability, run_wizard};
 use super::context::CommandContext;
 use super::failure::{PassphraseError, UsageError};
 use super::local_system::host_context;
@@ -142,7 +142,7 @@ pub(super) struct SetupArgs {
 }
 
 /// Makes the local node's data directory the default for all `potluck node` commands, except those that create a node.
-pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
+pub(super) fn with_local_node_default(command: clap::Command) -> clap::Command {
     match default_data_dir() {
         Some(data_dir) => {
             // The path is leaked, because clap keeps its defaults for the life of the process.
@@ -267,24 +267,24 @@ async fn finish_setup(
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = &outcome.join.vault;
-    let is_recovery = outcome.recovers;
+    let is_recovery = outcome.is_recovery;
     let mut exit_code = ExitCode::Success;
     if waits_for_first_friend(vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
     } else if first_run == FirstRun::Wait
         && !is_recovery
-        && let Some(profile) = &outcome.joined.profile
+        && let Some(profile) = &outcome.join_outcome.profile
     {
         exit_code = run_first_backup(screen, profile).await?;
     }
 
     print_summary(screen, outcome)?;
-    print_advice(screen, &outcome.joined);
+    print_advice(screen, &outcome.join_outcome);
     if !matches!(exit_code, ExitCode::Success | ExitCode::LeftOut) {
         screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
     // This report exists if the setup has revoked a stolen computer.
-    if let Some(lockout_report) = &outcome.locked_out {
+    if let Some(lockout_report) = &outcome.lockout_report {
         exit_code = exit_code.max(print_lockout(screen, vault, lockout_report)?);
     }
     if is_recovery && first_run == FirstRun::Wait {
@@ -306,7 +306,8 @@ fn print_advice(screen: &Screen, join_outcome: &JoinOutcome) {
     if let Some(advice) = crate::os::lacks_disk_access() {
         screen.warn(advice);
     }
-    let could_be_second_public_node = join_outcome.about.as_ref().is_some_and(setup::could_add_second_entry);
+    let could_be_second_public_node =
+        join_outcome.node_info.as_ref().is_some_and(setup::could_become_second_public_node);
     if could_be_second_public_node {
         screen.note(
 "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
@@ -378,7 +379,7 @@ fn status_page_url(node_info: &NodeInfo) -> Option<String> {
 fn print_summary(screen: &Screen, outcome: &SetupOutcome<'_>) -> anyhow::Result<()> {
     let vault = &outcome.join.vault;
     let has_passphrase = vault.needs_passphrase()? == Some(true);
-    let summary = SetupSummary { outcome, vault, node_info: outcome.joined.about.as_ref(), has_passphrase };
+    let summary = SetupSummary { outcome, vault, node_info: outcome.join_outcome.node_info.as_ref(), has_passphrase };
     if screen.json {
         return Ok(screen.object(&summary.to_json()?)?);
     }
@@ -435,7 +436,7 @@ impl SetupSummary<'_> {
 
     /// Returns the time of day of the nightly backup, or `None` if there is no such backup.
     fn backup_time(&self) -> Option<String> {
-        let JoinOutcome { profile, settings, .. } = &self.outcome.joined;
+        let JoinOutcome { profile, settings, .. } = &self.outcome.join_outcome;
         let (hour, minute) = settings.time;
         profile.is_some().then(|| format!("{hour:02}:{minute:02}"))
     }
@@ -463,7 +464,7 @@ impl SetupSummary<'_> {
     fn describe_schedule(&self) -> String {
         let Some(time) = self.backup_time() else { return "none at night".into() };
         let folders = Vec::from_iter(self.outcome.join_options.folders.iter().map(|path| human::path(path))).join(", ");
-        let interval = self.outcome.joined.settings.every;
+        let interval = self.outcome.join_outcome.settings.every;
         if interval == AgentSettings::default().every {
             format!("{folders}, every night at {time}")
         } else {
@@ -472,7 +473,7 @@ impl SetupSummary<'_> {
     }
 
     fn describe_retention(&self) -> anyhow::Result<&'static str> {
-        let is_retention_enabled = self.outcome.joined.settings.thin;
+        let is_retention_enabled = self.outcome.join_outcome.settings.thin;
         Ok(if self.has_passphrase {
             "all stay, as the night's key may not delete"
         } else if !self.vault.can_prune_unattended()? {

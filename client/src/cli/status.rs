@@ -55,7 +55,7 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
     let query_result = if let Some(data) = args.source.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        status = local_status(context, &context.folder()?).await;
+        status = local_status(context, &context.vault_folder()?).await;
         status.local.has_queried_cluster = true;
         query_cluster(context, context.open(), &mut status).await
     };
@@ -86,7 +86,7 @@ fn status_json(status: &HealthStatus, agent: Option<&AgentReport>, error: Option
     let mut object = json!(status);
     object["agent"] = json!(agent.map(AgentReport::to_json));
     object["gateway"] = json!(status.vault.as_ref().and_then(GatewayStatus::of));
-    object["copies"] = json!(status.vault.as_ref().map(|vault| copies::objects(vault, status.now_ms)));
+    object["copies"] = json!(status.vault.as_ref().map(|vault| copies::status_json(vault, status.now_ms)));
     object["moved_aside"] = json!(status.vault.as_ref().map(displaced::objects));
     object["error"] = json!(error);
     object
@@ -99,14 +99,18 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     let activity = AgentReport::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
     status.local.hold_reason = activity.waits_for;
     status.local.is_working = activity.working;
-    let pending_uploads = super::mount::staged::waits(context.screen, vault).await;
+    let pending_uploads = super::mount::staged::pending_upload_lines(context.screen, vault).await;
     status.is_staging_stuck = pending_uploads.iter().any(|(_, is_stuck)| *is_stuck);
     status.pending_vault_work = pending_uploads.into_iter().map(|(description, _)| description).collect();
     status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|gateway| gateway.is_down());
     status.applies_retention = agent_applies_retention(vault);
-    status.scheduled =
-        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_vault_work)
-            .await;
+    status.scheduled = scheduled::scheduled_backups(
+        vault,
+        &context.environment,
+        super::profile::validation_error,
+        &mut status.pending_vault_work,
+    )
+    .await;
     status.vault = Some(vault.clone());
     status
 }
@@ -132,11 +136,11 @@ async fn query_cluster(
 
 /// Collects the status for the agent, without prompting. If a part cannot be determined, the verdict says so.
 /// `theft_search_timeout` limits the search for signs of a theft.
-pub(super) async fn unattended(
+pub(super) async fn unattended_status(
     context: &CommandContext<'_>,
     theft_search_timeout: Option<Duration>,
 ) -> anyhow::Result<HealthStatus> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let mut status = local_status(context, &vault).await;
     status.theft_search_timeout = theft_search_timeout;
     status.local.has_queried_cluster = !nightly::lacks_key(&vault);
@@ -168,7 +172,7 @@ fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
         table.labelled_row("gateway", gateway.text());
     }
     let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
-    for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
+    for line in status.vault.iter().flat_map(|vault| copies::status_lines(vault, backup_ms, status.now_ms)) {
         table.labelled_row("copy", line);
     }
     displaced::add_to(status, &mut table);
@@ -347,7 +351,7 @@ fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReport
 fn add_durability(table: &mut Table, reports: &NodeReports) {
     let estimate = &reports.durability;
     // The cap keeps an estimate from being rounded up to 100 %.
-    let availability = human::percent(estimate.readable.min(0.9999));
+    let availability = human::percent(estimate.availability.min(0.9999));
     let loss_chance = human::chance(estimate.yearly_loss);
     table.labelled_row(
         "usual odds",
@@ -375,13 +379,13 @@ fn shares_table(status: &HealthStatus) -> Option<Table> {
         return None;
     }
     let own_account = status.account();
-    accounts.sort_by_key(|account| (Some(*account) != own_account, Reverse(account.taken_bytes)));
+    accounts.sort_by_key(|account| (Some(*account) != own_account, Reverse(account.stored_bytes)));
     let right_aligned_columns = [1, 2, 3, 4];
     let mut table = Table::new(0, &right_aligned_columns);
     table.header(&["member", "gives", "takes", "share", "allowed now"]);
     for account in accounts.iter().take(MAX_SHOWN_ACCOUNTS) {
         let name = human::name(account.name.as_bytes()) + if Some(*account) == own_account { " (you)" } else { "" };
-        let sizes = [Some(account.given_bytes), Some(account.taken_bytes), account.share_bytes];
+        let sizes = [Some(account.offered_bytes), Some(account.stored_bytes), account.share_bytes];
         let sizes = sizes.map(|bytes| bytes.map(human::size).unwrap_or_default());
         let allowed = account.allowed_bytes.map_or("no limit".into(), human::size);
         table.row([name].into_iter().chain(sizes).chain([allowed]).map(Cell::from));

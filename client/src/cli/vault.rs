@@ -41,7 +41,7 @@ use zeroize::Zeroizing;
 
 use self::contents::VaultContents;
 pub(super) use self::recover::{print_lockout, theft_advice};
-use self::redundancy::{planner_for, scheme_object, scheme_text, warn_of_no_parity};
+use self::redundancy::{planner_for, scheme_json, scheme_text, warn_of_no_parity};
 use super::context::CommandContext;
 use super::failure::{KeyError, UsageError};
 use super::maintenance::recode;
@@ -268,7 +268,7 @@ async fn create(context: &CommandContext<'_>, args: CreateArgs) -> anyhow::Resul
             "cluster": session.cluster_id().to_string(),
             "folder": session.folder().path().to_string_lossy(),
         });
-        object["scheme"] = scheme_object(scheme, &planner_for(&session));
+        object["scheme"] = scheme_json(scheme, &planner_for(&session));
         if args.sheet.is_none() {
             object["recovery_sheet"] = sheet.to_string().into();
         }
@@ -354,7 +354,10 @@ async fn join(context: &CommandContext<'_>, args: VaultJoinArgs) -> anyhow::Resu
     };
     // A guest device cannot change live files, so it could never upload the pending changes of a mount here.
     let is_guest = token.cert.guest_number().is_some();
-    if is_guest && folder.is_set_up() && !super::mount::staged::waits(context.screen, &folder).await.is_empty() {
+    if is_guest
+        && folder.is_set_up()
+        && !super::mount::staged::pending_upload_lines(context.screen, &folder).await.is_empty()
+    {
         let why = "changes of a mount wait in this vault's folder, and this token may not upload them: ask for one with \
                    '--may everything', or choose another --name. Nothing was changed";
         return Err(UsageError(why.into()).into());
@@ -372,8 +375,8 @@ async fn join(context: &CommandContext<'_>, args: VaultJoinArgs) -> anyhow::Resu
     };
     let (session, joined) = waiting(context.screen, "a node to show the vault", joining).await?;
     // Warn about, or upload, the changes that mounts have left on this computer.
-    super::mount::staged::tell_of_inherited(context.screen, session.folder()).await;
-    super::mount::staged::rescue_stranded(context, &session).await;
+    super::mount::staged::warn_after_key_change(context.screen, session.folder()).await;
+    super::mount::staged::rescue_stranded_changes(context, &session).await;
     print_vault_summary(context, &session, &joined.state).await?;
     session.close().await;
     Ok(ExitCode::Success)
@@ -386,12 +389,12 @@ async fn print_vault_summary(context: &CommandContext<'_>, session: &Session, st
     let role = device::role_name(session.rights());
     let contents = VaultContents::of(context, session, state).await?;
     if screen.json {
-        let mut value = contents.object();
+        let mut value = contents.to_json();
         value["name"] = name.into();
         value["may"] = role.into();
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
-        value["scheme"] = scheme_object(session.scheme(), &planner_for(session));
+        value["scheme"] = scheme_json(session.scheme(), &planner_for(session));
         screen.object(&value)?;
     } else {
         screen.remark(format!(
@@ -408,7 +411,7 @@ async fn print_vault_summary(context: &CommandContext<'_>, session: &Session, st
                 "New data is coded {scheme}, as its newest data is: 'potluck vault scheme' shows and changes that."
             ))?;
         }
-        screen.remark(format!("Next: {}", contents.advice().unwrap_or("potluck ls, or potluck snapshots")))?;
+        screen.remark(format!("Next: {}", contents.fetch_command().unwrap_or("potluck ls, or potluck snapshots")))?;
     }
     context.warn_if_ended(session);
     for warning in staleness_warnings(state) {
@@ -448,7 +451,7 @@ async fn change_passphrase(context: &CommandContext<'_>, args: PassphraseArgs) -
 async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let must_be_newest = false;
-    let state = context.state(&session, must_be_newest).await?;
+    let state = context.read_state_checked(&session, must_be_newest).await?;
     let screen = context.screen;
     let name = session.folder().name().to_string();
     if screen.json {

@@ -42,7 +42,7 @@ pub(super) struct DashboardData {
 
 impl PanelSource {
     /// Returns the panels for the last `seconds`, or for less if the data begins later. This blocks.
-    pub(super) fn board(&self, seconds: u64) -> anyhow::Result<DashboardData> {
+    pub(super) fn query_panels(&self, seconds: u64) -> anyhow::Result<DashboardData> {
         let period = self.trim_to_data(Period::until(crate::system::now_ms() / 1000, seconds))?;
         let scrape = self.scrape_interval()?;
         // A rate needs two samples, and must not skip any between two steps.

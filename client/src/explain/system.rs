@@ -73,7 +73,7 @@ impl Explain for SystemError {
             Self::VaultOfOtherCluster(_) => {
                 usage.plain(IN_OTHER_CLUSTER).advice(": name a new one with --vault. Nothing was changed")
             }
-            Self::Joined => usage.plain(ALREADY_JOINED).advice(": 'potluck join' changes its settings"),
+            Self::AlreadyJoined => usage.plain(ALREADY_JOINED).advice(": 'potluck join' changes its settings"),
             Self::OtherNode(_) => fault.plain(ALREADY_JOINED).advice(": run 'potluck leave' before you make another"),
             Self::NotInvited => usage.plain(NEEDS_INVITATION).advice(
                 ": give the token that a member has made for you with 'potluck invite'. Another computer of yours \

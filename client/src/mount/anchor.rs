@@ -22,8 +22,9 @@ pub(super) fn staging_root(vault: &Path) -> Result<PathBuf, MountError> {
     let folder = vault.join(STAGING);
     let marker = vault.join(MARKER);
     // `remove` is the file that the user must delete to go on without the disk.
-    let absent =
-        |remove| Err(MountError::Absent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove });
+    let absent = |remove| {
+        Err(MountError::StagingDiskAbsent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove })
+    };
     if folder.try_exists().map_err(MountError::at(&folder))? {
         if marker.exists() && !folder.join(ANCHOR).try_exists().map_err(MountError::at(&folder))? {
             return absent(marker);

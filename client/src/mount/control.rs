@@ -53,14 +53,17 @@ pub(crate) struct StagingReport {
     /// The process that holds the folder.
     pub(crate) pid: Option<u32>,
     /// The path at which these changes are currently mounted, if they are.
-    pub(crate) mounted: Option<OsString>,
+    #[serde(rename = "mounted")]
+    pub(crate) mountpoint: Option<OsString>,
     /// The changes that are not committed yet.
     pub(crate) waiting: PendingChanges,
     /// The number of bytes that were just dropped from the journal, because a crash had left them incomplete.
-    pub(crate) torn: u64,
+    #[serde(rename = "torn")]
+    pub(crate) torn_bytes: u64,
     /// Why the process cannot reach the cluster, if it cannot.
     #[serde(default)]
-    pub(crate) offline: Option<String>,
+    #[serde(rename = "offline")]
+    pub(crate) offline_reason: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]

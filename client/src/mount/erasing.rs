@@ -19,7 +19,7 @@ use super::erase_protocol::{EraseReply, EraseRequest, Removal, call};
 use super::error::MountError;
 use super::events::EVENTS_LIMIT;
 use super::server::StagingServer;
-use super::staging_folder::{Claim, StagingFolder};
+use super::staging_folder::{RequestOutcome, StagingFolder};
 
 /// How many attempts are made to reach a staging. The process that holds it may be about to exit.
 const MAX_ATTEMPTS: usize = 3;
@@ -44,11 +44,11 @@ enum Holder {
 async fn reach(staging_folder: &StagingFolder, request: &EraseRequest) -> Result<Holder, MountError> {
     let mut pid = 0;
     for _ in 0..MAX_ATTEMPTS {
-        match staging_folder.claim(ControlRequest::Status, |_| {}).await? {
-            Claim::Held(staging) => return Ok(Holder::ThisProcess(staging)),
-            Claim::Answered(report) => pid = report.pid.unwrap_or_default(),
+        match staging_folder.request_or_lock(ControlRequest::Status, |_| {}).await? {
+            RequestOutcome::Locked(staging) => return Ok(Holder::ThisProcess(staging)),
+            RequestOutcome::Answered(report) => pid = report.pid.unwrap_or_default(),
         }
-        if let Ok(mut connection) = ControlConnection::connect(staging_folder.folder()).await
+        if let Ok(mut connection) = ControlConnection::connect(staging_folder.path()).await
             && connection.send(&ControlRequest::Erase).await.is_ok()
             && let Ok(reply) = call(&mut connection, request).await
         {
@@ -56,7 +56,7 @@ async fn reach(staging_folder: &StagingFolder, request: &EraseRequest) -> Result
         }
     }
     // A mount of an earlier version does not support the request.
-    Err(MountError::Served(staging_folder.mountpoint().into(), pid))
+    Err(MountError::AlreadyMounted(staging_folder.mountpoint().into(), pid))
 }
 
 /// Lists the staging folders of the session's vault.
@@ -99,7 +99,7 @@ impl PausedStagings {
         let remove = async |(staging_folder, holder): (StagingFolder, Holder)| {
             let removal = match holder {
                 Holder::Process(connection, _) => {
-                    remove_through(connection, path).await.map_err(MountError::at(staging_folder.folder()))
+                    remove_through(connection, path).await.map_err(MountError::at(staging_folder.path()))
                 }
                 Holder::ThisProcess(staging) => {
                     Box::pin(remove_from_leftover(session, &staging_folder, *staging, path)).await
@@ -117,8 +117,8 @@ impl PausedStagings {
 human::path(staging_folder.mountpoint())
 ));
             }
-            if staging_folder.remains_warning().is_some() {
-                let folder = human::path(staging_folder.folder());
+            if staging_folder.corrupt_journal_warning().is_some() {
+                let folder = human::path(staging_folder.path());
                 erased.warnings.push(format!("Its bytes may also be in {folder}/*.kept, which only you may remove."));
             }
         }
@@ -161,7 +161,7 @@ async fn remove_from_leftover(
     )
     .await?;
     let removed = server.volume().remove_erased(path).await;
-    removed.map_err(|error| MountError::Io(staging_folder.folder().into(), io::Error::other(error)))?;
+    removed.map_err(|error| MountError::Io(staging_folder.path().into(), io::Error::other(error)))?;
     let uploaded = server.drain(UploadScope::All, &mut events, &mut ignore_event).await;
     let upload_failure = uploaded.as_ref().err().map(ToString::to_string);
     // Any remaining changes stay staged, and the caller's warning says so.

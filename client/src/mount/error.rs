@@ -41,13 +41,13 @@ pub enum MountError {
     CannotUnmount(PathBuf, String),
     /// The process with this ID still serves the mountpoint.
     #[error("process {} still serves a mount at {}: end it with 'potluck umount'", .1, human::path(.0))]
-    Served(PathBuf, u32),
+    AlreadyMounted(PathBuf, u32),
     /// A process holds the staging folder of this mountpoint and does not answer.
     #[error("the process that has the changes made in {} does not answer: is it suspended?", human::path(.0))]
     Unresponsive(PathBuf),
     /// This staging folder was moved here from another vault.
     #[error("{} holds changes to another vault: move it into that vault's folder", human::path(.0))]
-    Foreign(PathBuf),
+    OtherVault(PathBuf),
     /// The folder of all stagings is on a disk that is not connected.
     #[error(
         "the staging folder {}{} is not there, and may hold changes that the cluster lacks: connect and mount its \
@@ -56,7 +56,7 @@ pub enum MountError {
         target.as_ref().map(|target| format!(", a link to {},", human::path(target))).unwrap_or_default(),
         human::path(remove)
     )]
-    Absent {
+    StagingDiskAbsent {
         /// Its path in the vault's local folder.
         folder: PathBuf,
         /// Its target, if it is a symlink.
@@ -66,7 +66,7 @@ pub enum MountError {
     },
     /// A staging that was to be deleted contains the preserved segments of a corrupt journal.
     #[error("nothing was deleted, because {0}")]
-    Remains(String),
+    CorruptJournalKept(String),
     /// A file in or near the staging folder cannot be used.
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
@@ -90,7 +90,7 @@ pub enum MountError {
     Terminated,
     /// A new mount at the same mountpoint has taken over the upload.
     #[error("a new mount has taken over")]
-    Yielded,
+    Superseded,
     /// Some changes have not been uploaded.
     #[error(
         "{why}. This machine keeps {what} made in {}: 'potluck mount --flush' uploads what is left, and so does any mount",
@@ -120,14 +120,15 @@ impl MountError {
     #[must_use]
     pub(crate) fn exit(&self) -> ExitCode {
         match self {
-            Self::Mountpoint { .. } | Self::Remains(_) => ExitCode::Usage,
-            Self::Absent { .. } => ExitCode::Missing,
+            Self::Mountpoint { .. } | Self::CorruptJournalKept(_) => ExitCode::Usage,
+            Self::StagingDiskAbsent { .. } => ExitCode::Missing,
             Self::Terminated => ExitCode::Unavailable,
             Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => ExitCode::Damaged,
-            Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => ExitCode::Damaged,
-            Self::Served(..) | Self::Unresponsive(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => {
-                ExitCode::Busy
-            }
+            Self::OtherVault(_) | Self::Staging(StagingError::Damaged { .. }) => ExitCode::Damaged,
+            Self::AlreadyMounted(..)
+            | Self::Unresponsive(_)
+            | Self::Superseded
+            | Self::Staging(StagingError::Busy(_)) => ExitCode::Busy,
             Self::Interrupted => ExitCode::Interrupted,
             Self::Session(error) => error.exit(),
             Self::Upload(

@@ -21,11 +21,11 @@ pub enum MountEvent {
     /// An earlier mount at this path has left changes, which are now being uploaded.
     Resumed(PathBuf, PendingChanges),
     /// A staging folder has been opened. A crash had left this many incomplete bytes in its journal, usually 0.
-    Torn(StagingFolder, u64),
+    StagingOpened(StagingFolder, u64),
     /// The changes of another mount cannot be uploaded yet, for this reason.
-    Stuck(String),
+    LeftoverUploadFailed(String),
     /// The read cache cannot be opened, for this reason. The mount works without it.
-    Uncached(String),
+    CacheUnavailable(String),
     /// The mount is ready.
     Mounted,
     /// An event from the mount's file system, about a file or an upload.

@@ -105,7 +105,7 @@ pub(crate) struct Mountpoint {
 
 impl Mountpoint {
     /// Resolves the path that the user gave.
-    pub(crate) fn named(named: &Path) -> Result<Self, MountError> {
+    pub(crate) fn resolve(named: &Path) -> Result<Self, MountError> {
         let absolute_path = std::path::absolute(named);
         let absolute_path =
             absolute_path.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;

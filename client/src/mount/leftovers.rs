@@ -25,7 +25,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Makes one attempt to upload the changes in `scope` from `staging`, the opened journal of `staging_folder`. A new
-/// mount may take over ([`MountError::Yielded`]).
+/// mount may take over ([`MountError::Superseded`]).
 pub(crate) async fn upload(
     session: &Session,
     staging_folder: &StagingFolder,
@@ -36,7 +36,7 @@ pub(crate) async fn upload(
     let state = session.state().await?;
     let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
     if let Err(error) = session.offline().reopen_cache() {
-        notify(MountEvent::Uncached(error.to_string()));
+        notify(MountEvent::CacheUnavailable(error.to_string()));
     }
     let server = StagingServer::start(
         (session, &state),
@@ -63,14 +63,14 @@ pub(crate) async fn upload_to_successor(
     mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
     if !staging_folder.is_for(old.vault_id()) {
-        return Err(MountError::Foreign(staging_folder.folder().into()));
+        return Err(MountError::OtherVault(staging_folder.path().into()));
     }
-    if let Some(warning) = staging_folder.remains_warning() {
+    if let Some(warning) = staging_folder.corrupt_journal_warning() {
         // `Remote` is the only error that carries a free message with an exit code.
         return Err(MountError::Remote(warning, ExitCode::Damaged.number()));
     }
     if let Err(error) = old.offline().reopen_cache() {
-        notify(MountEvent::Uncached(error.to_string()));
+        notify(MountEvent::CacheUnavailable(error.to_string()));
     }
     let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
     let migration = Takeover::open(old, staging).await?;
@@ -97,7 +97,7 @@ pub(super) async fn upload_all(session: Session, event_sender: mpsc::Sender<Moun
             return;
         }
         for error in &failures {
-            notify(MountEvent::Stuck(error.to_string()));
+            notify(MountEvent::LeftoverUploadFailed(error.to_string()));
         }
         session.cluster().back_off(retry_delay).await;
         retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
@@ -113,8 +113,8 @@ async fn upload_each_once(session: &Session, notify: impl Fn(MountEvent) + Copy)
     let mut failures = Vec::new();
     for staging_folder in staging_folders {
         match upload_or_remove(session, &staging_folder, notify).await {
-            // After `Yielded`, a new mount has the folder and uploads it.
-            Ok(()) | Err(MountError::Yielded) => {}
+            // After `Superseded`, a new mount has the folder and uploads it.
+            Ok(()) | Err(MountError::Superseded) => {}
             Err(error) => failures.push(error),
         }
     }
@@ -132,11 +132,11 @@ async fn upload_or_remove(
         return upload(session, staging_folder, staging, UploadScope::All, notify).await;
     }
     // Report any bytes at the journal's end that a crash has left incomplete.
-    notify(MountEvent::Torn(staging_folder.clone(), staging.torn_bytes()));
+    notify(MountEvent::StagingOpened(staging_folder.clone(), staging.torn_bytes()));
     // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount` looks for it.
     let is_mounted = mount_table::all().iter().any(|mount| mount.path == staging_folder.mountpoint());
     // Also keep the segments of a corrupt journal, which only the user may remove.
-    if is_mounted || staging_folder.remains_warning().is_some() {
+    if is_mounted || staging_folder.corrupt_journal_warning().is_some() {
         return Ok(());
     }
     staging_folder.discard(staging).await

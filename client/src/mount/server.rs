@@ -52,7 +52,7 @@ impl From<&Result<(), MountError>> for CallResult {
     fn from(result: &Result<(), MountError>) -> Self {
         match result {
             Ok(()) => Self::Succeeded,
-            Err(MountError::Yielded) => Self::Retry,
+            Err(MountError::Superseded) => Self::Retry,
             Err(error) => Self::Failed { message: error.to_string(), exit_code: error.exit_code() },
         }
     }
@@ -93,10 +93,10 @@ impl StagingServer {
         notify: &mut impl FnMut(MountEvent),
     ) -> Result<Self, MountError> {
         if !staging_folder.is_for(session.vault_id()) {
-            return Err(MountError::Foreign(staging_folder.folder().into()));
+            return Err(MountError::OtherVault(staging_folder.path().into()));
         }
         // Report any bytes at the journal's end that a crash has left incomplete.
-        notify(MountEvent::Torn(staging_folder.clone(), staging.torn_bytes()));
+        notify(MountEvent::StagingOpened(staging_folder.clone(), staging.torn_bytes()));
         let waiting = staging.pending_changes();
         if waiting.changes > 0 {
             notify(MountEvent::Resumed(staging_folder.mountpoint().into(), waiting));
@@ -137,7 +137,7 @@ impl StagingServer {
         let result = loop {
             tokio::select! {
                 result = &mut upload => break result,
-                () = yield_requested.notified() => break Err(MountError::Yielded),
+                () = yield_requested.notified() => break Err(MountError::Superseded),
                 () = sleep(REPORT_INTERVAL) => notify(MountEvent::Progress(volume.pending_changes())),
                 Some(event) = events.recv() => forward_file_event(event, notify),
             }
@@ -157,10 +157,10 @@ impl StagingServer {
         let result = if self.shared.volume.pending_changes().changes == 0 {
             Ok(())
         } else if let Err(error) = sync_result {
-            Err(MountError::Io(self.shared.staging_folder.folder().into(), error))
+            Err(MountError::Io(self.shared.staging_folder.path().into(), error))
         } else {
             Err(match upload_result {
-                Err(MountError::Yielded) => MountError::Yielded,
+                Err(MountError::Superseded) => MountError::Superseded,
                 Err(error) => self.shared.not_uploaded_error(error),
                 Ok(()) => self.shared.not_uploaded_error(MountError::Terminated),
             })
@@ -275,10 +275,16 @@ impl ServerState {
     }
 
     fn report(&self) -> ControlReply {
-        let mounted = self.kernel_mount().and_then(|kernel_mount| kernel_mount.path()).map(Into::into);
+        let mountpoint = self.kernel_mount().and_then(|kernel_mount| kernel_mount.path()).map(Into::into);
         let waiting = self.volume.pending_changes();
-        let offline = self.volume.offline_reason();
-        ControlReply::Report(StagingReport { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
+        let offline_reason = self.volume.offline_reason();
+        ControlReply::Report(StagingReport {
+            pid: Some(std::process::id()),
+            mountpoint,
+            waiting,
+            torn_bytes: 0,
+            offline_reason,
+        })
     }
 
     /// Uploads the changes in `scope` for a caller. If the server finishes first, its result is returned.

@@ -46,16 +46,16 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The staging folder of one mountpoint.
 #[derive(Debug, Clone)]
 pub struct StagingFolder {
-    folder: PathBuf,
+    path: PathBuf,
     mountpoint: PathBuf,
 }
 
 /// The result of a request to a staging folder.
-pub(crate) enum Claim {
+pub(crate) enum RequestOutcome {
     /// The process that holds the folder has executed the request. This is its last report.
     Answered(StagingReport),
     /// No process held the folder, and the caller holds it now.
-    Held(Box<Staging>),
+    Locked(Box<Staging>),
 }
 
 impl StagingFolder {
@@ -63,7 +63,7 @@ impl StagingFolder {
     #[must_use]
     pub(crate) fn of(vault: &VaultFolder, mountpoint: &Path) -> Self {
         let hash = blake3::hash(mountpoint.as_os_str().as_bytes()).to_hex();
-        Self { folder: vault.path().join(STAGING).join(&hash[..NAME_LEN]), mountpoint: mountpoint.into() }
+        Self { path: vault.path().join(STAGING).join(&hash[..NAME_LEN]), mountpoint: mountpoint.into() }
     }
 
     /// Lists the existing staging folders, sorted by mountpoint.
@@ -75,10 +75,8 @@ impl StagingFolder {
         };
         let is_hash = |name: &[u8]| name.len() == NAME_LEN && name.iter().all(u8::is_ascii_hexdigit);
         let folders = entries.iter().filter(|entry| is_hash(entry.file_name().as_bytes())).map(fs::DirEntry::path);
-        let from_path = |folder: PathBuf| Self {
-            mountpoint: read_label(&folder).map_or(folder.clone(), |label| label.mountpoint),
-            folder,
-        };
+        let from_path =
+            |path: PathBuf| Self { mountpoint: read_label(&path).map_or(path.clone(), |label| label.mountpoint), path };
         let mut staging_folders: Vec<Self> = folders.map(from_path).collect();
         staging_folders.sort_by(|left, right| left.mountpoint.cmp(&right.mountpoint));
         Ok(staging_folders)
@@ -86,8 +84,8 @@ impl StagingFolder {
 
     /// Returns the path of the staging folder.
     #[must_use]
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the mountpoint or, if that is unknown, the path of the staging folder.
@@ -99,19 +97,19 @@ impl StagingFolder {
     /// Whether the changes are for this vault. A folder without a label matches any vault.
     #[must_use]
     pub(crate) fn is_for(&self, vault: VaultId) -> bool {
-        read_label(&self.folder).is_none_or(|label| label.vault == vault)
+        read_label(&self.path).is_none_or(|label| label.vault == vault)
     }
 
     /// Locks all staging folders of a vault that is about to be deleted, so that they cannot upload into it again.
     /// Fails if one belongs to a running mount, or has the remains of a corrupt journal.
-    pub(crate) async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
+    pub(crate) async fn lock_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
         let mut locked_folders = Vec::new();
         for staging_folder in
             Self::all(session.folder())?.into_iter().filter(|staging_folder| staging_folder.is_for(session.vault_id()))
         {
-            let staging = staging_folder.take().await?;
-            if let Some(warning) = staging_folder.remains_warning() {
-                return Err(MountError::Remains(warning));
+            let staging = staging_folder.lock().await?;
+            if let Some(warning) = staging_folder.corrupt_journal_warning() {
+                return Err(MountError::CorruptJournalKept(warning));
             }
             locked_folders.push((staging_folder, staging));
         }
@@ -120,23 +118,23 @@ impl StagingFolder {
 
     /// Returns a warning if the folder has preserved segments of a corrupt journal. Only the user may remove them.
     #[must_use]
-    pub(crate) fn remains_warning(&self) -> Option<String> {
-        let mut entries = fs::read_dir(&self.folder).ok()?.flatten();
+    pub(crate) fn corrupt_journal_warning(&self) -> Option<String> {
+        let mut entries = fs::read_dir(&self.path).ok()?.flatten();
         entries.any(|entry| entry.file_name().as_bytes().ends_with(b".kept")).then(|| {
             format!(
                 "some writes to {} were lost to a crash or a damaged disk. Their raw data is in {}/*.kept: search those \
                  files if you miss something, then remove them",
-                human::path(&self.mountpoint), human::path(&self.folder))
+                human::path(&self.mountpoint), human::path(&self.path))
         })
     }
 
     /// Returns the state of the folder, including its pending changes.
     pub(crate) async fn report(&self) -> Result<StagingReport, MountError> {
-        Ok(match self.claim(ControlRequest::Status, |_| {}).await? {
-            Claim::Answered(report) => report,
-            Claim::Held(staging) => StagingReport {
+        Ok(match self.request_or_lock(ControlRequest::Status, |_| {}).await? {
+            RequestOutcome::Answered(report) => report,
+            RequestOutcome::Locked(staging) => StagingReport {
                 waiting: staging.pending_changes(),
-                torn: staging.torn_bytes(),
+                torn_bytes: staging.torn_bytes(),
                 ..StagingReport::default()
             },
         })
@@ -144,20 +142,20 @@ impl StagingFolder {
 
     /// Sends a request to the process that holds the folder, and passes its reports to `on_report`. If there is no such
     /// process, or if it dies meanwhile, this takes the lock instead.
-    pub(crate) async fn claim(
+    pub(crate) async fn request_or_lock(
         &self,
         request: ControlRequest,
         mut on_report: impl FnMut(&StagingReport),
-    ) -> Result<Claim, MountError> {
+    ) -> Result<RequestOutcome, MountError> {
         let mut deadline = None;
         loop {
-            if let Some(report) = self.ask(request, &mut on_report).await? {
-                return Ok(Claim::Answered(report));
+            if let Some(report) = self.request_if_held(request, &mut on_report).await? {
+                return Ok(RequestOutcome::Answered(report));
             }
             let staging_folder = self.clone();
             match run_on_new_thread(move || staging_folder.open()).await? {
                 Err(MountError::Staging(StagingError::Busy(_))) => sleep(LOCK_POLL_INTERVAL).await,
-                opened => return opened.map(|staging| Claim::Held(Box::new(staging))),
+                opened => return opened.map(|staging| RequestOutcome::Locked(Box::new(staging))),
             }
             if Instant::now() > *deadline.get_or_insert(Instant::now() + STARTUP_TIMEOUT) {
                 return Err(MountError::Unresponsive(self.mountpoint.clone()));
@@ -165,20 +163,18 @@ impl StagingFolder {
         }
     }
 
-    /// Like [`Self::claim`], but returns `None` instead of taking the lock.
-    pub(crate) async fn ask(
+    /// Like [`Self::request_or_lock`], but returns `None` instead of taking the lock.
+    pub(crate) async fn request_if_held(
         &self,
         request: ControlRequest,
         mut on_report: impl FnMut(&StagingReport),
     ) -> Result<Option<StagingReport>, MountError> {
-        let Ok(mut connection) = ControlConnection::connect(&self.folder).await else { return Ok(None) };
+        let Ok(mut connection) = ControlConnection::connect(&self.path).await else { return Ok(None) };
         match exchange(&mut connection, request, &mut on_report).await {
             Ok(Ok(last_report)) => Ok(last_report),
             Ok(Err(failure)) => Err(failure),
             Err(error) if error.kind() == ErrorKind::TimedOut => Err(MountError::Unresponsive(self.mountpoint.clone())),
-            Err(error) if error.kind() == ErrorKind::InvalidData => {
-                Err(MountError::Io(self.folder.join(SOCKET), error))
-            }
+            Err(error) if error.kind() == ErrorKind::InvalidData => Err(MountError::Io(self.path.join(SOCKET), error)),
             // The process has exited meanwhile.
             Err(_) => Ok(None),
         }
@@ -187,31 +183,33 @@ impl StagingFolder {
     /// Takes the lock, or returns `None` if another process holds it.
     pub(super) async fn try_lock(&self) -> Result<Option<Staging>, MountError> {
         // A status request has no effect on the holder, and only shows that there is one.
-        Ok(match self.claim(ControlRequest::Status, |_| {}).await? {
-            Claim::Held(staging) => Some(*staging),
-            Claim::Answered(_) => None,
+        Ok(match self.request_or_lock(ControlRequest::Status, |_| {}).await? {
+            RequestOutcome::Locked(staging) => Some(*staging),
+            RequestOutcome::Answered(_) => None,
         })
     }
     /// Takes the lock. A process that is only uploading the folder is asked to release it.
-    pub(crate) async fn take(&self) -> Result<Staging, MountError> {
-        match self.claim(ControlRequest::Yield, |_| {}).await? {
-            Claim::Held(staging) => Ok(*staging),
-            Claim::Answered(report) => Err(MountError::Served(self.mountpoint.clone(), report.pid.unwrap_or_default())),
+    pub(crate) async fn lock(&self) -> Result<Staging, MountError> {
+        match self.request_or_lock(ControlRequest::Yield, |_| {}).await? {
+            RequestOutcome::Locked(staging) => Ok(*staging),
+            RequestOutcome::Answered(report) => {
+                Err(MountError::AlreadyMounted(self.mountpoint.clone(), report.pid.unwrap_or_default()))
+            }
         }
     }
 
     /// Takes the lock for a new mount, and writes the folder's label.
     pub(super) async fn lock_for_mount(&self, vault: VaultId) -> Result<Staging, MountError> {
-        let staging = self.take().await?;
+        let staging = self.lock().await?;
         // Only write the label if necessary, so that a full disk does not prevent mounting. Changes to another vault
         // keep their label, so that the mount then refuses them.
-        let needs_label = match read_label(&self.folder) {
+        let needs_label = match read_label(&self.path) {
             Some(label) => label.vault != vault && staging.pending_changes().changes == 0,
             None => true,
         };
         if needs_label {
             let text = [format!("{vault}\n").as_bytes(), self.mountpoint.as_os_str().as_bytes()].concat();
-            durable::replace(&self.folder.join(LABEL), &text).map_err(MountError::at(&self.folder))?;
+            durable::replace(&self.path.join(LABEL), &text).map_err(MountError::at(&self.path))?;
         }
         Ok(staging)
     }
@@ -220,40 +218,40 @@ impl StagingFolder {
     /// it.
     fn open(&self) -> Result<Staging, MountError> {
         // The folder is `VAULT/staging/NAME`.
-        let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
+        let vault = self.path.ancestors().nth(2).unwrap_or(&self.path);
         let parent = anchor::staging_root(vault)?;
         let parent_lock = open_or_create_folder(&parent).map_err(MountError::at(&parent))?;
         anchor::create_if_needed(vault).map_err(MountError::at(&parent))?;
         // The shared lock on the parent keeps `discard` from removing a folder that is about to be locked.
         if let Err(fs::TryLockError::WouldBlock) = parent_lock.try_lock_shared() {
-            return Err(StagingError::Busy(self.folder.clone()).into());
+            return Err(StagingError::Busy(self.path.clone()).into());
         }
-        open_or_create_folder(&self.folder).map_err(MountError::at(&self.folder))?;
-        Ok(Staging::open(&self.folder)?)
+        open_or_create_folder(&self.path).map_err(MountError::at(&self.path))?;
+        Ok(Staging::open(&self.path)?)
     }
 
     /// Creates the folder's socket. The caller must hold the lock.
     pub(super) fn listen(&self) -> Result<UnixListener, MountError> {
-        let path = self.folder.join(SOCKET);
-        control::listen(&self.folder).inspect(|_| inherit_owner(&path)).map_err(MountError::at(&path))
+        let path = self.path.join(SOCKET);
+        control::listen(&self.path).inspect(|_| inherit_owner(&path)).map_err(MountError::at(&path))
     }
 
     /// Removes the folder with all its changes. `_held` proves that the caller holds its lock.
     pub(crate) async fn discard(&self, _held: Staging) -> Result<(), MountError> {
-        let parent = self.folder.with_file_name("");
-        let parent_lock = File::open(parent).map_err(MountError::at(&self.folder))?;
+        let parent = self.path.with_file_name("");
+        let parent_lock = File::open(parent).map_err(MountError::at(&self.path))?;
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while let Err(error) = parent_lock.try_lock() {
             if !matches!(error, fs::TryLockError::WouldBlock) || Instant::now() > deadline {
-                return Err(MountError::Io(self.folder.clone(), error.into()));
+                return Err(MountError::Io(self.path.clone(), error.into()));
             }
             sleep(LOCK_POLL_INTERVAL).await;
         }
-        let discarded = self.folder.with_file_name(DISCARDED);
+        let discarded = self.path.with_file_name(DISCARDED);
         // A crash may have left such a folder. If it cannot be removed, `rename` reports the error.
         let _ = fs::remove_dir_all(&discarded);
-        let moved = fs::rename(&self.folder, &discarded).and_then(|()| parent_lock.sync_all());
-        moved.and_then(|()| fs::remove_dir_all(&discarded)).map_err(MountError::at(&self.folder))
+        let moved = fs::rename(&self.path, &discarded).and_then(|()| parent_lock.sync_all());
+        moved.and_then(|()| fs::remove_dir_all(&discarded)).map_err(MountError::at(&self.path))
     }
 }
 

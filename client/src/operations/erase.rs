@@ -45,7 +45,7 @@ pub(crate) struct EraseOperation<'a> {
     pub(crate) host: Option<String>,
     pub(crate) preview: ErasePreview,
     /// Other paths with the same contents, which stay in the backups.
-    pub(crate) other_places: DuplicatePaths,
+    pub(crate) duplicates: DuplicatePaths,
 }
 
 impl<'a> EraseOperation<'a> {
@@ -63,16 +63,16 @@ impl<'a> EraseOperation<'a> {
             }
             preview
         };
-        let other_places = if preview.is_empty() {
+        let duplicates = if preview.is_empty() {
             DuplicatePaths::default()
         } else {
             Box::pin(erasure.find_duplicates(&preview, session, &state)).await?
         };
-        Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
+        Ok(Self { session, path: path.into(), erasure, host, preview, duplicates })
     }
 
     fn describe_duplicates(&self) -> Vec<String> {
-        let DuplicatePaths { paths, is_complete } = &self.other_places;
+        let DuplicatePaths { paths, is_complete } = &self.duplicates;
         let mut sentences = Vec::new();
         for path in paths {
             sentences.push(format!("The same contents stay in the backups as {}.", human::name(path)));
@@ -97,13 +97,8 @@ impl<'a> EraseOperation<'a> {
 
     /// Describes what `run` would do, for the user to confirm.
     pub(crate) fn describe(&self) -> anyhow::Result<Vec<String>> {
-        let ErasePreview {
-            emptied_count: emptied_backup_count,
-            journal_suffixes: journal_suffixes,
-            in_live_files,
-            bytes,
-            ..
-        } = &self.preview;
+        let ErasePreview { emptied_count: emptied_backup_count, journal_suffixes, in_live_files, bytes, .. } =
+            &self.preview;
         let name = human::name(&self.path);
         let mut sentences = Vec::from_iter(self.describe_affected_backups());
         for alias in self.preview.paths.iter().filter(|path| **path != self.path) {
@@ -210,7 +205,7 @@ impl<'a> EraseOperation<'a> {
         messages.extend(self.describe_duplicates().into_iter().map(Message::plain));
 
         // The search for identical files did not cover what the mounts have uploaded since the plan was made.
-        let has_no_duplicates = self.other_places.is_complete && self.other_places.paths.is_empty();
+        let has_no_duplicates = self.duplicates.is_complete && self.duplicates.paths.is_empty();
         let is_unique = self.host.is_none() && is_gone_everywhere && has_no_duplicates && !stagings.had_changes;
         if is_unique {
             messages.push(Message::details_only("No other file in your backups has just the same contents."));

@@ -62,7 +62,7 @@ impl<'a> ClusterAdmin<'a> {
     /// Connects to the local node. Fails if there is none, or if it is not running.
     pub(crate) fn find(host: HostContext<'a>) -> Result<Self, SystemError> {
         let node = LocalNode::find(host, None)?;
-        let node_info = node.running()?;
+        let node_info = node.require_running()?;
         Ok(Self { table: node_info.member_table().ok_or(SystemError::NoNode)?, node, node_info })
     }
 
@@ -127,7 +127,7 @@ impl<'a> ClusterAdmin<'a> {
     }
 
     fn is_offline(&self, node: &NodeId) -> bool {
-        self.node_info.absent.contains(&node.to_string())
+        self.node_info.absent_nodes.contains(&node.to_string())
     }
 
     /// Returns whether the local node is one of exactly two members.
@@ -137,7 +137,7 @@ impl<'a> ClusterAdmin<'a> {
 
     /// Returns the schemes that the cluster can choose from, starting with the current one.
     pub(crate) fn scheme_choices(&self) -> Result<Vec<SchemeChoice>, SystemError> {
-        let Reply::Choices(choices) = self.node.call(&Request::Choices)? else { return unexpected_reply() };
+        let Reply::SchemeChoices(choices) = self.node.call(&Request::ListSchemes)? else { return unexpected_reply() };
         Ok(choices)
     }
 
@@ -151,17 +151,19 @@ impl<'a> ClusterAdmin<'a> {
 
     /// Applies `decisions`. If the cluster key's `words` are given, they must be correct. The node does not keep them.
     pub(crate) fn apply(&self, decisions: Vec<ClusterDecision>, words: Option<&str>) -> Result<(), SystemError> {
-        self.node.call(&Request::Decide { decisions, key: words.map(parse_cluster_key).transpose()? }).map(drop)
+        self.node.call(&Request::ApplyDecisions { decisions, key: words.map(parse_cluster_key).transpose()? }).map(drop)
     }
 
     /// Uses the cluster key's `words` to give the local node the founder's role.
     pub(crate) fn take_over(&self, words: &str) -> Result<(), SystemError> {
-        self.node.call(&Request::TakeOver { key: parse_cluster_key(words)? }).map(drop)
+        self.node.call(&Request::RestoreClusterKey { key: parse_cluster_key(words)? }).map(drop)
     }
 
     /// Tests whether and how other nodes can reach the local node.
     pub(crate) fn test_reachability(&self) -> Result<ReachabilityReport, SystemError> {
-        let Reply::Examined(report) = self.node.call(&Request::Examine)? else { return unexpected_reply() };
+        let Reply::Reachability(report) = self.node.call(&Request::TestReachability)? else {
+            return unexpected_reply();
+        };
         Ok(report)
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct OfflineNode {
 
 impl<'a> Inviter<'a> {
     pub(crate) fn of(node: &'a LocalNode<'a>) -> Result<Self, SystemError> {
-        Ok(Self { node, node_info: node.running()? })
+        Ok(Self { node, node_info: node.require_running()? })
     }
 
     /// Returns the existing member with this name, if any. An invite under that name adds to that member's nodes and
@@ -51,7 +51,7 @@ impl<'a> Inviter<'a> {
         labels.retain(|node, _| {
             let mut names =
                 table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.names().name(node));
-            names.any(|known| same_name(known, name)) && self.node_info.absent.contains(&node.to_string())
+            names.any(|known| same_name(known, name)) && self.node_info.absent_nodes.contains(&node.to_string())
         });
         labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()
     }
@@ -70,14 +70,16 @@ impl<'a> Inviter<'a> {
     }
 
     /// Creates the invite.
-    pub(crate) fn apply(&self, terms: &InviteTerms) -> Result<CreatedInvite, SystemError> {
+    pub(crate) fn create(&self, terms: &InviteTerms) -> Result<CreatedInvite, SystemError> {
         self.node.invite(terms.clone())
     }
 
     /// Returns the unused invites. If `cancel` holds a name or an id, cancels the matching invites and returns only
     /// those.
     pub(crate) fn pending_invites(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, SystemError> {
-        let Reply::Invites(open) = self.node.call(&Request::Invites { cancel })? else { return unexpected_reply() };
+        let Reply::Invites(open) = self.node.call(&Request::ListOrCancelInvites { cancel })? else {
+            return unexpected_reply();
+        };
         Ok(open)
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct LeaveOperation<'a> {
     host: HostContext<'a>,
     pub(crate) node: LocalNode<'a>,
     /// The node's state, or `None` if this user has no node.
-    pub(crate) about: Option<NodeInfo>,
+    pub(crate) node_info: Option<NodeInfo>,
     /// The local vaults that belong to the node's cluster. Without a node, this is the selected vault, if any.
     pub(crate) vaults: Vec<VaultFolder>,
 }
@@ -75,17 +75,17 @@ impl<'a> LeaveOperation<'a> {
         refuse_sudo()?;
         let node = LocalNode::find(host, data)?;
         // A node that this user has neither named nor set up may belong to another user.
-        let about = if node.is_explicit { node.about()? } else { None };
-        let vaults = vaults(host, about.as_ref())?;
-        if about.is_none() && vaults.is_empty() && !node.is_set_up() {
+        let node_info = if node.is_configured { node.info()? } else { None };
+        let vaults = vaults(host, node_info.as_ref())?;
+        if node_info.is_none() && vaults.is_empty() && !node.is_set_up() {
             return Err(SystemError::NothingSetUp);
         }
-        Ok(Self { host, node, about, vaults })
+        Ok(Self { host, node, node_info, vaults })
     }
 
     /// Cancels an unfinished leave. Returns whether the node was leaving.
     pub(crate) fn cancel(&self) -> Result<bool, SystemError> {
-        let node_info = self.about.as_ref().ok_or(SystemError::NoNode)?;
+        let node_info = self.node_info.as_ref().ok_or(SystemError::NoNode)?;
         self.node.call(&Request::CancelLeave)?;
         Ok(node_info.is_leaving_or_left)
     }
@@ -104,10 +104,11 @@ impl<'a> LeaveOperation<'a> {
             self.host.listener.report(SetupEvent::Preview(format!("Without this machine:\n{consequences}")));
         }
 
-        let drains = !force && self.about.is_some();
+        let drains = !force && self.node_info.is_some();
         if drains {
             self.check_can_drain()?;
-            let is_only_reachable_node = preview.as_ref().is_some_and(|consequences| consequences.loses_way_in);
+            let is_only_reachable_node =
+                preview.as_ref().is_some_and(|consequences| consequences.loses_last_public_node);
             if is_only_reachable_node {
                 return Err(SystemError::CannotLeave(LeaveObstacle::OnlyReachableNode));
             }
@@ -117,8 +118,8 @@ impl<'a> LeaveOperation<'a> {
 
     /// Returns how the cluster would change without the node, if that is running and one of several members.
     fn preview(&self) -> Option<ChangePreview> {
-        let node_info = self.about.as_ref()?;
-        let (_, member_count) = node_info.members?;
+        let node_info = self.node_info.as_ref()?;
+        let (_, member_count) = node_info.member_counts?;
         if node_info.is_leaving_or_left || member_count <= 1 {
             return None;
         }
@@ -128,7 +129,7 @@ impl<'a> LeaveOperation<'a> {
 
     /// Fails with the reason why the node cannot be drained now, if there is one.
     fn check_can_drain(&self) -> Result<(), SystemError> {
-        match self.about.as_ref().and_then(|node_info| self.obstacle(node_info)) {
+        match self.node_info.as_ref().and_then(|node_info| self.obstacle(node_info)) {
             Some(obstacle) => Err(SystemError::CannotLeave(obstacle)),
             None => Ok(()),
         }
@@ -139,7 +140,9 @@ impl<'a> LeaveOperation<'a> {
             return None;
         }
         // Both counts include this node. Only a running node reports them.
-        let Some((reachable_count, member_count)) = node_info.members else { return Some(LeaveObstacle::Stopped) };
+        let Some((reachable_count, member_count)) = node_info.member_counts else {
+            return Some(LeaveObstacle::Stopped);
+        };
         if member_count <= 1 {
             return Some(LeaveObstacle::Alone);
         }
@@ -154,14 +157,14 @@ impl<'a> LeaveOperation<'a> {
     /// Asks the node why the others could not take over its shards. Returns `None` if they could.
     fn dry_run(&self) -> Result<Option<String>, SystemError> {
         match self.node.call(&Request::CheckLeave)? {
-            Reply::Obstacle(why) => Ok(why),
+            Reply::LeaveBlocker(why) => Ok(why),
             _ => unexpected_reply(),
         }
     }
 
     /// Returns the best bootstrap addresses of the remaining nodes, for the recovery sheet. Any one may be offline.
     pub(crate) fn remaining_addresses(&self) -> Option<Vec<String>> {
-        let node_info = self.about.as_ref()?;
+        let node_info = self.node_info.as_ref()?;
         let addresses =
             node_info.member_table()?.routes().bootstrap_addresses(None, |node| node.to_string() != node_info.node);
         (!addresses.is_empty()).then(|| addresses.iter().map(|(_, address)| address.to_string()).collect())
@@ -175,7 +178,7 @@ struct NightlyToEnd {
 }
 impl CheckedLeave<'_> {
     /// Returns whether the node will hand its shards to the other nodes before it stops.
-    pub(crate) fn empties(&self) -> bool {
+    pub(crate) fn drains(&self) -> bool {
         self.drains
     }
 
@@ -195,7 +198,7 @@ impl CheckedLeave<'_> {
         ask_passphrase: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<LeaveOutcome, E> {
-        let LeaveOperation { host, node, about: node_info, vaults } = self.leave;
+        let LeaveOperation { host, node, node_info, vaults } = self.leave;
         let deleted_vault = vault_to_delete.as_ref().map(|session| session.folder().clone());
         let nightlies = self.prepare_vaults(deleted_vault.as_ref(), &settle_mounts, ask_passphrase).await?;
         self.end_nightly_backups(&nightlies)?;
@@ -203,7 +206,7 @@ impl CheckedLeave<'_> {
             delete_vault(session, delete).await?;
         }
 
-        let is_node_running = node_info.as_ref().is_some_and(|node_info| node_info.members.is_some());
+        let is_node_running = node_info.as_ref().is_some_and(|node_info| node_info.member_counts.is_some());
         if self.drains && is_node_running {
             node.drain(progress)?;
         }
@@ -252,8 +255,8 @@ impl CheckedLeave<'_> {
 
     /// Disables the agent for all vaults, and removes their nightly backups.
     fn end_nightly_backups(&self, nightlies: &[NightlyToEnd]) -> Result<(), SystemError> {
-        let LeaveOperation { host, about: node_info, vaults, .. } = self.leave;
-        LocalAgent::of(host.home)?.release(vaults)?;
+        let LeaveOperation { host, node_info, vaults, .. } = self.leave;
+        LocalAgent::of(host.home)?.disable_for(vaults)?;
         let members =
             node_info.as_ref().and_then(|node_info| Members::decode_table(&node_info.table)).unwrap_or_default();
         for (vault, nightly) in vaults.iter().zip(nightlies) {

@@ -50,7 +50,7 @@ fn to_local_paths(paths: &[String]) -> Vec<PathBuf> {
 ///
 /// If `path` is excluded because it was erased, or because of its kind (such as a cache or a mount point), adds
 /// `path` itself. Otherwise adds the targets of the symlinks at or below it that lead out of the backed-up folders.
-pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn include_missing_path(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = to_local_path(path).unwrap_or_else(|| path.into());

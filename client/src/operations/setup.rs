@@ -51,7 +51,7 @@ pub(crate) use self::prompter::{
 };
 use self::prompter::{Wizard, reject};
 pub(crate) use self::reachability::{
-    DHT_TERMS, could_add_second_entry, has_external_address, lan_address, parse_external_address,
+    DHT_TERMS, could_become_second_public_node, has_external_address, lan_address, parse_external_address,
 };
 pub(crate) use self::recovery_plan::as_of;
 use self::succession::Succession;
@@ -143,13 +143,13 @@ pub(crate) struct SetupOutcome<'a> {
     /// The computer's state before the setup, the options that were applied, and the result.
     pub(crate) join: Join<'a>,
     pub(crate) join_options: JoinOptions,
-    pub(crate) joined: JoinOutcome,
+    pub(crate) join_outcome: JoinOutcome,
     /// Whether the agent is restoring a lost computer's files.
-    pub(crate) recovers: bool,
+    pub(crate) is_recovery: bool,
     /// When the setup began. The agent may have finished a recovery since then.
     pub(crate) began_ms: u64,
     /// What was done to lock a thief out.
-    pub(crate) locked_out: Option<LockOutReport>,
+    pub(crate) lockout_report: Option<LockOutReport>,
 }
 
 impl SetupMode {
@@ -263,7 +263,7 @@ fn resolve_mode<P: Prompter>(
     options: &SetupOptions,
     mode: SetupMode,
 ) -> Result<SetupMode, P::Error> {
-    let has_no_cluster = || matches!(survey(host, options, Admission::Known), Err(SystemError::NotInvited));
+    let has_no_cluster = || matches!(survey(host, options, Admission::AlreadyMember), Err(SystemError::NotInvited));
     match mode {
         SetupMode::Auto if has_no_cluster() && !host.has_vault() => choose_mode(wizard, options),
         SetupMode::Ask => choose_mode(wizard, options),
@@ -304,7 +304,7 @@ async fn preview_cluster(
     if join.vault.is_set_up() || !needs_preview {
         return Ok(None);
     }
-    if let Some(node_info) = join.about() {
+    if let Some(node_info) = join.existing_node() {
         return Ok(ClusterPreview::of_node(node_info));
     }
     // A key file means that an earlier run may already have used the token.
@@ -343,22 +343,22 @@ async fn enter_vault<P: Prompter>(
             return Err(SystemError::RecoveryBegun.into());
         }
         SetupMode::Invited(token) if is_recovery_begun => (Admission::Invited(token), Some(recover().await?)),
-        SetupMode::Auto if is_recovery_begun => (Admission::Known, Some(recover().await?)),
-        SetupMode::Auto | SetupMode::Ask => (Admission::Known, None),
+        SetupMode::Auto if is_recovery_begun => (Admission::AlreadyMember, Some(recover().await?)),
+        SetupMode::Auto | SetupMode::Ask => (Admission::AlreadyMember, None),
         SetupMode::FoundCluster => (Admission::Founding, None),
         SetupMode::Invited(token) => (Admission::Invited(token), None),
         SetupMode::AddComputer(Some(code)) => {
             existing_vault::use_code(host, code).await?;
-            (Admission::Known, None)
+            (Admission::AlreadyMember, None)
         }
         SetupMode::AddComputer(None) => {
-            (Admission::Known, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
+            (Admission::AlreadyMember, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
         }
         SetupMode::ReplaceOld => {
-            (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?))
+            (Admission::AlreadyMember, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?))
         }
-        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew_key(host, wizard)).await?)),
-        SetupMode::RecoverLost => (Admission::Known, Some(recover().await?)),
+        SetupMode::NewKey => (Admission::AlreadyMember, Some(Box::pin(lost_computer::renew_key(host, wizard)).await?)),
+        SetupMode::RecoverLost => (Admission::AlreadyMember, Some(recover().await?)),
     })
 }
 

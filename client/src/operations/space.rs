@@ -26,17 +26,17 @@ pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize
 
 /// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
 /// already stores. The result is never less than the current capacity.
-pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
+pub(crate) fn largest_offer(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
     let capacity = join.current_capacity().unwrap_or(0);
     // If the node does not report its usage, assume that it is full.
-    Ok(join.free_space(disks)?.saturating_add(join.held_bytes.unwrap_or(capacity)).max(capacity))
+    Ok(join.free_space(disks)?.saturating_add(join.stored_bytes.unwrap_or(capacity)).max(capacity))
 }
 
-/// Rejects an offer that this computer cannot make. `max_offer` is the result of `limit`.
-pub(crate) fn check(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
+/// Rejects an offer that this computer cannot make. `max_offer` is the result of `largest_offer`.
+pub(crate) fn check_offer(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
     let refusal = match space.0 {
-        0 if join.founds() => Message::plain("the first machine has to give some space"),
-        0 if join.about().is_some() => Message::new(
+        0 if join.is_founding() => Message::plain("the first machine has to give some space"),
+        0 if join.existing_node().is_some() => Message::new(
             "This machine has the others' data. To give nothing, leave the club.",
             "this machine has the others' data: 'potluck leave' hands it over",
         ),
@@ -78,5 +78,5 @@ impl SpaceChange<'_> {
 
 fn is_node_running(join: &Join<'_>) -> bool {
     // Only a running node reports the cluster's members.
-    join.about().is_some_and(|node_info| node_info.members.is_some())
+    join.existing_node().is_some_and(|node_info| node_info.member_counts.is_some())
 }

@@ -28,7 +28,7 @@ pub(crate) struct LocalAgent {
     home: PathBuf,
     folder: AgentFolder,
     /// The files that start the agent at login.
-    pub(super) login: AgentAutostart,
+    pub(super) autostart: AgentAutostart,
 }
 
 /// Returns a path by which `program` can be started. If the file was deleted, Linux still has the running executable.
@@ -110,7 +110,7 @@ impl LocalAgent {
     pub(crate) fn of(home: &Home) -> Result<Self, SystemError> {
         let folder = AgentFolder::of(home);
         let home = std::path::absolute(home.path())?.components().collect::<PathBuf>();
-        Ok(Self { login: AgentAutostart::of(&home), home, folder })
+        Ok(Self { autostart: AgentAutostart::of(&home), home, folder })
     }
 
     /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
@@ -119,7 +119,7 @@ impl LocalAgent {
         if let Some(running) = self.find_running() {
             return Ok((running, None));
         }
-        let service_error = match self.login.start() {
+        let service_error = match self.autostart.start() {
             Some(Ok(())) => None,
             // There is no service, or it has failed.
             service_result => {
@@ -183,7 +183,7 @@ impl LocalAgent {
     }
 
     /// Disables the agent's backups and gateways for `vaults`, and uninstalls the agent if no other vault needs it.
-    pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), SystemError> {
+    pub(crate) fn disable_for(&self, vaults: &[VaultFolder]) -> Result<(), SystemError> {
         let has_gateway = |vault: &VaultFolder| matches!(potluck_gateway::GatewaySettings::read(vault), Ok(Some(_)));
         for vault in vaults {
             if has_gateway(vault) {
@@ -207,7 +207,7 @@ impl LocalAgent {
         if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(needs_agent) {
             return Ok(());
         }
-        self.login.remove()?;
+        self.autostart.remove()?;
         // Leave the agent running for the web UI; it exits by itself once the UI is closed. Also leave it in a
         // container, which would stop with the agent, and take this command with it.
         if std::env::var_os(super::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {

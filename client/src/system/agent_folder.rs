@@ -203,7 +203,7 @@ impl AgentFolder {
 
     /// Returns whether an unused login code exists. The agent must not renew itself then, because the URL that the user
     /// was given contains the current port.
-    pub(crate) fn has_unused_code(&self) -> bool {
+    pub(crate) fn has_unused_login_code(&self) -> bool {
         self.read::<(String, String, u64)>(CODE)
             .is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_LIFETIME_MS)
     }

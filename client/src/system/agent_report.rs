@@ -85,7 +85,7 @@ impl AgentReport {
             activity: folder.running().map(|_| folder.read(&AgentActivity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
             notifications: NotificationState::read(vault),
-            copies: super::copies::objects(vault, now_ms),
+            copies: super::copies::status_json(vault, now_ms),
             settings,
             journal,
         }))

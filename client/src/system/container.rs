@@ -15,13 +15,13 @@ fn run_marker(data: &Path) -> PathBuf {
 }
 
 /// Returns whether a container has offered to run the node in `data`.
-pub(crate) fn keeps(data: &Path) -> bool {
+pub(crate) fn is_offered(data: &Path) -> bool {
     data.with_added_extension("kept").exists()
 }
 
 /// Returns the data directory that the image names, if a container has offered to run a node there.
-pub(crate) fn offered() -> Option<PathBuf> {
-    std::env::var_os("POTLUCK_DATA").map(PathBuf::from).filter(|data| keeps(data))
+pub(crate) fn offered_data_dir() -> Option<PathBuf> {
+    std::env::var_os("POTLUCK_DATA").map(PathBuf::from).filter(|data| is_offered(data))
 }
 
 /// Returns whether this process is in the agent's container. The node must then run in the other one.

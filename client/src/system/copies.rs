@@ -78,7 +78,7 @@ pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
 }
 
 /// Opens or creates the copy at `path`, and registers it with the agent. A known copy's disk must be mounted.
-pub(crate) fn choose(
+pub(crate) fn open_and_register(
     (vault, id): (&VaultFolder, VaultId),
     path: &Path,
     now_ms: u64,
@@ -125,7 +125,7 @@ fn is_available(path: &Path, ignored_disk: Option<u64>) -> bool {
 }
 
 /// Returns the copies that are due for an update, and whose disks are available. This blocks.
-pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
+pub(crate) fn due_copies(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     if let Err(error) = RegisteredCopies::follow_disks(vault) {
         tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
     }
@@ -177,7 +177,7 @@ fn describe_status(status: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, det
 }
 
 /// Returns one line of status for each copy. `backup_ms` is the time of the last backup, which may have been manual.
-pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
+pub(crate) fn status_lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
     let backup_ms = backup_ms.max(AgentJournal::read(vault).succeeded_ms);
     let line = |(path, status): (&PathBuf, _)| {
         let text = describe_status(status, backup_ms, now_ms, Detail::WithCause);
@@ -187,7 +187,7 @@ pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) ->
 }
 
 /// Returns the status of each copy for `--json` and the web UI.
-pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
+pub(crate) fn status_json(vault: &VaultFolder, now_ms: u64) -> Value {
     let backup_ms = AgentJournal::read(vault).succeeded_ms;
     let object = |(path, status): (&PathBuf, &CopyStatus)| {
         json!({

@@ -72,7 +72,7 @@ pub(crate) enum SystemError {
     #[error("vault {0} is in another cluster")]
     VaultOfOtherCluster(String),
     #[error("this machine has joined a cluster already")]
-    Joined,
+    AlreadyJoined,
     #[error("this machine is in no cluster yet")]
     NotInvited,
     #[error("giving space needs an invitation: ask for one, and run 'potluck join TOKEN'")]

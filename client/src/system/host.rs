@@ -31,7 +31,7 @@ pub(crate) struct HostContext<'a> {
     /// The name of the vault that the user has selected, if any.
     pub(crate) vault: Option<&'a str>,
     /// That vault's recovery phrase, once the user has entered it.
-    pub(crate) words: &'a OnceLock<VaultSecret>,
+    pub(crate) recovery_phrase: &'a OnceLock<VaultSecret>,
     pub(crate) environment: &'a Environment,
     /// Receives notice of long waits.
     pub(crate) observer: &'a dyn Observer,
@@ -163,7 +163,7 @@ impl HostContext<'_> {
     }
 
     pub(crate) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
-        self.words.get().cloned().map_or(Ok(()), |words| session.access().provide_phrase(words))
+        self.recovery_phrase.get().cloned().map_or(Ok(()), |words| session.access().provide_phrase(words))
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) enum Admission {
     /// The member has the cluster key, and needs no invite.
     ByClusterKey(Readmission),
     /// The computer already belongs to a cluster.
-    Known,
+    AlreadyMember,
 }
 
 /// The user's choices.
@@ -66,7 +66,7 @@ pub(crate) struct JoinOptions {
     /// Paths to exclude from the nightly backup, such as the files with the recovery sheet and the passphrase.
     pub(crate) excluded_paths: Vec<PathBuf>,
     /// Whether the nightly backups start only when the cluster has a second node.
-    pub(crate) awaits_friend: bool,
+    pub(crate) awaits_second_node: bool,
 }
 
 /// Whether a join removes the recovery phrase from this computer.
@@ -75,7 +75,7 @@ pub(crate) enum Locking {
     #[default]
     No,
     /// Lock if the user has written the phrase down in this run. A failure only causes a warning.
-    IfNew,
+    IfPhraseSaved,
     /// Lock or fail. The user has entered the phrase, or receives it in this run.
     Yes,
 }
@@ -96,13 +96,13 @@ pub(crate) struct SetupSecrets {
     /// If false, an earlier run created the vault, and the user may already have the phrase.
     pub(crate) is_new: bool,
     /// Whether the node holds the cluster key, which the user should then write down too.
-    pub(crate) governs: bool,
+    pub(crate) has_cluster_key: bool,
 }
 
 /// The outcome of a join.
 pub(crate) struct JoinOutcome {
     /// The node's state, or `None` if the computer has no node.
-    pub(crate) about: Option<NodeInfo>,
+    pub(crate) node_info: Option<NodeInfo>,
     /// The profile of the nightly backup, if there is one.
     pub(crate) profile: Option<PathBuf>,
     /// The agent's settings.
@@ -120,7 +120,7 @@ pub(crate) struct Join<'a> {
     /// The node's state before the join, or `None` if there was no node.
     node_before: Option<NodeInfo>,
     /// The bytes that the node stores, if it answers.
-    pub(crate) held_bytes: Option<u64>,
+    pub(crate) stored_bytes: Option<u64>,
     /// The vault's folder, which may not be set up yet.
     pub(crate) vault: VaultFolder,
     nightly: NightlyBackup,
@@ -144,12 +144,12 @@ impl<'a> Join<'a> {
         refuse_sudo()?;
         let node = LocalNode::choose(host, data, no_service)?;
         let waits_for_startup = false;
-        let facts = node.facts(waits_for_startup)?;
-        let held_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
-        let node_before = facts.map(|facts| facts.about);
+        let facts = node.info_with_usage(waits_for_startup)?;
+        let stored_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
+        let node_before = facts.map(|facts| facts.info);
         let vault = host.chosen_vault()?;
         // A node that was set up here, or whose data directory has vanished, must not be mistaken for no node at all.
-        let may_lack_node = vault.is_set_up() && !node.is_explicit && node.missing_folder().is_none();
+        let may_lack_node = vault.is_set_up() && !node.is_configured && node.missing_folder().is_none();
         check_cluster(&admission, node_before.as_ref(), may_lack_node, &vault)?;
         let nightly = NightlyBackup::of(&vault)?;
         Ok(Self {
@@ -157,7 +157,7 @@ impl<'a> Join<'a> {
             admission,
             node,
             node_before,
-            held_bytes,
+            stored_bytes,
             lacks_device: !vault.backs_up_itself()? && nightly.lacks_device()?,
             no_service,
             is_additional_node: false,
@@ -172,13 +172,13 @@ impl<'a> Join<'a> {
     }
 
     /// Returns the state of the existing node, if there is one.
-    pub(crate) fn about(&self) -> Option<&NodeInfo> {
+    pub(crate) fn existing_node(&self) -> Option<&NodeInfo> {
         self.node_before.as_ref()
     }
 
     /// Returns whether the computer has a node, or is entitled to one.
     pub(crate) fn may_have_node(&self) -> bool {
-        self.node_before.is_some() || !matches!(self.admission, Admission::Known)
+        self.node_before.is_some() || !matches!(self.admission, Admission::AlreadyMember)
     }
 
     /// Returns the existing node's capacity in bytes.
@@ -212,7 +212,7 @@ impl<'a> Join<'a> {
 
     /// Returns whether the vault exists but was not set up by a join. Locking it could shut out other programs that use
     /// it.
-    pub(crate) fn has_older_vault(&self) -> bool {
+    pub(crate) fn has_vault_without_join(&self) -> bool {
         self.vault.is_set_up() && !self.nightly.profile().exists()
     }
 
@@ -227,7 +227,7 @@ impl<'a> Join<'a> {
     }
 
     /// Returns whether this join founds a cluster.
-    pub(crate) fn founds(&self) -> bool {
+    pub(crate) fn is_founding(&self) -> bool {
         matches!(self.admission, Admission::Founding) && self.node_before.is_none()
     }
 
@@ -282,7 +282,7 @@ pub(crate) async fn switch_to_own_key(host: HostContext<'_>, vault: &VaultFolder
     let nightly = NightlyBackup::of(vault)?;
     if vault.is_locked_without_passphrase()? {
         if nightly.has_device() && nightly.profile().exists() {
-            nightly.use_own_key(host)?;
+            nightly.use_computer_key(host)?;
         }
         nightly.revocations.revoke(host, &None, RevocationCause::Join).await;
     }
@@ -303,12 +303,14 @@ fn check_cluster(
         (Admission::Invited(token), Some(node_info)) if node_info.cluster != token.cluster.to_string() => {
             return Err(SystemError::NodeOfOtherCluster);
         }
-        (Admission::Founding, Some(node_info)) if !node_info.is_founding_node() => return Err(SystemError::Joined),
+        (Admission::Founding, Some(node_info)) if !node_info.is_founding_node() => {
+            return Err(SystemError::AlreadyJoined);
+        }
         // The key was checked against the vault's cluster.
         (Admission::ByClusterKey(_), None) => return Ok(()),
-        (Admission::Known, None) if may_lack_node => return Ok(()),
-        (Admission::Known, None) => return Err(SystemError::NotInvited),
-        (Admission::Known, Some(node_info)) if vault_cluster.is_none() && !node_info.is_founding_node() => {
+        (Admission::AlreadyMember, None) if may_lack_node => return Ok(()),
+        (Admission::AlreadyMember, None) => return Err(SystemError::NotInvited),
+        (Admission::AlreadyMember, Some(node_info)) if vault_cluster.is_none() && !node_info.is_founding_node() => {
             return Err(SystemError::NoVaultYet);
         }
         (Admission::Invited(token), _) => Some(token.cluster.to_string()),

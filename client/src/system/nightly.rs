@@ -29,7 +29,7 @@ pub(crate) struct NightlyBackup {
     /// The folder that holds the nightly device's keys.
     home: PathBuf,
     /// The nightly device's vault folder, inside `home`.
-    device: VaultFolder,
+    device_folder: VaultFolder,
     vault: VaultFolder,
     /// Former nightly devices that are not revoked yet.
     pub(crate) revocations: RevocationQueue,
@@ -57,8 +57,8 @@ impl NightlyBackup {
     pub(crate) fn of(vault: &VaultFolder) -> Result<Self, SystemError> {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
-        let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
-        Ok(Self { profile, home, device, vault: vault.clone(), revocations: RevocationQueue::of(vault) })
+        let device_folder = vault.nightly_home().vault(DEFAULT_VAULT)?;
+        Ok(Self { profile, home, device_folder, vault: vault.clone(), revocations: RevocationQueue::of(vault) })
     }
 
     pub(crate) fn profile(&self) -> PathBuf {
@@ -66,18 +66,18 @@ impl NightlyBackup {
     }
 
     pub(crate) fn has_device(&self) -> bool {
-        self.device.is_set_up()
+        self.device_folder.is_set_up()
     }
 
     /// Returns whether the backup is scheduled with the computer's own key. Only then is its record in the vault's
     /// folder.
-    pub(super) fn has_own_key(&self) -> bool {
+    pub(super) fn uses_computer_key(&self) -> bool {
         ProfileRecord::exists(&self.vault, &self.profile)
     }
 
     /// Returns whether the backup has ever succeeded.
     pub(crate) fn has_run(&self) -> bool {
-        let records = [&self.vault, &self.device].into_iter().flat_map(ProfileRecord::all).flatten();
+        let records = [&self.vault, &self.device_folder].into_iter().flat_map(ProfileRecord::all).flatten();
         records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
     }
 
@@ -88,7 +88,7 @@ impl NightlyBackup {
         Ok(profile.save()?)
     }
 
-    /// Makes the profile, if there is one, use the key in the folder `device`.
+    /// Makes the profile, if there is one, use the key in the folder `device_folder`.
     fn set_profile_device(&self, device: &VaultFolder) -> Result<(), SystemError> {
         let Some(mut profile) = self.load_profile()? else { return Ok(()) };
         profile.use_device(device)?;
@@ -96,10 +96,10 @@ impl NightlyBackup {
     }
 
     /// Switches the backup to the computer's own key, and queues any nightly device for revocation.
-    pub(super) fn use_own_key(&self, host: HostContext<'_>) -> Result<(), SystemError> {
+    pub(super) fn use_computer_key(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         self.set_profile_device(&self.vault)?;
         const FAILED: &str = "the nightly backup is not set up yet";
-        ProfileRecord::hand_over(&self.device, &self.vault, &self.profile).map_err(step(FAILED))?;
+        ProfileRecord::hand_over(&self.device_folder, &self.vault, &self.profile).map_err(step(FAILED))?;
         let now_ms = (host.environment.clock)();
         ProfileRecord::update(&self.vault, &self.profile, ProfileEvent::Installed, &[], now_ms)
             .map_err(step(FAILED))?;
@@ -111,7 +111,7 @@ impl NightlyBackup {
         if !self.has_device() {
             return Ok(true);
         }
-        match self.device.device() {
+        match self.device_folder.device() {
             Ok(device_id) => Ok(self.vault.is_set_up() && self.vault.has_revoked(device_id)?),
             // The next backup reports the damaged folder.
             Err(_) => Ok(false),
@@ -134,16 +134,16 @@ impl NightlyBackup {
 
     /// Creates the nightly device, authorized by the `owner` session.
     pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), SystemError> {
-        self.set_profile_device(&self.device)?;
-        if self.has_own_key() {
+        self.set_profile_device(&self.device_folder)?;
+        if self.uses_computer_key() {
             ProfileRecord::delete(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
         }
         let added = Box::pin(async {
             // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
-            let _ = fs::remove_dir_all(self.device.path());
+            let _ = fs::remove_dir_all(self.device_folder.path());
             let token = owner.devices().add_nightly().await?;
             let (session, _) =
-                Session::join_vault(host.environment, self.device.clone(), &token, Protection::Bare).await?;
+                Session::join_vault(host.environment, self.device_folder.clone(), &token, Protection::Bare).await?;
             session.close().await;
             Ok::<_, SessionError>(())
         });
@@ -182,7 +182,7 @@ impl NightlyBackup {
     /// Returns whether the backup was set up before 0.3 without a timer, so that the user may have scheduled it by
     /// hand.
     pub(super) fn may_have_foreign_job(&self) -> bool {
-        (self.has_device() || self.has_own_key())
+        (self.has_device() || self.uses_computer_key())
             && LegacyTimer::of(&self.vault).time().is_none()
             && matches!(AgentSettings::read(&self.vault), Ok(None))
     }
@@ -199,7 +199,7 @@ impl NightlyBackup {
             host.listener.report(SetupEvent::ForeignScheduler);
         }
         LegacyTimer::of(&self.vault).remove()?;
-        if self.has_own_key() {
+        if self.uses_computer_key() {
             ProfileRecord::delete(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
         }
         self.remove_device(host)
@@ -208,7 +208,7 @@ impl NightlyBackup {
     /// Queues the nightly device for revocation, and deletes its keys.
     fn remove_device(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         // Delete the keys even if the folder is too damaged to identify its device.
-        match self.has_device().then(|| self.device.device()) {
+        match self.has_device().then(|| self.device_folder.device()) {
             Some(Ok(device)) => self.revocations.add(device)?,
             Some(Err(error)) => host.listener.report(SetupEvent::UnknownDevice(error)),
             None => {}

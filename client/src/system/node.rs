@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use potluck_engine::human;
 use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::message::Message;
-use potluck_node::admin::{CreatedInvite, InviteTerms, NodeFacts, NodeInfo, Reply, Request, RequestError};
+use potluck_node::admin::{CreatedInvite, InviteTerms, NodeDescription, NodeInfo, Reply, Request, RequestError};
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::data_dirs;
 use potluck_proto::capacity::cluster::ChangePreview;
@@ -44,7 +44,7 @@ pub(crate) struct LocalNode<'a> {
     /// The folder that holds the vaults.
     home: PathBuf,
     /// Whether the user named `data`, or a join set it up. Otherwise a node in it may belong to another user.
-    pub(crate) is_explicit: bool,
+    pub(crate) is_configured: bool,
     listener: &'a dyn SetupListener,
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<
         return file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&file));
     }
     // Replace the file: in a container, the node's user owns this folder and could plant a symlink there.
-    durable::replace_public(&data.join(potluck_node::throttle::PAUSE), text.as_bytes())
+    durable::replace_public(&data.join(potluck_node::throttle::PAUSE_FILE), text.as_bytes())
 }
 
 /// Returns whether this user needs sudo to access the node in `data`.
@@ -91,7 +91,7 @@ impl<'a> LocalNode<'a> {
         let home = std::path::absolute(host.home.path())?;
         let data = named_data_dir.map(expanded).or_else(|| configured_data_dir(&home));
         Ok(Self {
-            is_explicit: data.is_some(),
+            is_configured: data.is_some(),
             data: std::path::absolute(data.unwrap_or_else(service_data))?,
             home,
             listener: host.listener,
@@ -106,15 +106,15 @@ impl<'a> LocalNode<'a> {
     ) -> Result<Self, SystemError> {
         let configured = Self::find(host, None)?;
         let requested = Self::find(host, named_data_dir)?;
-        if configured.is_explicit && configured.data != requested.data {
+        if configured.is_configured && configured.data != requested.data {
             return Err(SystemError::OtherNode(configured.data));
         }
-        if !requested.is_explicit
-            && let Some(data) = container::offered()
+        if !requested.is_configured
+            && let Some(data) = container::offered_data_dir()
         {
             return Ok(Self { data, ..requested });
         }
-        if !requested.is_explicit && (no_service || !service::is_available()) {
+        if !requested.is_configured && (no_service || !service::is_available()) {
             return Ok(Self { data: requested.home.join(NODE_ENTRY), ..requested });
         }
         if needs_sudo(&requested.data) && requested.data.exists() {
@@ -129,7 +129,7 @@ impl<'a> LocalNode<'a> {
 
     /// Returns whether the node runs in a container. The agent then runs in one too.
     pub(crate) fn is_in_container(&self) -> bool {
-        container::keeps(&self.data)
+        container::is_offered(&self.data)
     }
 
     pub(crate) fn data(&self) -> &Path {
@@ -189,25 +189,25 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Returns the node's state, or `None` if there is no node.
-    pub(crate) fn about(&self) -> Result<Option<NodeInfo>, SystemError> {
+    pub(crate) fn info(&self) -> Result<Option<NodeInfo>, SystemError> {
         let waits_for_startup = false;
-        Ok(self.facts(waits_for_startup)?.map(|facts| facts.about))
+        Ok(self.info_with_usage(waits_for_startup)?.map(|facts| facts.info))
     }
 
-    /// Like `about`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
-    pub(crate) fn facts(&self, wait: bool) -> Result<Option<NodeFacts>, SystemError> {
+    /// Like `info`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
+    pub(crate) fn info_with_usage(&self, wait: bool) -> Result<Option<NodeDescription>, SystemError> {
         if !self.data.exists() {
             return Ok(None);
         }
-        let Reply::Facts(facts) = self.call(&Request::About { wait })? else { return unexpected_reply() };
+        let Reply::NodeDescription(facts) = self.call(&Request::Describe { wait })? else { return unexpected_reply() };
         Ok(facts.map(|facts| *facts))
     }
 
     /// Returns the node's state. Fails unless the node is running.
-    pub(crate) fn running(&self) -> Result<NodeInfo, SystemError> {
-        let node_info = self.about()?.ok_or(SystemError::NoNode)?;
+    pub(crate) fn require_running(&self) -> Result<NodeInfo, SystemError> {
+        let node_info = self.info()?.ok_or(SystemError::NoNode)?;
         // Only a running node reports the cluster's members.
-        if node_info.members.is_some() { Ok(node_info) } else { Err(SystemError::Stopped) }
+        if node_info.member_counts.is_some() { Ok(node_info) } else { Err(SystemError::Stopped) }
     }
 
     /// Previews a capacity of `bytes`, where 0 means leaving. A failure only causes a warning.
@@ -231,20 +231,20 @@ impl<'a> LocalNode<'a> {
 
     /// Creates an invite.
     pub(crate) fn invite(&self, terms: InviteTerms) -> Result<CreatedInvite, SystemError> {
-        let Reply::Invited(invited) = self.call(&Request::Invite(terms))? else { return unexpected_reply() };
+        let Reply::Invited(invited) = self.call(&Request::CreateInvite(terms))? else { return unexpected_reply() };
         Ok(invited)
     }
 
     /// Returns the 24 words of the cluster key. Fails if this node does not hold it.
     pub(crate) fn cluster_key(&self) -> Result<String, SystemError> {
-        let Reply::Key(words) = self.call(&Request::ShowKey)? else { return unexpected_reply() };
+        let Reply::KeyRecoveryPhrase(words) = self.call(&Request::ShowClusterKey)? else { return unexpected_reply() };
         Ok(words)
     }
 
     /// Deletes the cluster key from the disk, and restarts the node to clear it from memory. `words` must be that key.
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), SystemError> {
         let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
-        self.call(&Request::LockKey { key: *key })?;
+        self.call(&Request::LockClusterKey { key: *key })?;
         let needs_restart = true;
         self.start(needs_restart, &[]).map(drop)
     }
@@ -257,13 +257,13 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
-        let folder = if self.is_explicit { self.data.clone() } else { self.home.join(NODE_ENTRY) };
-        let was_set_up = self.is_explicit || self.home.join(PID).exists();
+        let folder = if self.is_configured { self.data.clone() } else { self.home.join(NODE_ENTRY) };
+        let was_set_up = self.is_configured || self.home.join(PID).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
 
     pub(crate) fn is_set_up(&self) -> bool {
-        self.is_explicit && self.data.exists()
+        self.is_configured && self.data.exists()
     }
 
     /// Runs `potluck service` with these arguments as root.
@@ -345,7 +345,7 @@ impl<'a> LocalNode<'a> {
             self.listener.report(SetupEvent::MemberContacted(self.contact_peer(peer_addresses)));
         }
         let waits_for_startup = true;
-        let node_info = self.facts(waits_for_startup)?.ok_or(SystemError::NoNode)?.about;
+        let node_info = self.info_with_usage(waits_for_startup)?.ok_or(SystemError::NoNode)?.info;
         if node_info.is_leaving_or_left {
             return Err(SystemError::Leaving(self.data.clone()));
         }
@@ -354,8 +354,8 @@ impl<'a> LocalNode<'a> {
 
     /// Has the node contact a member at one of `addresses`, and returns that member's name.
     fn contact_peer(&self, addresses: &[Address]) -> Result<String, SystemError> {
-        let request = Request::Meet { doors: addresses.iter().map(Address::to_string).collect() };
-        let Reply::Met(label) = self.call(&request)? else { return unexpected_reply() };
+        let request = Request::ContactMember { doors: addresses.iter().map(Address::to_string).collect() };
+        let Reply::MemberFound(label) = self.call(&request)? else { return unexpected_reply() };
         Ok(label)
     }
 
@@ -372,7 +372,7 @@ impl<'a> LocalNode<'a> {
 
     /// Returns whether a node holds the data directory's lock, even if it does not answer yet.
     fn is_folder_locked(&self) -> bool {
-        matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)))
+        matches!(Identity::open(&self.data), Err(IdentityError::FolderInUse(_)))
     }
 
     /// Waits until a starting node answers, or until `failure` reports that it has exited.

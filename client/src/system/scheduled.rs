@@ -33,7 +33,7 @@ struct KnownJob {
 
 /// Returns the jobs that back up into `vault`. `validate_profile` returns the reason why a profile cannot run, if any.
 /// Facts that cannot be determined are described in `warnings`.
-pub(crate) async fn of(
+pub(crate) async fn scheduled_backups(
     vault: &VaultFolder,
     environment: &Environment,
     validate_profile: fn(&Path) -> Option<String>,
@@ -91,7 +91,7 @@ fn known_jobs(vault: &VaultFolder, warnings: &mut Vec<String>) -> Vec<KnownJob> 
 
 /// Returns the nightly backup if it is still enabled, but its profile was deleted.
 fn nightly_job_without_profile(vault: &VaultFolder) -> Option<ScheduledBackup> {
-    let is_profile_missing = !vault.nightly_profile().exists() && had_nightly(vault) && is_agent_enabled(vault);
+    let is_profile_missing = !vault.nightly_profile().exists() && has_nightly_setup(vault) && is_agent_enabled(vault);
     is_profile_missing.then(|| ScheduledBackup {
         profile: vault.nightly_profile(),
         profile_error: Some("nightly.toml is gone, and 'potluck join' writes a new one".into()),
@@ -123,7 +123,7 @@ fn is_same_file(left: &Path, right: &Path) -> bool {
 }
 
 /// Returns whether a nightly backup was set up and has not been ended.
-pub(crate) fn had_nightly(vault: &VaultFolder) -> bool {
+pub(crate) fn has_nightly_setup(vault: &VaultFolder) -> bool {
     let is_nightly = |record: &ProfileRecord| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
     vault.nightly_home().path().exists() || ProfileRecord::all(vault).iter().flatten().any(is_nightly)
 }

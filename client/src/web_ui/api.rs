@@ -32,11 +32,11 @@ use super::dialogue::ChildTarget;
 use super::ui_session::{FileTicket, HexPath, SnapshotItem, UiSession};
 use super::{browse, dialogue, folders, restore, storage, thumbnail};
 use crate::explain;
-use crate::operations::selection::{BackupSelection, add_link_targets};
+use crate::operations::selection::{BackupSelection, include_missing_path};
 use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::AgentReport;
-use crate::system::migrate::refuse_timer;
+use crate::system::migrate::ensure_no_legacy_timer;
 use crate::system::{copies, now_ms};
 
 /// A call, as the JSON body of `POST /call`. The serde names are an interface to the scripts.
@@ -274,7 +274,7 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
         ApiCall::Revoke { name, words } => {
             change_device(&ui_session, "revoke-device", &name, words.into()).await?;
             // Open a new session, because the cached one may still have the keys from before the revocation.
-            devices(&ui_session.session().await?).await?
+            devices(&ui_session.open_engine_session().await?).await?
         }
     };
     Ok(Json(value).into_response())
@@ -308,7 +308,7 @@ fn pause(agent_folder: &AgentFolder, minutes: u16) -> anyhow::Result<Value> {
 /// Adds `path`, or what it links to, to the nightly backup, and starts a backup. Returns the added paths.
 async fn include_path(vault: &VaultFolder, agent_folder: &AgentFolder, path: PathBuf) -> anyhow::Result<Value> {
     let task_vault = vault.clone();
-    let added_paths = tokio::task::spawn_blocking(move || add_link_targets(&task_vault, &path)).await??;
+    let added_paths = tokio::task::spawn_blocking(move || include_missing_path(&task_vault, &path)).await??;
     agent_folder.request_backup(vault)?;
     Ok(added_paths.iter().map(|path| potluck_engine::human::path(path)).collect())
 }
@@ -329,11 +329,11 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     let folder = copies::real_path(folder)?;
     if keeps {
         ensure!(settings(vault)?.enabled, Message::plain("choose folders under Settings first"));
-        copies::choose((vault, vault.settings()?.vault), &folder, now_ms())?;
+        copies::open_and_register((vault, vault.settings()?.vault), &folder, now_ms())?;
     } else {
         RegisteredCopies::forget(vault, &folder)?;
     }
-    let mut copy_statuses = copies::objects(vault, now_ms());
+    let mut copy_statuses = copies::status_json(vault, now_ms());
     for chosen in
         copy_statuses.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str())
     {
@@ -417,7 +417,7 @@ fn save(
         require_right_to_prune(vault)?;
     }
     // The settings would have no effect while a timer of an earlier version starts the backups.
-    refuse_timer(vault)?;
+    ensure_no_legacy_timer(vault)?;
     if let Some(selection) = selection {
         selection.write(vault)?;
     }

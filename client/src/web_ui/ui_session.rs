@@ -122,7 +122,7 @@ impl UiSession {
     }
 
     /// Opens a new engine session, which is not cached.
-    pub(super) async fn session(&self) -> Result<Session, SessionError> {
+    pub(super) async fn open_engine_session(&self) -> Result<Session, SessionError> {
         Box::pin(Session::open(&Environment::real()?, unattended_key_folder(&self.vault)?, None)).await
     }
 
@@ -144,7 +144,7 @@ impl UiSession {
         let session = match opened.take() {
             Some(old) if !refresh => return Ok(opened.insert(old).clone()),
             Some(old) => old.session.clone(),
-            None => self.session().await?,
+            None => self.open_engine_session().await?,
         };
         // The status view reports an unreadable recovery file.
         let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.locations.recovered_paths());

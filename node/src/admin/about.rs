@@ -52,9 +52,11 @@ pub struct NodeInfo {
     /// The address of the node's HTTP server.
     pub http: Option<SocketAddr>,
     /// The pair `(reachable members, all members)`, or `None` if the node does not answer.
-    pub members: Option<(u64, u64)>,
+    #[serde(rename = "members")]
+    pub member_counts: Option<(u64, u64)>,
     /// The ids of the members that the node cannot reach.
-    pub absent: Vec<String>,
+    #[serde(rename = "absent")]
+    pub absent_nodes: Vec<String>,
     /// Whether the node has left the cluster, or is running and about to leave.
     #[serde(rename = "leaves")]
     pub is_leaving_or_left: bool,
@@ -78,11 +80,12 @@ impl NodeInfo {
     }
 }
 
-/// The complete description of the local node, which is the reply to `Request::About`.
+/// The complete description of the local node, which is the reply to `Request::Describe`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct NodeFacts {
+pub struct NodeDescription {
     /// The node's identity, settings and membership.
-    pub about: NodeInfo,
+    #[serde(rename = "about")]
+    pub info: NodeInfo,
     /// The bytes of its shards, including the trash, or `None` if it does not answer.
     pub held_bytes: Option<u64>,
 }
@@ -97,7 +100,7 @@ pub(super) enum DescribeWhen {
 }
 
 /// Describes the node whose data folder is `data`, or returns `None` if that folder has no node.
-pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Option<NodeFacts>, AdminError> {
+pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Option<NodeDescription>, AdminError> {
     let Some(cert) = identity::read_certificate(data)? else { return Ok(None) };
     let config = ConfigSources { data: Some(data.into()), ..ConfigSources::default() }.load()?;
     let saved_table = read_saved_table(data, cert.cluster())?;
@@ -114,7 +117,7 @@ pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Opt
         Some(running) => running.is_leaving_or_left(cert.node()),
         None => saved_table.record(&cert.node()).is_some_and(|record| record.left),
     };
-    let about = NodeInfo {
+    let info = NodeInfo {
         cluster: cert.cluster().to_string(),
         node: cert.node().to_string(),
         has_cluster_key: identity::has_cluster_key(data),
@@ -124,13 +127,13 @@ pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Opt
         listen: config.listen,
         maps_port: config.port_mapping,
         disks: data_dirs::listed(&data.join(STORE_FOLDER))?,
-        members: running.map(|running| (running.status.members_up, running.status.members)),
-        absent: running.map(RunningNode::absent_node_ids).unwrap_or_default(),
+        member_counts: running.map(|running| (running.status.members_up, running.status.members)),
+        absent_nodes: running.map(RunningNode::absent_node_ids).unwrap_or_default(),
         is_leaving_or_left,
         table: table.to_wire().encode_to_vec(),
     };
     let held_bytes = running.map(|running| running.status.used.saturating_add(running.status.trash));
-    Ok(Some(NodeFacts { about, held_bytes }))
+    Ok(Some(NodeDescription { info, held_bytes }))
 }
 
 /// Reads the copy of the member table in the data folder. A missing or undecodable copy gives an empty table.
@@ -143,7 +146,7 @@ fn read_saved_table(data: &Path, cluster: ClusterId) -> Result<MemberTable, Admi
 
 /// Returns whether another process holds the data folder's lock, as a running node does.
 fn is_folder_in_use(data: &Path) -> bool {
-    matches!(Identity::open(data), Err(IdentityError::Locked(_)))
+    matches!(Identity::open(data), Err(IdentityError::FolderInUse(_)))
 }
 
 /// Polls the node until it is ready or `START_TIMEOUT` has passed. Returns its last answer, if it gave any.

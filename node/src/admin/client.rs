@@ -110,7 +110,7 @@ impl AdminClient {
         let mut sync = TableSync::new(None);
         loop {
             let digest = table.digest();
-            let call = request::Kind::Members(sync.call(digest, table.exchange().entry_hashes(&digest)));
+            let call = request::Kind::Members(sync.next_request(digest, table.exchange().entry_hashes(&digest)));
             let reply::Kind::Members(reply) = self.call(call).await? else {
                 return Err(AdminError::UnexpectedReply);
             };

@@ -37,7 +37,7 @@ impl ConfigFileEdit {
     ) -> Result<Option<Self>, AdminError> {
         let path = config.data.join(FILE_NAME);
         // Save the advertised addresses as `config` has them, because there a missing port has been filled in.
-        let names = config.names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
+        let names = config.host_names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
         let addresses = config.advertise.iter().copied().map(Address::Numeric).chain(names);
         let advertise = sources.settings.advertise.as_ref().map(|_| addresses.collect());
         let mut given = Table::try_from(Settings { advertise, ..sources.settings.clone() })?;

@@ -9,7 +9,7 @@ use potluck_sys::os;
 
 use super::error::AdminError;
 use crate::os::owner;
-use crate::store::segments::check::reserve;
+use crate::store::segments::check::disk_reserve;
 use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 /// Options for adding disks.
@@ -78,7 +78,7 @@ impl PlannedMove {
 
         let space = data_dirs::space(store, disks)?;
         let bytes = sources.iter().map(|folder| segment_bytes_in(folder)).sum::<Result<u64, _>>()?;
-        let needed = bytes.saturating_add(reserve(space));
+        let needed = bytes.saturating_add(disk_reserve(space));
         if needed > space.free {
             return Err(AdminError::DiskTooSmall { needed, free: space.free });
         }

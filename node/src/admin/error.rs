@@ -63,11 +63,11 @@ pub enum AdminError {
     #[error("cannot get random bytes from the system")]
     Random(#[source] rand::rngs::SysError),
     #[error("shares are still off: see 'potluck node shares'")]
-    SharesOff(#[source] io::Error),
+    SharesNotEnabled(#[source] io::Error),
     #[error("this member has never had a node in the cluster of that key")]
     NeverAMember,
     #[error("this token works only inside the inviter's own network, and {0}")]
-    PrivateToken(#[source] JoinError),
+    LanOnlyToken(#[source] JoinError),
     #[error("{0}")]
     Lookup(String),
     #[error("{0}")]
@@ -137,7 +137,7 @@ impl AdminError {
                 Code::UnsupportedVersion => FailureKind::OutdatedNodes,
                 _ => FailureKind::Other,
             },
-            Self::Join(error) | Self::PrivateToken(error) => join_failure(error),
+            Self::Join(error) | Self::LanOnlyToken(error) => join_failure(error),
             Self::NoReports(cause) | Self::LeaveNotCancelled(cause) | Self::NoLeaveProgress(cause) => cause.kind(),
             Self::WrongKey => FailureKind::WrongKey,
             Self::NoSchemeChoice(_) => FailureKind::NoChoice,

@@ -65,7 +65,7 @@ pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>
         Ok(cert) => return Ok(Some(cert)),
         Err(error) => error,
     };
-    let is_node_running = matches!(error, IdentityError::Locked(_));
+    let is_node_running = matches!(error, IdentityError::FolderInUse(_));
     if is_node_running && !identity::has_cluster_key(folder) {
         restore_as_locked_key(folder, seed).await?;
         return Ok(None);

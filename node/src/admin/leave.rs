@@ -25,7 +25,7 @@ pub async fn cancel(client: &AdminClient) -> Result<(), AdminError> {
 }
 
 /// Returns the node's explanation of why it could not hand over all its shards, or `None` if it could.
-pub async fn obstacle(client: &AdminClient) -> Result<Option<String>, AdminError> {
+pub async fn find_blocker(client: &AdminClient) -> Result<Option<String>, AdminError> {
     Ok(Some(client.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 

@@ -77,7 +77,7 @@ pub async fn cluster_model(client: &AdminClient) -> Result<(MemberTable, Capacit
     let reports = replies.iter().map(|(node, report)| (*node, report));
     // The file says since when each node is a member, and so which are old enough to be trusted (vetted). If it is
     // unreadable, none is. The running node does the same.
-    let vetted_nodes = identity::read_arrivals(&client.data).unwrap_or_default().aged_at(system_clock()());
+    let vetted_nodes = identity::read_arrivals(&client.data).unwrap_or_default().aged_by_wall_clock(system_clock()());
     let cluster = CapacityModel::of(&table, &vetted_nodes).with_status_replies(&table, reports);
     Ok((table, cluster))
 }
@@ -105,13 +105,16 @@ pub async fn preview_join(
         "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
         name => table.admin_records().zone_of(name),
     };
-    let capacity = cluster.usual_capacity();
+    let capacity = cluster.median_disk_size();
     let join = ClusterChange::Join { zone: zone.into(), capacity };
     let consequences = cluster.preview(&Vec::from_iter([join].into_iter().chain(replaced.map(ClusterChange::Retire))));
-    // `losses_before` and `losses` are the node failures that the cluster tolerates without and with the new node.
-    let hint = match consequences.losses_before {
+    // `tolerated_failures_before` and `losses` are the node failures that the cluster tolerates without and with the
+    // new node.
+    let hint = match consequences.tolerated_failures_before {
         0 => Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into()),
-        before if before == consequences.losses => cluster.disks_for_more_parity().map(|disks| disks.to_string()),
+        before if before == consequences.tolerated_failures => {
+            cluster.disks_for_more_parity().map(|disks| disks.to_string())
+        }
         _ => None,
     };
     Ok(JoinForecast { capacity, consequences, hint })
@@ -121,7 +124,7 @@ pub async fn preview_join(
 pub(crate) async fn scheme_choices(client: &AdminClient) -> Result<Vec<SchemeChoice>, AdminError> {
     let (table, cluster) = cluster_model(client).await?;
     cluster.check_choice(&table, cluster.scheme()).map_err(|why| AdminError::NoSchemeChoice(why.to_string()))?;
-    let mut schemes = cluster.choices();
+    let mut schemes = cluster.schemes_to_offer();
     schemes.sort_by_key(|scheme| *scheme != cluster.scheme());
     let choice = |scheme| SchemeChoice { scheme, consequences: cluster.preview(&[ClusterChange::Choose(scheme)]) };
     Ok(schemes.into_iter().map(choice).collect())

@@ -23,26 +23,46 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
-    /// Describes the node in `Reply::Facts`. With `wait`, first waits until a node that has just started is ready.
-    About { wait: bool },
+    /// Describes the node in `Reply::NodeDescription`. With `wait`, first waits until a node that has just started is
+    /// ready.
+    #[serde(rename = "About")]
+    Describe { wait: bool },
     /// Fails unless the node answers.
     Ping,
     /// Creates the first node of a new cluster.
-    Found { settings: Vec<(Setting, String)> },
-    /// Creates a node by redeeming a token. `doors` are additional bootstrap addresses.
-    Join { token: String, doors: Vec<String>, settings: Vec<(Setting, String)> },
+    #[serde(rename = "Found")]
+    CreateCluster { settings: Vec<(Setting, String)> },
+    /// Creates a node by redeeming a token. `addresses` are additional bootstrap addresses.
+    Join {
+        token: String,
+        #[serde(rename = "doors")]
+        addresses: Vec<String>,
+        settings: Vec<(Setting, String)>,
+    },
     /// Creates a node for a member who has the cluster key, without an invite.
-    Rejoin { readmission: Readmission, settings: Vec<(Setting, String)> },
+    #[serde(rename = "Rejoin")]
+    Readmit { readmission: Readmission, settings: Vec<(Setting, String)> },
     /// Saves settings for the next start.
-    Set { settings: Vec<(Setting, String)> },
+    #[serde(rename = "Set")]
+    SaveSettings { settings: Vec<(Setting, String)> },
     /// Changes the node's capacity. Returns `Reply::Resized`.
     Resize { bytes: u64 },
-    /// Adds disks, and with `moves` moves all shards to them. A `dry_run` only runs the checks.
-    AddDisks { disks: Vec<PathBuf>, moves: bool, dry_run: bool },
-    /// Makes the running node contact a member at these addresses. Returns the member's name in `Reply::Met`.
-    Meet { doors: Vec<String> },
-    /// Tests the node's reachability. Returns `Reply::Examined`.
-    Examine,
+    /// Adds disks, and with `move_shards` moves all shards to them. A `dry_run` only runs the checks.
+    AddDisks {
+        disks: Vec<PathBuf>,
+        #[serde(rename = "moves")]
+        move_shards: bool,
+        dry_run: bool,
+    },
+    /// Makes the running node contact a member at these addresses. Returns the member's name in `Reply::MemberFound`.
+    #[serde(rename = "Meet")]
+    ContactMember {
+        #[serde(rename = "doors")]
+        addresses: Vec<String>,
+    },
+    /// Tests the node's reachability. Returns `Reply::Reachability`.
+    #[serde(rename = "Examine")]
+    TestReachability,
     /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Reply::Preview`.
     #[serde(rename = "ForeseeGiving")]
     PreviewCapacity { bytes: u64 },
@@ -53,22 +73,29 @@ pub enum Request {
     /// Previews these decisions. Returns `Reply::Preview`.
     #[serde(rename = "Foresee")]
     PreviewDecisions { decisions: Vec<ClusterDecision> },
-    /// Lists the schemes that the cluster can choose. Returns `Reply::Choices`.
-    Choices,
+    /// Lists the schemes that the cluster can choose. Returns `Reply::SchemeChoices`.
+    #[serde(rename = "Choices")]
+    ListSchemes,
     /// Applies the decisions in order. The node refuses them if it needs the `key` and none is given.
-    Decide { decisions: Vec<ClusterDecision>, key: Option<[u8; 32]> },
+    #[serde(rename = "Decide")]
+    ApplyDecisions { decisions: Vec<ClusterDecision>, key: Option<[u8; 32]> },
     /// Creates an invite. Returns `Reply::Invited`.
-    Invite(InviteTerms),
+    #[serde(rename = "Invite")]
+    CreateInvite(InviteTerms),
     /// Lists the unredeemed invites in `Reply::Invites`. If `cancel` is an invitee's name or an invite's id, cancels
     /// the matching invites instead, and lists those.
-    Invites { cancel: Option<String> },
-    /// Returns the cluster key's recovery phrase in `Reply::Key`.
-    ShowKey,
+    #[serde(rename = "Invites")]
+    ListOrCancelInvites { cancel: Option<String> },
+    /// Returns the cluster key's recovery phrase in `Reply::KeyRecoveryPhrase`.
+    #[serde(rename = "ShowKey")]
+    ShowClusterKey,
     /// Deletes the cluster key from the disk. `key` proves that the user has its recovery phrase.
-    LockKey { key: [u8; 32] },
+    #[serde(rename = "LockKey")]
+    LockClusterKey { key: [u8; 32] },
     /// Restores the cluster key on this node, so that the node can govern the cluster.
-    TakeOver { key: [u8; 32] },
-    /// Checks whether the node could leave. Returns any reason against that in `Reply::Obstacle`.
+    #[serde(rename = "TakeOver")]
+    RestoreClusterKey { key: [u8; 32] },
+    /// Checks whether the node could leave. Returns any reason against that in `Reply::LeaveBlocker`.
     #[serde(rename = "WeighLeave")]
     CheckLeave,
     /// Leaves the cluster, and returns when that is done. Progress goes to standard error.

@@ -154,7 +154,7 @@ mod tests {
         let of_member = "attic".parse::<NodeSelector>().unwrap().find(&table).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
-            let advertisement = Advertisement { name: name.parse().ok(), ..Advertisement::default() };
+            let advertisement = Advertisement { display_name: name.parse().ok(), ..Advertisement::default() };
             table.add_advertisement(advertisement.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
         assert_eq!("attic".parse::<NodeSelector>().unwrap().find(&table), Ok(ids[0]));

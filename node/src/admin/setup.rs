@@ -64,7 +64,7 @@ impl ConfigUpdate {
 
     /// Saves the settings for the node's next start.
     pub(super) fn save(&self) -> Result<(), AdminError> {
-        set(&self.sources, |flag| self.is_explicit(flag))?;
+        save_settings(&self.sources, |flag| self.is_explicit(flag))?;
         Ok(())
     }
 }
@@ -74,20 +74,20 @@ fn system_seeded_rng() -> Result<rand::rngs::StdRng, AdminError> {
 }
 
 /// Creates the first node of a new cluster. Returns the cluster key and the node's certificate.
-pub fn found(config: &Config) -> Result<(SecretKey, MemberCert), AdminError> {
+pub fn found_cluster(config: &Config) -> Result<(SecretKey, MemberCert), AdminError> {
     Ok(identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut system_seeded_rng()?)?)
 }
 
 /// Enables shares, which limit each member to the space that it contributes. The node must not have run yet.
 pub fn enable_shares(data: &Path, cluster_key: &SecretKey) -> Result<(), AdminError> {
-    write_shares(data, cluster_key).map_err(AdminError::SharesOff)
+    write_shares(data, cluster_key).map_err(AdminError::SharesNotEnabled)
 }
 
 /// Writes a member table with only the decision to enable shares. The node imports it at its first start.
 fn write_shares(data: &Path, cluster_key: &SecretKey) -> io::Result<()> {
     let table = MemberTable::new(cluster_key.public().into())
         .admin_records()
-        .sign_decisions(cluster_key.into(), [RecordedDecision::Shares(true)]);
+        .sign_decisions(cluster_key.into(), [RecordedDecision::EnforceShares(true)]);
     durable::replace(&data.join(TABLE_FILE), &table.encode_to_vec())
 }
 
@@ -134,7 +134,7 @@ pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, Admi
             .await
     };
     result.map_err(|error| match error {
-        JoinError::Unreachable(_) if has_only_lan_addresses => AdminError::PrivateToken(error),
+        JoinError::Unreachable(_) if has_only_lan_addresses => AdminError::LanOnlyToken(error),
         error => AdminError::Join(error),
     })
 }
@@ -143,7 +143,7 @@ pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, Admi
 ///
 /// If the file exists, only those settings change whose flag `is_explicit`: the user gave that flag, and it did not
 /// merely come from the environment.
-pub fn set(sources: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
+pub fn save_settings(sources: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
     let config = sources.load()?;
     let (_, cert) = identity::read_credentials(&config.data)?;
     let changes_zone = sources.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
@@ -180,7 +180,7 @@ async fn resolve(hosts: &[Address]) -> Result<Vec<SocketAddr>, AdminError> {
 }
 
 /// Makes the running node look for a member at these addresses. Returns the display name of the member that it found.
-pub async fn meet(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
+pub async fn contact_member(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
     let addresses = resolve(hosts).await?.iter().map(ToString::to_string).collect();
     let client = AdminClient::connect(data)?;
     let reply = client.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;

@@ -33,7 +33,7 @@ const SUSPENSION_THRESHOLD_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct Completeness {
     /// The number of interruptions in this run.
-    pub(super) epoch: u64,
+    pub(super) interruption_count: u64,
     /// The replicas that have had the same list as this node.
     agreeing_replicas: BTreeSet<(VaultTag, NodeId)>,
     /// Those among them that knew their lists to be whole.
@@ -52,27 +52,27 @@ pub(super) struct Completeness {
 }
 
 /// Returns the vaults whose heads this node replicates.
-pub(crate) fn replicated(view: &View) -> Vec<VaultId> {
+pub(crate) fn replicated_vaults(view: &View) -> Vec<VaultId> {
     let vaults = view.table.vaults().map(|cert| cert.vault());
     vaults.filter(|vault| view.head_replicas(vault).contains(&view.me)).collect()
 }
 
 impl Completeness {
     /// Records that the list was empty or damaged when the node started.
-    pub(super) fn note_gap(&mut self, now: Instant) {
+    pub(super) fn record_lost_list(&mut self, now: Instant) {
         self.not_whole_since = Some(now);
     }
 
     /// Records that this node has rejoined. The quorums of the time that it missed did not include it, so agreement
     /// with other nodes in the same situation proves nothing.
-    pub(super) fn note_return(&mut self, now: Instant) {
+    pub(super) fn record_rejoin(&mut self, now: Instant) {
         self.record_interruption();
         self.not_whole_since = Some(now);
         self.has_rejoined = true;
     }
 
     /// Records the wall clock time minus the uptime. Returns whether this node was suspended since the last call.
-    pub(super) fn was_suspended(&mut self, boot_time_ms: u64) -> bool {
+    pub(super) fn detect_suspension(&mut self, boot_time_ms: u64) -> bool {
         let previous_ms = self.boot_time_ms.replace(boot_time_ms);
         let was_suspended =
             previous_ms.is_some_and(|previous_ms| boot_time_ms.saturating_sub(previous_ms) >= SUSPENSION_THRESHOLD_MS);
@@ -84,18 +84,24 @@ impl Completeness {
 
     /// Discards the agreement gathered so far, because the node may have missed commits since.
     fn record_interruption(&mut self) {
-        let Self { epoch, not_whole_since, has_rejoined, boot_time_ms, .. } = *self;
-        *self = Self { epoch: epoch + 1, not_whole_since, has_rejoined, boot_time_ms, ..Self::default() };
+        let Self { interruption_count, not_whole_since, has_rejoined, boot_time_ms, .. } = *self;
+        *self = Self {
+            interruption_count: interruption_count + 1,
+            not_whole_since,
+            has_rejoined,
+            boot_time_ms,
+            ..Self::default()
+        };
     }
 
     /// Records that another replica has the same list of a vault. Returns true if it newly reports that list as whole.
-    pub(super) fn agree(&mut self, vault: VaultTag, node: NodeId, is_whole: bool) -> bool {
+    pub(super) fn record_agreement(&mut self, vault: VaultTag, node: NodeId, is_whole: bool) -> bool {
         self.agreeing_replicas.insert((vault, node));
         is_whole && self.whole_replicas.insert((vault, node))
     }
 
     /// Updates the state from the nodes that are up. Returns whether the list is whole.
-    pub(super) fn follow(&mut self, view: &View, now: Instant) -> bool {
+    pub(super) fn update(&mut self, view: &View, now: Instant) -> bool {
         if view.has_majority() && view.others_up().next().is_some() {
             self.vaults_at_start
                 .get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
@@ -128,7 +134,7 @@ impl Completeness {
                 replicas.members().filter(|node| self.whole_replicas.contains(&(vault.into(), *node))).count();
             2 * whole_count >= replicas.len()
         };
-        let vaults = replicated(view);
+        let vaults = replicated_vaults(view);
         !vaults.is_empty() && vaults.iter().all(is_whole)
     }
 
@@ -143,7 +149,7 @@ impl Completeness {
             let may_predate_start = self.vaults_at_start.as_ref().is_none_or(|vaults| vaults.contains(&tag));
             2 * agreeing.count() < replicas.len() && may_predate_start
         };
-        let vaults = replicated(view);
+        let vaults = replicated_vaults(view);
         // Until this node has seen most members, its table may lack vaults that it should replicate.
         let may_not_know_vaults = vaults.is_empty() && self.vaults_at_start.is_none();
         self.has_rejoined || may_not_know_vaults || vaults.iter().any(is_behind)
@@ -152,24 +158,24 @@ impl Completeness {
 
 impl Inventory {
     /// Records that this node has rejoined, and may lack any commit of the time that it missed.
-    pub(crate) fn note_return(&self) {
+    pub(crate) fn record_rejoin(&self) {
         let mut state = self.state.lock();
-        state.assurance.note_return(Instant::now());
+        state.completeness.record_rejoin(Instant::now());
         state.is_whole = false;
         self.replication_due.notify_one();
     }
 
     /// Records the wall clock time minus the uptime. That value jumps when the node has been suspended.
-    pub(crate) fn note_start(&self, boot_time_ms: u64) {
-        if self.state.lock().assurance.was_suspended(boot_time_ms) {
+    pub(crate) fn check_for_suspension(&self, boot_time_ms: u64) {
+        if self.state.lock().completeness.detect_suspension(boot_time_ms) {
             self.replication_due.notify_one();
             self.poll_all();
         }
     }
 
     /// Records that another replica has the same list of a vault, and whether it knows that list to be whole.
-    pub(crate) fn agree(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
-        if self.state.lock().assurance.agree(vault, node, is_whole) {
+    pub(crate) fn record_agreement(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
+        if self.state.lock().completeness.record_agreement(vault, node, is_whole) {
             self.update_due.notify_one();
         }
     }
@@ -181,13 +187,13 @@ impl Inventory {
 
     /// Returns whether the list is whole and does not lag, so that it has every acknowledged stripe of the replicated
     /// vaults.
-    pub(crate) fn lists_all(&self, view: &View) -> bool {
+    pub(crate) fn is_list_complete(&self, view: &View) -> bool {
         let state = self.state.lock();
-        state.is_whole && !state.assurance.lags(view)
+        state.is_whole && !state.completeness.lags(view)
     }
 
     /// Returns the number of interruptions in this run.
-    pub(crate) fn epoch(&self) -> u64 {
-        self.state.lock().assurance.epoch
+    pub(crate) fn interruption_count(&self) -> u64 {
+        self.state.lock().completeness.interruption_count
     }
 }

@@ -19,21 +19,21 @@ use super::stripes::{ListState, Shard, StripeClass, StripeTable};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CountInputs {
     /// The nodes whose shards may count, by their source numbers.
-    pub(crate) nodes: BTreeMap<u16, CountedNode>,
+    pub(crate) nodes: BTreeMap<u16, SourceInfo>,
     /// The number of nodes that have not reported, while the list may be incomplete. They may hold further shards of an
     /// unlisted stripe.
-    pub(crate) unreported: usize,
+    pub(crate) unreported_node_count: usize,
     /// The maximum number of holder sets that are reported individually.
-    pub(crate) sets: usize,
+    pub(crate) max_sets: usize,
 }
 
 /// A source, as a count sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CountedNode {
+pub(super) struct SourceInfo {
     /// Its index among the count's sources.
     pub(crate) position: u32,
     /// It is up, and its holdings are current.
-    pub(crate) is_counted: bool,
+    pub(crate) is_available: bool,
     /// Its zone, if it has one. A zone is identified by the position of its first source.
     pub(crate) zone: Option<u32>,
 }
@@ -44,7 +44,7 @@ type Positions = SmallVec<[u32; 16]>;
 /// The holders on which the stripes of a class depend.
 struct DistinctHolders {
     /// One holder for each distinct shard, the available ones first.
-    nodes: SmallVec<[CountedNode; 16]>,
+    nodes: SmallVec<[SourceInfo; 16]>,
     /// How many of them are needed for a read.
     needed: usize,
 }
@@ -75,18 +75,18 @@ impl CountInputs {
     /// copies of a shard nor two shards on a node may count twice.
     fn distinct_holders(&self, class: &StripeClass) -> DistinctHolders {
         let by_node = class.shards.chunk_by(|left, right| left.node == right.node);
-        let mut candidates: SmallVec<[(CountedNode, &[Shard]); 16]> =
+        let mut candidates: SmallVec<[(SourceInfo, &[Shard]); 16]> =
             by_node.filter_map(|shards| Some((*self.nodes.get(&shards[0].node)?, shards))).collect();
         // Available nodes choose first, and among them those with the fewest shards to choose from.
-        candidates.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
+        candidates.sort_by_key(|(node, shards)| (!node.is_available, shards.len()));
 
-        let mut nodes = SmallVec::<[CountedNode; 16]>::new();
+        let mut nodes = SmallVec::<[SourceInfo; 16]>::new();
         // These two are bit sets of shard indices.
         let mut paired_shards = 0_u128;
         let mut available_shards = 0_u128;
         for (node, shards) in candidates {
             let mut shard_bits = shards.iter().map(|shard| 1_u128 << shard.index);
-            if node.is_counted {
+            if node.is_available {
                 available_shards |= shard_bits.clone().sum::<u128>();
             }
             if let Some(bit) = shard_bits.find(|bit| paired_shards & bit == 0) {
@@ -97,7 +97,7 @@ impl CountInputs {
 
         // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
-        let available_count = nodes.iter().filter(|node| node.is_counted).count();
+        let available_count = nodes.iter().filter(|node| node.is_available).count();
         if available_count < k && available_shards.count_ones() as usize >= k {
             nodes.truncate(available_count);
             return DistinctHolders { nodes, needed: available_count };
@@ -108,11 +108,11 @@ impl CountInputs {
     /// Decides whether the stripes of a class were acknowledged. A writer accepts an upload that has reached the
     /// scheme's `degraded_minimum` of holders.
     fn was_acknowledged(&self, class: &StripeClass) -> Acknowledged {
-        match class.need {
+        match class.list_state {
             ListState::Listed => Acknowledged::Yes,
-            ListState::Unlisted if class.is_placed() => Acknowledged::Yes,
+            ListState::Unlisted if class.has_enough_holders() => Acknowledged::Yes,
             ListState::Unlisted => {
-                let possible_holders = class.holders().count() + self.unreported;
+                let possible_holders = class.holders().count() + self.unreported_node_count;
                 let may_have_enough = class.scheme.is_some_and(|scheme| possible_holders >= scheme.degraded_minimum());
                 if may_have_enough { Acknowledged::Possibly } else { Acknowledged::NoOrPruned }
             }
@@ -121,7 +121,7 @@ impl CountInputs {
     }
 
     /// Counts one vault. `vault` is the first eight bytes of its id.
-    pub(super) fn count(&self, vault: u64, stripes: &StripeTable) -> VaultCount {
+    pub(super) fn count_vault(&self, vault: u64, stripes: &StripeTable) -> VaultCount {
         let mut bytes_by_set = BTreeMap::<SortedSet, u64>::new();
         let mut critical_zones = BTreeSet::new();
         let mut min_shard_count: Option<u32> = None;
@@ -131,7 +131,7 @@ impl CountInputs {
                 continue;
             }
             let DistinctHolders { nodes, needed } = self.distinct_holders(class);
-            let spare = nodes.iter().filter(|node| node.is_counted).count() as i64 - needed as i64;
+            let spare = nodes.iter().filter(|node| node.is_available).count() as i64 - needed as i64;
             add_critical_zones(&nodes, spare, &mut critical_zones);
             if let Some(scheme) = class.scheme {
                 let shard_count = scheme.n() as u32;
@@ -151,7 +151,7 @@ impl CountInputs {
     fn sets_to_report(&self, bytes_by_set: BTreeMap<SortedSet, u64>) -> Vec<HolderSet> {
         let mut weakest_first = bytes_by_set.into_iter();
         let mut reported = Vec::new();
-        for (SortedSet { is_doubtful, needed, holders, .. }, bytes) in weakest_first.by_ref().take(self.sets) {
+        for (SortedSet { is_doubtful, needed, holders, .. }, bytes) in weakest_first.by_ref().take(self.max_sets) {
             reported.push(HolderSet { holders: holders.into_vec(), needed, bytes, is_doubtful, is_rest: false });
         }
         let (unreadable, readable): (Vec<_>, Vec<_>) = weakest_first.partition(|(set, _)| set.spare < 0);
@@ -165,7 +165,7 @@ impl CountInputs {
     fn merge_sets(&self, sets: &[(SortedSet, u64)]) -> Option<HolderSet> {
         let &(SortedSet { spare: min_spare, is_doubtful, .. }, _) = sets.first()?;
         let all_holders: BTreeSet<u32> = sets.iter().flat_map(|(set, _)| set.holders.iter().copied()).collect();
-        let available = self.nodes.values().filter(|node| node.is_counted && all_holders.contains(&node.position));
+        let available = self.nodes.values().filter(|node| node.is_available && all_holders.contains(&node.position));
         let holders: Vec<u32> = available.map(|node| node.position).collect();
         // Report only the bytes that are most at risk: all unreadable ones, or else those of the weakest sets.
         let most_at_risk = sets.iter().filter(|(set, _)| set.spare < 0 || set.spare <= min_spare);
@@ -177,8 +177,8 @@ impl CountInputs {
 
 /// Adds the zones whose failure would make a stripe unreadable, because they have more than `spare` of its available
 /// `holders`. A zone with a single holder is left out, since its failure is that of one node.
-fn add_critical_zones(holders: &[CountedNode], spare: i64, critical_zones: &mut BTreeSet<u32>) {
-    let mut zones: Positions = holders.iter().filter(|node| node.is_counted).filter_map(|node| node.zone).collect();
+fn add_critical_zones(holders: &[SourceInfo], spare: i64, critical_zones: &mut BTreeSet<u32>) {
+    let mut zones: Positions = holders.iter().filter(|node| node.is_available).filter_map(|node| node.zone).collect();
     zones.sort_unstable();
     for same_zone in zones.chunk_by(PartialEq::eq) {
         let holder_count = same_zone.len() as i64;

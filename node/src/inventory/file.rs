@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_sys::durable;
 
-use super::EnrolledStripe;
+use super::ListedStripe;
 use crate::store::VaultTag;
 
 /// The file's name in the data directory. The spelling is historical.
@@ -27,25 +27,25 @@ const ENTRY_LEN: usize = 56;
 const CHECKSUM_LEN: usize = 4;
 
 /// The number of entries that are read at once.
-pub(crate) const PAGE: u64 = 4096;
+pub(crate) const ENTRIES_PER_PAGE: u64 = 4096;
 
 /// One entry: the first eight bytes of a vault's id, and a stripe of that vault. The stripe has its id, its size, and
 /// the number of the live set as of which it is needed.
-pub(crate) type FileEntry = (VaultTag, EnrolledStripe);
+pub(crate) type FileEntry = (VaultTag, ListedStripe);
 
 pub(super) struct InventoryFile {
     path: PathBuf,
     /// The number of entries, or `None` if the file has yet to be created.
     entry_count: Option<u64>,
-    was_there: bool,
+    had_entries_at_open: bool,
 }
 
 /// Splits a range of entries into pages, newest first.
 pub(crate) fn pages(range: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
-    let page_count = range.end.saturating_sub(range.start).div_ceil(PAGE);
+    let page_count = range.end.saturating_sub(range.start).div_ceil(ENTRIES_PER_PAGE);
     (0..page_count).map(move |page| {
-        let end = range.end - page * PAGE;
-        end.saturating_sub(PAGE).max(range.start)..end
+        let end = range.end - page * ENTRIES_PER_PAGE;
+        end.saturating_sub(ENTRIES_PER_PAGE).max(range.start)..end
     })
 }
 
@@ -68,12 +68,12 @@ impl InventoryFile {
             }
             None
         });
-        Self { path, entry_count, was_there: entry_count.is_some_and(|count| count > 0) }
+        Self { path, entry_count, had_entries_at_open: entry_count.is_some_and(|count| count > 0) }
     }
 
     /// Returns whether the file had entries when it was opened.
-    pub(super) fn was_there(&self) -> bool {
-        self.was_there
+    pub(super) fn had_entries_at_open(&self) -> bool {
+        self.had_entries_at_open
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -132,7 +132,7 @@ impl InventoryFile {
 
 fn encode(entries: &[FileEntry]) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    for (vault, EnrolledStripe { stripe, live_set, bytes }) in entries {
+    for (vault, ListedStripe { stripe, live_set, bytes }) in entries {
         let entry_start = encoder.as_slice().len();
         encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*live_set).u32(*bytes);
         let checksum = blake3::hash(&encoder.as_slice()[entry_start..]);
@@ -153,5 +153,5 @@ fn decode(entry: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<FileEntry> 
     // "sweep" is the format's older name for the number of a live set.
     let live_set = decoder.u64("sweep").ok()?;
     let bytes = decoder.u32("bytes").ok()?;
-    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, EnrolledStripe { stripe, live_set, bytes }))
+    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, ListedStripe { stripe, live_set, bytes }))
 }

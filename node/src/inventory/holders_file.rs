@@ -34,14 +34,14 @@ const CHECKSUM_LEN: usize = 8;
 
 impl Inventory {
     /// Saves the holders, if they have changed. Blocks on the disk.
-    pub(crate) fn save(&self) -> io::Result<()> {
+    pub(crate) fn save_holders(&self) -> io::Result<()> {
         let (state_version, node_id_bytes, vaults) = {
             let state = self.state.lock();
-            if !state.is_loaded || state.saved == state.version {
+            if !state.is_loaded || state.saved_version == state.version {
                 return Ok(());
             }
-            let node_id_bytes = Vec::from_iter(state.sources.numbered.iter().flat_map(|node| node.0));
-            (state.version, node_id_bytes, state.counted.clone())
+            let node_id_bytes = Vec::from_iter(state.sources.node_by_number.iter().flat_map(|node| node.0));
+            (state.version, node_id_bytes, state.tracked_vaults.clone())
         };
         durable::replace_streaming(&self.folder.join(FILE), |file| {
             let mut file = BufWriter::new(file);
@@ -56,18 +56,18 @@ impl Inventory {
             }
             file.flush()
         })?;
-        self.state.lock().saved = state_version;
+        self.state.lock().saved_version = state_version;
         Ok(())
     }
 
     /// Encodes a batch of rows from `first` on. Returns the prefix at which the next batch starts.
     fn encode_rows(&self, vault: VaultTag, first: Prefix, encoder: &mut Encoder) -> Option<Prefix> {
         let state = self.state.lock();
-        let mut rows = state.vaults.get(&vault)?.stripes.from(first);
-        for (prefix, StripeRow { class, bytes, live_set }) in rows.by_ref().take(ROWS_PER_LOCK) {
+        let mut rows = state.vaults.get(&vault)?.stripes.iter_from(first);
+        for (prefix, StripeRow { class, bytes, live_set_number }) in rows.by_ref().take(ROWS_PER_LOCK) {
             let Some(scheme) = class.scheme else { continue };
-            encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(live_set.into());
-            encoder.u8(class.has_lost.into()).varint(class.shards.len() as u64);
+            encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(live_set_number.into());
+            encoder.u8(class.has_lost_shard.into()).varint(class.shards.len() as u64);
             for shard in &class.shards {
                 encoder.varint(shard.node.into()).u8(shard.index);
             }
@@ -98,7 +98,7 @@ impl Inventory {
         let mut decoder = Decoder::new(block);
         let state = &mut *self.state.lock();
         let tag = VaultTag(decoder.array("vault")?);
-        if !state.counted.contains(&tag) {
+        if !state.tracked_vaults.contains(&tag) {
             return Ok(());
         }
         let Some(vault) = state.vaults.get_mut(&tag) else { return Ok(()) };
@@ -108,21 +108,22 @@ impl Inventory {
             let m = decoder.u8("m")?;
             let bytes = decoder.u32("bytes")?;
             // "sweep" is the format's older name for the number of a live set.
-            let live_set = decoder.varint("sweep")? as u32;
+            let live_set_number = decoder.varint("sweep")? as u32;
             // Keep an existing row: a commit may have added the stripe since the start.
-            let mut stripe = vault.stripes.get(prefix).unwrap_or(StripeRow { bytes, live_set, ..StripeRow::default() });
+            let mut stripe =
+                vault.stripes.get(prefix).unwrap_or(StripeRow { bytes, live_set_number, ..StripeRow::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
-            stripe.class.has_lost = decoder.u8("loss")? != 0;
+            stripe.class.has_lost_shard = decoder.u8("loss")? != 0;
             for _ in 0..decoder.count("shards", decoder.left())? {
                 let position = decoder.varint("node")? as usize;
                 let index = decoder.u8("index")?;
                 match node_numbers.get(position) {
                     Some(&Some(node)) => stripe.class.shards.push(Shard { node, index }),
                     // The holder has left the cluster, and its shard is gone.
-                    _ => stripe.class.has_lost = true,
+                    _ => stripe.class.has_lost_shard = true,
                 }
             }
-            vault.put(prefix, stripe);
+            vault.store_row(prefix, stripe);
         }
         Ok(())
     }

@@ -38,17 +38,17 @@ pub(crate) struct HeldShards {
     pub(crate) bytes: u32,
     /// The number of the newest live set under which a writer has stored or reused the shards. Only a later live set
     /// can make them garbage. The store calls this number `touched`, and the format "sweep".
-    pub(crate) live_set: u32,
+    pub(crate) live_set_number: u32,
 }
 
 impl HeldShards {
     /// Returns the live ones among a stripe's local shards, or `None` if there are none.
-    pub(crate) fn among(held: &[ShardInfo]) -> Option<Self> {
+    pub(crate) fn from_live_shards(held: &[ShardInfo]) -> Option<Self> {
         let live = || held.iter().filter(|held| held.state == ShardState::Live);
         let &ShardInfo { scheme, len, .. } = live().next()?;
-        let live_set = live().map(|held| held.touched).max()?.try_into().unwrap_or(u32::MAX);
+        let live_set_number = live().map(|held| held.protected_through_live_set).max()?.try_into().unwrap_or(u32::MAX);
         let indices = live().map(|held| held.index as u8).collect();
-        Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), live_set })
+        Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), live_set_number })
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn shard_checksum(vault: VaultTag, prefix: Prefix, scheme: Scheme, in
 }
 
 /// Returns the first and the last prefix of each range. The ranges are adjacent, and `span` is their width minus one.
-pub(crate) fn bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Prefix)> + use<> {
+pub(crate) fn range_bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Prefix)> + use<> {
     let span = ranges.span;
     let range_at = move |first: Prefix| (first, first.saturating_add(span));
     let next_range = move |&(_, last): &(Prefix, Prefix)| last.checked_add(1).map(range_at);
@@ -76,8 +76,8 @@ pub(crate) fn encode(vaults: &[VaultTag], holdings: &[Holding]) -> Vec<u8> {
     for Holding { vault, prefix, shards } in holdings {
         let Ok(position) = vaults.binary_search(vault) else { continue };
         encoder.varint(position as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
-        if let Some(HeldShards { scheme, bytes, live_set, .. }) = shards {
-            encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*live_set).into());
+        if let Some(HeldShards { scheme, bytes, live_set_number, .. }) = shards {
+            encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*live_set_number).into());
         }
     }
     encoder.into_bytes()
@@ -101,8 +101,8 @@ pub(crate) fn decode(vaults: &[VaultTag], encoded: &[u8]) -> Result<Vec<Holding>
             let scheme =
                 Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
             let bytes = decoder.u32("bytes")?;
-            let live_set = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
-            shards = Some(HeldShards { scheme, indices: indices.into(), bytes, live_set });
+            let live_set_number = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
+            shards = Some(HeldShards { scheme, indices: indices.into(), bytes, live_set_number });
         }
         holdings.push(Holding { vault, prefix, shards });
     }

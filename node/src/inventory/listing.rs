@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::file::{FileEntry, pages};
 use super::stripes::{ListState, prefix};
-use super::{EnrolledStripe, Inventory, InventoryState, ROWS_PER_LOCK, UNPROVEN_LIMIT};
+use super::{Inventory, InventoryState, ListedStripe, ROWS_PER_LOCK, UNPROVEN_LIMIT};
 use crate::store::VaultTag;
 
 /// The maximum number of entries that wait in memory while the file cannot be written.
@@ -32,7 +32,7 @@ const REWRITE_SLACK: u64 = 1024;
 /// after each part.
 const SENDER_LEASE: Duration = Duration::from_secs(15);
 
-impl EnrolledStripe {
+impl ListedStripe {
     /// Its live set as a row keeps it. Live sets are numbered from 1, so 32 bits are enough.
     fn short_live_set(&self) -> u32 {
         self.live_set.try_into().unwrap_or(u32::MAX)
@@ -41,25 +41,25 @@ impl EnrolledStripe {
 
 impl Inventory {
     /// Returns whether a stripe's upload is known to have been acknowledged.
-    pub(crate) fn lists(&self, vault: VaultTag, stripe: &StripeId) -> bool {
+    pub(crate) fn is_listed(&self, vault: VaultTag, stripe: &StripeId) -> bool {
         let state = self.state.lock();
-        let list_state = state.vaults.get(&vault).and_then(|inventory| inventory.stripes.need(prefix(stripe)));
+        let list_state = state.vaults.get(&vault).and_then(|inventory| inventory.stripes.list_state(prefix(stripe)));
         list_state == Some(ListState::Listed)
     }
 
     /// Returns a vault's list as 256 checksums, one for each first byte of a stripe id. Returns `None` until the file
     /// is loaded.
-    pub(crate) fn sums(&self, vault: VaultTag) -> Option<Vec<u64>> {
+    pub(crate) fn list_checksums(&self, vault: VaultTag) -> Option<Vec<u64>> {
         let state = self.state.lock();
-        state
-            .is_loaded
-            .then(|| state.vaults.get(&vault).map_or_else(|| vec![0; 256], |inventory| inventory.sums.clone()))
+        state.is_loaded.then(|| {
+            state.vaults.get(&vault).map_or_else(|| vec![0; 256], |inventory| inventory.list_checksums.clone())
+        })
     }
 
     /// Returns whether `replica` may send a vault's list, which it may unless another replica is the sender. If it may
     /// and it `has_sent_stripes`, it becomes the sender for `SENDER_LEASE`.
     pub(crate) fn try_accept_sender(&self, vault: VaultTag, replica: NodeId, has_sent_stripes: bool) -> bool {
-        let senders = &mut self.state.lock().fillers;
+        let senders = &mut self.state.lock().list_senders;
         let has_other_sender =
             senders.get(&vault).is_some_and(|(sender, sent_at)| *sender != replica && sent_at.elapsed() < SENDER_LEASE);
         if has_sent_stripes && !has_other_sender {
@@ -72,16 +72,16 @@ impl Inventory {
     ///
     /// Returns false if some were left out because too many listed stripes have no holder. Their holders will report
     /// them.
-    pub(crate) fn list(&self, tag: VaultTag, stripes: &[EnrolledStripe]) -> bool {
+    pub(crate) fn add_to_list(&self, tag: VaultTag, stripes: &[ListedStripe]) -> bool {
         let mut has_listed_all = true;
         let mut has_changed = false;
         let mut state = self.state.lock();
         // A stripe without a holder is *unproven*. Their number is limited, to bound the cost of a lying writer.
-        let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven(None));
-        let InventoryState { vaults, sources, unwritten, outdated, .. } = &mut *state;
+        let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven_count(None));
+        let InventoryState { vaults, sources, unwritten_entries, outdated_entry_count, .. } = &mut *state;
         let vault = vaults.entry(tag).or_default();
         for entry in stripes {
-            let is_unknown = vault.stripes.need(prefix(&entry.stripe)).is_none();
+            let is_unknown = vault.stripes.list_state(prefix(&entry.stripe)).is_none();
             if is_unknown {
                 if unproven_allowance == 0 {
                     has_listed_all = false;
@@ -90,16 +90,18 @@ impl Inventory {
                 unproven_allowance -= 1;
             }
             // There is no previous row if the call has changed nothing.
-            let Some(previous_row) = vault.list(&entry.stripe, entry.short_live_set(), entry.bytes) else { continue };
+            let Some(previous_row) = vault.add_to_list(&entry.stripe, entry.short_live_set(), entry.bytes) else {
+                continue;
+            };
             let previous = previous_row.class;
-            if previous.need == ListState::Listed {
-                *outdated += 1;
+            if previous.list_state == ListState::Listed {
+                *outdated_entry_count += 1;
             } else if previous.scheme.is_none_or(|scheme| previous.holders().count() < scheme.n()) {
                 // Some holders of the newly listed stripe are still unknown, so ask all nodes.
                 sources.poll_all();
             }
-            if unwritten.len() < UNWRITTEN_LIMIT {
-                unwritten.push((tag, *entry));
+            if unwritten_entries.len() < UNWRITTEN_LIMIT {
+                unwritten_entries.push((tag, *entry));
             }
             has_changed = true;
         }
@@ -108,38 +110,42 @@ impl Inventory {
         if has_changed {
             self.poll_due.notify_one();
             self.replication_due.notify_one();
-            self.flush();
+            self.flush_list();
         }
         has_listed_all
     }
 
     /// Appends the pending entries to the file, unless another thread is using it. Blocks on the disk.
-    pub(crate) fn flush(&self) {
+    pub(crate) fn flush_list(&self) {
         while let Ok(mut file) = self.file.try_lock() {
-            let entries = std::mem::take(&mut self.state.lock().unwritten);
+            let entries = std::mem::take(&mut self.state.lock().unwritten_entries);
             if entries.is_empty() {
                 return;
             }
             if let Err(error) = file.append(&entries) {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be written: peers have it too");
-                self.state.lock().unwritten.extend(entries);
+                self.state.lock().unwritten_entries.extend(entries);
                 return;
             }
         }
     }
 
     pub(crate) fn has_unwritten(&self) -> bool {
-        !self.state.lock().unwritten.is_empty()
+        !self.state.lock().unwritten_entries.is_empty()
     }
 
     /// Returns the number of entries in the file. Blocks while the file is in use.
     pub(crate) fn file_len(&self) -> u64 {
-        self.flush();
+        self.flush_list();
         self.file().len()
     }
 
     /// Reads a range of the file, and returns the current entries whose vault is `wanted`. Blocks on the disk.
-    pub(crate) fn read(&self, range: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
+    pub(crate) fn read_entries(
+        &self,
+        range: Range<u64>,
+        wanted: &dyn Fn(VaultTag) -> bool,
+    ) -> io::Result<Vec<FileEntry>> {
         let mut entries = self.file().read(range, wanted)?;
         self.retain_current(&mut entries);
         Ok(entries)
@@ -151,7 +157,7 @@ impl Inventory {
         entries.retain(|(tag, entry)| {
             let stripe = state.vaults.get(tag).and_then(|vault| vault.stripes.get(prefix(&entry.stripe)));
             stripe.is_some_and(|stripe| {
-                stripe.class.need == ListState::Listed && stripe.live_set == entry.short_live_set()
+                stripe.class.list_state == ListState::Listed && stripe.live_set_number == entry.short_live_set()
             })
         });
     }
@@ -159,7 +165,7 @@ impl Inventory {
     /// Loads the list and the saved holders. Until then the inventory knows only newly listed stripes. Blocks on the
     /// disk.
     pub(crate) fn load(&self) {
-        let had_entries = self.file().was_there();
+        let had_entries = self.file().had_entries_at_open();
         if let Err(error) = self.load_holders() {
             tracing::warn!(%error, "the saved holders cannot be read: the nodes are asked again");
         }
@@ -174,21 +180,21 @@ impl Inventory {
             intact_count += entries.len() as u64;
             for (tag, entry) in entries {
                 let vault = state.vaults.entry(tag).or_default();
-                let previous_row = vault.list(&entry.stripe, entry.short_live_set(), entry.bytes);
+                let previous_row = vault.add_to_list(&entry.stripe, entry.short_live_set(), entry.bytes);
                 // Either this entry has changed nothing, or it has superseded an earlier one.
-                if previous_row.is_none_or(|row| row.class.need == ListState::Listed) {
-                    state.outdated += 1;
+                if previous_row.is_none_or(|row| row.class.list_state == ListState::Listed) {
+                    state.outdated_entry_count += 1;
                 }
             }
         }
         let mut state = self.state.lock();
         if intact_count < entry_count || !had_entries {
-            state.assurance.note_gap(Instant::now());
+            state.completeness.record_lost_list(Instant::now());
         }
-        state.outdated += entry_count - intact_count;
+        state.outdated_entry_count += entry_count - intact_count;
         state.version += 1;
         state.is_loaded = true;
-        state.saved = state.version;
+        state.saved_version = state.version;
         drop(state);
         self.progress.send_replace(());
     }
@@ -197,29 +203,29 @@ impl Inventory {
     /// longer tracks the vault, it forgets all holders. Blocks on the disk.
     ///
     /// The rows are changed in batches, so that the lock is never held for long.
-    pub(crate) fn revise(&self, tag: VaultTag) -> io::Result<()> {
+    pub(crate) fn prune_vault(&self, tag: VaultTag) -> io::Result<()> {
         let mut next_batch = Some(0);
         let mut dropped = Vec::new();
         // A newer live set may arrive between batches. Only the first one is then applied to all rows.
         let mut first_live_set = None;
         while let Some(first_prefix) = next_batch {
-            let InventoryState { vaults, sources, counted, version, .. } = &mut *self.state.lock();
+            let InventoryState { vaults, sources, tracked_vaults, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };
             let newest_live_set = vault.live_set.as_ref().map_or(0, |live_set| live_set.number());
             let live_set_number = *first_live_set.get_or_insert(newest_live_set);
             // A row names each holder by a small number.
-            let node_numbers = (0..=u16::MAX).take(sources.numbered.len());
+            let node_numbers = (0..=u16::MAX).take(sources.node_by_number.len());
             let is_member = Vec::from_iter(node_numbers.map(|number| sources.node(number).is_some()));
-            let is_tracked = counted.contains(&tag);
+            let is_tracked = tracked_vaults.contains(&tag);
             let should_keep_holder = |number: u16| is_tracked && is_member[usize::from(number)];
-            next_batch = vault.revise((first_prefix, ROWS_PER_LOCK), &should_keep_holder, &mut dropped);
+            next_batch = vault.prune_batch((first_prefix, ROWS_PER_LOCK), &should_keep_holder, &mut dropped);
             if next_batch.is_none() {
                 vault.applied_live_set = live_set_number;
             }
             *version += 1;
         }
         self.progress.send_replace(());
-        self.state.lock().outdated += dropped.len() as u64;
+        self.state.lock().outdated_entry_count += dropped.len() as u64;
         self.remove_from_checksums(tag, dropped.into_iter().collect())?;
         self.rewrite_if_bloated()
     }
@@ -236,7 +242,7 @@ impl Inventory {
             let vault = state.vaults.entry(tag).or_default();
             for (_, entry) in entries {
                 if dropped.remove(&prefix(&entry.stripe)) {
-                    vault.toggle(&entry.stripe);
+                    vault.toggle_in_checksum(&entry.stripe);
                 }
             }
         }
@@ -247,10 +253,10 @@ impl Inventory {
     /// Rewrites the file if most of its entries are outdated. Blocks on the disk.
     pub(super) fn rewrite_if_bloated(&self) -> io::Result<()> {
         let mut file = self.file();
-        let outdated = self.state.lock().outdated;
+        let outdated = self.state.lock().outdated_entry_count;
         if 2 * outdated > file.len() + REWRITE_SLACK {
             file.rewrite(&|entries| self.retain_current(entries))?;
-            self.state.lock().outdated -= outdated;
+            self.state.lock().outdated_entry_count -= outdated;
         }
         Ok(())
     }

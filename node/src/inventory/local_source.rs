@@ -49,12 +49,12 @@ pub(crate) enum Candidates {
 /// This node's recent losses and its candidates for listing.
 pub(crate) struct LocalSource {
     /// Distinguishes this run of the node from all others. It is never 0.
-    pub(crate) run: u64,
+    pub(crate) run_id: u64,
     /// Notified when the store's live shards change.
     pub(crate) changed: Arc<Notify>,
     /// A log record normally has a *tag*, the first eight bytes of its vault's id. This has the vaults of the stripes
     /// whose records are too old for that. It is set soon after the start.
-    pub(crate) untagged: OnceLock<BTreeMap<StripeId, VaultTag>>,
+    pub(crate) vaults_of_untagged_stripes: OnceLock<BTreeMap<StripeId, VaultTag>>,
     /// Each vault's latest losses, oldest first.
     recent_losses: Mutex<BTreeMap<VaultTag, VecDeque<Loss>>>,
     candidates: Mutex<Candidates>,
@@ -63,9 +63,9 @@ pub(crate) struct LocalSource {
 impl LocalSource {
     pub(super) fn new(run: u64) -> Self {
         Self {
-            run: run.max(1),
+            run_id: run.max(1),
             changed: Arc::default(),
-            untagged: OnceLock::new(),
+            vaults_of_untagged_stripes: OnceLock::new(),
             recent_losses: Mutex::default(),
             candidates: Mutex::new(Candidates::All),
         }
@@ -76,11 +76,11 @@ impl LocalSource {
         if tag != VaultTag::default() {
             return tag;
         }
-        self.untagged.get().and_then(|vaults| vaults.get(stripe)).copied().unwrap_or(tag)
+        self.vaults_of_untagged_stripes.get().and_then(|vaults| vaults.get(stripe)).copied().unwrap_or(tag)
     }
 
     /// Records that the store's change with this number has removed a shard of `vault`.
-    pub(crate) fn note_loss(&self, vault: VaultTag, change_number: u64, now: Instant) {
+    pub(crate) fn record_loss(&self, vault: VaultTag, change_number: u64, now: Instant) {
         let mut losses_by_vault = self.recent_losses.lock();
         let losses = losses_by_vault.entry(vault).or_default();
         match losses.back_mut() {
@@ -94,7 +94,7 @@ impl LocalSource {
     }
 
     /// Returns, for each vault, the latest loss that every replica must have seen by now. The latest come first.
-    pub(crate) fn losses(&self, now: Instant) -> Vec<wire::Loss> {
+    pub(crate) fn overdue_losses(&self, now: Instant) -> Vec<wire::Loss> {
         let mut overdue = Vec::new();
         for (vault, losses) in self.recent_losses.lock().iter() {
             if let Some(loss) = losses.iter().rfind(|loss| now - loss.at >= LOSS_REPORT_DELAY) {
@@ -107,7 +107,7 @@ impl LocalSource {
     }
 
     /// Adds candidates for listing.
-    pub(crate) fn nominate(&self, stripes: impl IntoIterator<Item = StripeId>) {
+    pub(crate) fn propose_for_listing(&self, stripes: impl IntoIterator<Item = StripeId>) {
         let mut candidates = self.candidates.lock();
         let Candidates::Only(selected) = &mut *candidates else { return };
         selected.extend(stripes);
@@ -117,7 +117,7 @@ impl LocalSource {
     }
 
     /// Makes every local stripe a candidate for listing.
-    pub(crate) fn nominate_all(&self) {
+    pub(crate) fn propose_all_for_listing(&self) {
         *self.candidates.lock() = Candidates::All;
     }
 

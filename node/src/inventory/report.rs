@@ -18,7 +18,7 @@ use potluck_proto::verdict::VAULTS_LIMIT;
 use potluck_proto::wire::{Count, HolderSet, Margin, Share, Source, VaultCount};
 use tokio::time::Instant;
 
-use super::count::{CountInputs, CountedNode};
+use super::count::{CountInputs, SourceInfo};
 use super::{Inventory, InventoryState, sources};
 use crate::membership::View;
 use crate::store::VaultTag;
@@ -49,7 +49,7 @@ impl CachedCounts {
         {
             return cached.count.clone();
         }
-        let count = self.inputs.count(u64::from_le_bytes(tag.0), stripes);
+        let count = self.inputs.count_vault(u64::from_le_bytes(tag.0), stripes);
         self.vaults.insert(tag, CachedCount { table_version: stripes.version(), count: count.clone() });
         count
     }
@@ -63,30 +63,30 @@ impl InventoryState {
             self.vaults.get(tag).is_some_and(|vault| vault.applied_live_set < *live_set)
         };
         let has_newer_live_set =
-            source.answered.as_ref().is_some_and(|result| result.live_sets.iter().any(is_unapplied));
-        let can_be_polled = view.is_up(node) && !self.counted.is_empty() && !source.is_unresponsive();
-        can_be_polled && (has_newer_live_set || !self.sources.is_current(view, node, source))
+            source.last_result.as_ref().is_some_and(|result| result.live_sets.iter().any(is_unapplied));
+        let can_be_polled = view.is_up(node) && !self.tracked_vaults.is_empty() && !source.is_unresponsive();
+        can_be_polled && (has_newer_live_set || !self.sources.is_up_to_date(view, node, source))
     }
 
     /// Records the current time if the inventory is loaded and no source is behind.
-    pub(super) fn note_complete(&mut self, view: &View) {
-        if self.is_loaded && !self.sources.current.iter().any(|(node, source)| self.is_behind(view, node, source)) {
-            self.complete = Some(Instant::now());
+    pub(super) fn update_all_reported_at(&mut self, view: &View) {
+        if self.is_loaded && !self.sources.by_node.iter().any(|(node, source)| self.is_behind(view, node, source)) {
+            self.all_reported_at = Some(Instant::now());
         }
     }
 
     /// Describes each source, and how current its holdings are.
     fn describe_sources(&self, view: &View) -> Vec<Source> {
-        let reported = self.sources.current.iter().map(|(node, source)| {
+        let reported = self.sources.by_node.iter().map(|(node, source)| {
             // The cursor says how much of the node's log of changes has been polled.
-            let cursor = source.answered.as_ref().map(|result| result.cursor).unwrap_or_default();
+            let cursor = source.last_result.as_ref().map(|result| result.cursor).unwrap_or_default();
             Source {
                 // The first eight bytes of the id identify the node.
                 node: node.0.first_chunk().copied().map_or(0, u64::from_le_bytes),
-                run: cursor.run,
-                next: cursor.next,
+                run: cursor.run_id,
+                next: cursor.next_change,
                 age_ms: source.answered_at.map(|answered_at| answered_at.elapsed().as_millis() as u64),
-                is_counted: source.is_counted(view, node),
+                is_counted: source.is_available(view, node),
                 is_behind: self.is_behind(view, node, source),
                 ..Source::default()
             }
@@ -97,19 +97,20 @@ impl InventoryState {
     /// Returns what the counts of `vault_count` vaults depend on besides the stripes.
     fn count_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> CountInputs {
         let max_sets = MAX_SETS_PER_VAULT.min(MAX_SETS / vault_count.max(1));
-        let mut inputs = CountInputs { sets: max_sets, ..CountInputs::default() };
+        let mut inputs = CountInputs { max_sets, ..CountInputs::default() };
         // A count names a source by its position among the sources, and a zone by the position of its first source.
         let mut zone_positions = BTreeMap::new();
-        for ((node, source), position) in self.sources.current.iter().zip(0..) {
+        for ((node, source), position) in self.sources.by_node.iter().zip(0..) {
             let zone_name = view.table.record(node).map(|record| record.cert.zone()).filter(|name| !name.is_empty());
             let zone = zone_name.map(|name| *zone_positions.entry(name).or_insert(position));
             if !excluded.contains(node) {
-                inputs
-                    .nodes
-                    .insert(source.number, CountedNode { position, is_counted: source.is_counted(view, node), zone });
+                inputs.nodes.insert(
+                    source.number,
+                    SourceInfo { position, is_available: source.is_available(view, node), zone },
+                );
             }
-            if !self.is_whole && !self.sources.is_current(view, node, source) {
-                inputs.unreported += 1;
+            if !self.is_whole && !self.sources.is_up_to_date(view, node, source) {
+                inputs.unreported_node_count += 1;
             }
         }
         inputs
@@ -120,7 +121,7 @@ impl InventoryState {
         let vaults = view.table.vaults().map(|cert| cert.vault());
         let ended = vaults.filter(|vault| view.table.vault_states().has_ended(vault));
         let ended: BTreeSet<VaultTag> = ended.map(|vault| VaultTag::from(&vault)).collect();
-        self.counted.iter().filter(|tag| !ended.contains(tag)).take(VAULTS_LIMIT).copied().collect()
+        self.tracked_vaults.iter().filter(|tag| !ended.contains(tag)).take(VAULTS_LIMIT).copied().collect()
     }
 }
 
@@ -128,25 +129,25 @@ impl Inventory {
     /// Returns the count of the vaults that this node tracks. The shards of `excluded` nodes do not count.
     pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
         let state = &mut *self.state.lock();
-        state.note_complete(view);
+        state.update_all_reported_at(view);
         let tags = state.vaults_to_report(view);
         let inputs = state.count_inputs(view, excluded, tags.len());
-        if state.cached.inputs != inputs {
-            state.cached = CachedCounts { inputs, ..CachedCounts::default() };
+        if state.cached_counts.inputs != inputs {
+            state.cached_counts = CachedCounts { inputs, ..CachedCounts::default() };
         }
         let mut vaults = Vec::new();
         for tag in tags {
             if let Some(vault) = state.vaults.get(&tag) {
-                vaults.push(state.cached.get_or_recount(tag, &vault.stripes));
+                vaults.push(state.cached_counts.get_or_recount(tag, &vault.stripes));
             }
         }
         Count {
             vaults,
             sources: state.describe_sources(view),
             // A leaving node may lack new stripes, since no commit waits for it.
-            lags: is_leaving || state.assurance.lags(view),
+            lags: is_leaving || state.completeness.lags(view),
             is_whole: state.is_whole,
-            complete_age_ms: state.complete.map(|at| at.elapsed().as_millis() as u64),
+            complete_age_ms: state.all_reported_at.map(|at| at.elapsed().as_millis() as u64),
             ..Count::default()
         }
     }

@@ -20,8 +20,8 @@ const MAX_FAILED_POLLS: u32 = 3;
 /// A position in a node's log of changes: the random id of its process's run, and the number of the next change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
-    pub(crate) run: u64,
-    pub(crate) next: u64,
+    pub(crate) run_id: u64,
+    pub(crate) next_change: u64,
 }
 
 /// Identifies one session of a node.
@@ -39,13 +39,13 @@ pub(crate) struct PollResult {
     /// The number of the newest live set that the node has accepted, for each vault that it was asked about.
     pub(crate) live_sets: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
-    pub(crate) compared: Instant,
+    pub(crate) compared_at: Instant,
 }
 
 /// A poll that is in progress.
 pub(crate) struct Poll {
     /// The result of the last successful poll.
-    pub(crate) last: Option<PollResult>,
+    pub(crate) last_result: Option<PollResult>,
     session: Option<Session>,
     round: u64,
     began_at: Instant,
@@ -54,9 +54,9 @@ pub(crate) struct Poll {
 /// The polling state of one node.
 #[derive(Default)]
 pub(super) struct SourceState {
-    /// Its index in `Sources::numbered`.
+    /// Its index in `Sources::node_by_number`.
     pub(crate) number: u16,
-    pub(crate) answered: Option<PollResult>,
+    pub(crate) last_result: Option<PollResult>,
     /// When its last successful poll began.
     pub(crate) answered_at: Option<Instant>,
     /// The session of its last successful poll.
@@ -74,9 +74,9 @@ pub(super) struct SourceState {
 #[derive(Default)]
 pub(super) struct Sources {
     /// Every node that has been a source in this run. The stripe tables name a holder by its index here, its *number*.
-    pub(crate) numbered: Vec<NodeId>,
+    pub(crate) node_by_number: Vec<NodeId>,
     /// The present sources.
-    pub(crate) current: BTreeMap<NodeId, SourceState>,
+    pub(crate) by_node: BTreeMap<NodeId, SourceState>,
     /// Counts the events after which all nodes must be polled.
     round: u64,
 }
@@ -88,7 +88,7 @@ fn session(view: &View, node: &NodeId) -> Option<Session> {
 
 impl Poll {
     /// Returns whether the node is still in the session in which this poll began.
-    pub(crate) fn is_current(&self, view: &View, node: &NodeId) -> bool {
+    pub(crate) fn is_same_session(&self, view: &View, node: &NodeId) -> bool {
         session(view, node) == self.session
     }
 }
@@ -100,34 +100,34 @@ impl SourceState {
     }
 
     /// Returns whether the node is up and responsive, and has answered in its current session.
-    pub(super) fn is_counted(&self, view: &View, node: &NodeId) -> bool {
+    pub(super) fn is_available(&self, view: &View, node: &NodeId) -> bool {
         !self.is_unresponsive() && self.answered_session.is_some() && self.answered_session == session(view, node)
     }
 }
 
 impl Sources {
     /// Updates the set of nodes that may hold shards. Returns whether some were removed.
-    pub(super) fn follow(&mut self, view: &View) -> bool {
-        let mut previous = std::mem::take(&mut self.current);
+    pub(super) fn sync_with_members(&mut self, view: &View) -> bool {
+        let mut previous = std::mem::take(&mut self.by_node);
         // A node that the others have voted lost stays a source, since it may return with its shards.
         for node in view.table.members_ignoring_votes() {
             if let Some(source) = previous.remove(&node) {
-                self.current.insert(node, source);
-            } else if let Ok(number) = u16::try_from(self.numbered.len()) {
-                self.numbered.push(node);
-                self.current.insert(node, SourceState { number, ..SourceState::default() });
+                self.by_node.insert(node, source);
+            } else if let Ok(number) = u16::try_from(self.node_by_number.len()) {
+                self.node_by_number.push(node);
+                self.by_node.insert(node, SourceState { number, ..SourceState::default() });
             }
         }
         !previous.is_empty()
     }
 
     pub(super) fn number(&self, node: &NodeId) -> Option<u16> {
-        self.current.get(node).map(|source| source.number)
+        self.by_node.get(node).map(|source| source.number)
     }
 
     /// Returns the node with this number, unless it is no longer a source.
     pub(super) fn node(&self, number: u16) -> Option<NodeId> {
-        self.numbered.get(usize::from(number)).copied().filter(|node| self.number(node) == Some(number))
+        self.node_by_number.get(usize::from(number)).copied().filter(|node| self.number(node) == Some(number))
     }
 
     /// Begins a new round, which makes all nodes due for a poll.
@@ -135,53 +135,53 @@ impl Sources {
         self.round += 1;
     }
 
-    pub(super) fn note_change(&mut self, node: &NodeId) {
-        if let Some(source) = self.current.get_mut(node) {
+    pub(super) fn record_announced_change(&mut self, node: &NodeId) {
+        if let Some(source) = self.by_node.get_mut(node) {
             source.has_announced_change = true;
         }
     }
 
     /// Returns whether a node has answered in its current session and in the current round.
-    pub(super) fn is_current(&self, view: &View, node: &NodeId, source: &SourceState) -> bool {
-        source.is_counted(view, node) && source.failures == 0 && source.answered_round == self.round
+    pub(super) fn is_up_to_date(&self, view: &View, node: &NodeId, source: &SourceState) -> bool {
+        source.is_available(view, node) && source.failures == 0 && source.answered_round == self.round
     }
 
     /// Returns whether every node that is up has either answered or failed a poll.
-    pub(super) fn is_settled(&self, view: &View) -> bool {
+    pub(super) fn have_all_answered_or_failed(&self, view: &View) -> bool {
         let has_failed =
             |node, source: &SourceState| source.failures > 0 && source.last_polled_session == session(view, node);
-        let is_done = |(node, source)| has_failed(node, source) || self.is_current(view, node, source);
-        self.current.iter().filter(|(node, _)| view.is_up(node)).all(is_done)
+        let is_done = |(node, source)| has_failed(node, source) || self.is_up_to_date(view, node, source);
+        self.by_node.iter().filter(|(node, _)| view.is_up(node)).all(is_done)
     }
 
     /// Returns the nodes to poll now. Each node that is up is polled at least once in a `period`.
-    pub(super) fn due(&self, view: &View, period: Duration, now: Instant) -> Vec<NodeId> {
+    pub(super) fn nodes_due_for_poll(&self, view: &View, period: Duration, now: Instant) -> Vec<NodeId> {
         let is_old = |source: &SourceState| source.answered_at.is_some_and(|answered_at| now - answered_at >= period);
-        let up = self.current.iter().filter(|(node, _)| view.is_up(node));
+        let up = self.by_node.iter().filter(|(node, _)| view.is_up(node));
         let due = up.filter(|(node, source)| {
-            source.has_announced_change || is_old(source) || !self.is_current(view, node, source)
+            source.has_announced_change || is_old(source) || !self.is_up_to_date(view, node, source)
         });
         due.map(|(node, _)| *node).collect()
     }
 
     /// Starts a poll. Returns `None` if the node is down or is no source.
-    pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Poll> {
-        let source = self.current.get_mut(node)?;
+    pub(super) fn begin_poll(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Poll> {
+        let source = self.by_node.get_mut(node)?;
         let session = session(view, node);
         source.has_announced_change = false;
         if source.last_polled_session != session {
             source.failures = 0;
         }
         source.last_polled_session = session;
-        let last = source.answered.clone();
-        session.map(|_| Poll { last, session, round: self.round, began_at: now })
+        let last_result = source.last_result.clone();
+        session.map(|_| Poll { last_result, session, round: self.round, began_at: now })
     }
 
     /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
-    pub(super) fn end(&mut self, node: &NodeId, poll: &Poll, answered: Option<PollResult>) -> u32 {
-        let Some(source) = self.current.get_mut(node) else { return 0 };
+    pub(super) fn end_poll(&mut self, node: &NodeId, poll: &Poll, answered: Option<PollResult>) -> u32 {
+        let Some(source) = self.by_node.get_mut(node) else { return 0 };
         if answered.is_some() {
-            source.answered = answered;
+            source.last_result = answered;
             source.answered_at = Some(poll.began_at);
             source.failures = 0;
             source.answered_session = poll.session;

@@ -45,7 +45,7 @@ pub(crate) fn prefix(stripe: &StripeId) -> Prefix {
 }
 
 /// Returns the lowest id with this prefix.
-pub(crate) fn lowest(prefix: Prefix) -> StripeId {
+pub(crate) fn lowest_id_with_prefix(prefix: Prefix) -> StripeId {
     let mut id = [0; ID_LEN];
     id[..8].copy_from_slice(&prefix.to_be_bytes());
     StripeId(id)
@@ -73,12 +73,12 @@ pub(crate) struct Shard {
 /// The properties that many stripes share.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct StripeClass {
-    pub(crate) need: ListState,
+    pub(crate) list_state: ListState,
     /// `None` until a holder has reported the stripe.
     pub(crate) scheme: Option<Scheme>,
     /// It has lost a shard since it last had n holders. Otherwise a missing shard may be on a node that has yet to
     /// report.
-    pub(crate) has_lost: bool,
+    pub(crate) has_lost_shard: bool,
     /// Sorted. In a stored class, the indices may be renumbered: only their equality has a meaning there.
     pub(crate) shards: SmallVec<[Shard; 16]>,
 }
@@ -90,7 +90,7 @@ pub(crate) struct StripeRow {
     /// Bytes of its data; 0 if that is not known.
     pub(crate) bytes: u32,
     /// The stripe is needed until a live set with a higher number than this omits it.
-    pub(crate) live_set: u32,
+    pub(crate) live_set_number: u32,
 }
 
 /// One stripe's row, as the table stores it.
@@ -148,13 +148,13 @@ impl StripeClass {
     }
 
     /// Returns whether such a stripe has enough holders for its writer to have considered the upload successful.
-    pub(crate) fn is_placed(&self) -> bool {
+    pub(crate) fn has_enough_holders(&self) -> bool {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
 
     /// Returns the only party that claims such a stripe, or `None` if the stripe is not unproven.
     fn sole_claimant(&self) -> Option<Claimant> {
-        let is_listed = self.need == ListState::Listed;
+        let is_listed = self.list_state == ListState::Listed;
         match (self.shards.first(), self.shards.last()) {
             (None, _) if is_listed => Some(Claimant::Lister),
             (Some(first), Some(last)) if first.node == last.node && !is_listed => Some(Claimant::Holder(first.node)),
@@ -179,7 +179,7 @@ impl StripeTable {
     }
 
     /// Returns how many rows rest on the claim of this holder alone, or for `None` on that of a writer or a replica.
-    pub(crate) fn unproven(&self, holder: Option<NodeNumber>) -> usize {
+    pub(crate) fn unproven_count(&self, holder: Option<NodeNumber>) -> usize {
         let claimant = holder.map_or(Claimant::Lister, Claimant::Holder);
         self.unproven_counts.get(&claimant).copied().unwrap_or(0)
     }
@@ -188,23 +188,23 @@ impl StripeTable {
         self.rows.get(&prefix).map(|row| self.unpack(row))
     }
 
-    pub(crate) fn need(&self, prefix: Prefix) -> Option<ListState> {
-        self.rows.get(&prefix).map(|row| self.class(row).need)
+    pub(crate) fn list_state(&self, prefix: Prefix) -> Option<ListState> {
+        self.rows.get(&prefix).map(|row| self.class(row).list_state)
     }
 
     /// The stripes from this prefix on, in order.
-    pub(crate) fn from(&self, first: Prefix) -> impl Iterator<Item = (Prefix, StripeRow)> {
-        self.rows.from(Bound::Included(first)).map(|row| (row.prefix, self.unpack(row)))
+    pub(crate) fn iter_from(&self, first: Prefix) -> impl Iterator<Item = (Prefix, StripeRow)> {
+        self.rows.range_from(Bound::Included(first)).map(|row| (row.prefix, self.unpack(row)))
     }
 
     /// Calls `visit` with the scheme and index of every shard that a node holds in a range.
-    pub(crate) fn held_by(
+    pub(crate) fn for_each_shard_of(
         &self,
         node: u16,
         (first, last): (Prefix, Prefix),
         visit: &mut dyn FnMut(Prefix, Scheme, u8),
     ) {
-        for row in self.rows.from(Bound::Included(first)) {
+        for row in self.rows.range_from(Bound::Included(first)) {
             if row.prefix > last {
                 return;
             }
@@ -225,15 +225,15 @@ impl StripeTable {
     }
 
     /// Replaces a stripe's row. A stripe that is neither listed nor held is removed.
-    pub(crate) fn set(&mut self, prefix: Prefix, StripeRow { mut class, bytes, live_set }: StripeRow) {
+    pub(crate) fn set(&mut self, prefix: Prefix, StripeRow { mut class, bytes, live_set_number: live_set }: StripeRow) {
         let n = class.scheme.map_or(0, Scheme::n);
         class.shards.retain(|shard| usize::from(shard.index) < n);
-        let replaced_row = if class.shards.is_empty() && class.need != ListState::Listed {
+        let replaced_row = if class.shards.is_empty() && class.list_state != ListState::Listed {
             self.rows.remove(&prefix)
         } else {
             class.shards.sort_unstable();
             class.shards.dedup();
-            class.has_lost &= class.holders().count() < n;
+            class.has_lost_shard &= class.holders().count() < n;
             let indices = renumber(&mut class);
             let class = self.add_to_class(class, bytes);
             self.rows.insert(PackedRow { prefix, indices, bytes, live_set, class })
@@ -252,7 +252,7 @@ impl StripeTable {
         let stored = self.class(row);
         let mut class = StripeClass { shards: SmallVec::from_slice(&stored.shards), ..*stored };
         class.shards.iter_mut().for_each(|shard| shard.index = real_index(row, stored, *shard));
-        StripeRow { class, bytes: row.bytes, live_set: row.live_set }
+        StripeRow { class, bytes: row.bytes, live_set_number: row.live_set }
     }
 
     /// Counts a new row in its class, and returns the number of the class's slot.

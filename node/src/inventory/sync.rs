@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Inventory;
 use crate::alerts::Alerts;
 use crate::context::{NodeContext, Subsystem};
-use crate::inventory::replicated;
+use crate::inventory::replicated_vaults;
 use crate::membership::own_record::OwnRecord;
 use crate::membership::scores::PeerScores;
 use crate::membership::{Membership, View};
@@ -68,7 +68,7 @@ impl Subsystem for InventorySync {
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool>) {
-    sync.store.watch(sync.inventory.own.changed.clone());
+    sync.store.watch(sync.inventory.local_source.changed.clone());
     update_inventory(&sync);
     tokio::select! {
         biased;
@@ -86,20 +86,24 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
 pub(crate) fn count(sync: &InventorySync, view: &View) -> wire::Count {
     detect_missed_commits(sync);
     let count = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
-    let local = &sync.inventory.own;
-    wire::Count { run: local.run, losses: local.losses(Instant::now()), ..count }
+    let local = &sync.inventory.local_source;
+    wire::Count { run: local.run_id, losses: local.overdue_losses(Instant::now()), ..count }
 }
 
 /// Waits until the count is as complete as it can get, but at most for `max_wait`.
-pub(crate) async fn settle(sync: &InventorySync, max_wait: Duration) {
+pub(crate) async fn wait_for_complete_count(sync: &InventorySync, max_wait: Duration) {
     update_inventory(sync);
-    let _ = timeout(max_wait, sync.inventory.settled(|| sync.membership.view())).await;
+    let _ = timeout(max_wait, sync.inventory.wait_until_settled(|| sync.membership.view())).await;
 }
 
 /// Returns the vaults whose holders this node tracks: those whose heads it replicates. A leaving node is no replica any
 /// more, but tracks all vaults so that it can still report what is missing.
 fn vaults_to_track(sync: &InventorySync, view: &View) -> Vec<VaultId> {
-    if sync.record.is_leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
+    if sync.record.is_leaving() {
+        view.table.vaults().map(|cert| cert.vault()).collect()
+    } else {
+        replicated_vaults(view)
+    }
 }
 
 /// Gives the inventory the current members, vaults and live sets.
@@ -107,11 +111,12 @@ fn update_inventory(sync: &InventorySync) {
     detect_missed_commits(sync);
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
-    let live_sets = vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.list(&vault))).collect();
+    let live_sets =
+        vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.followed_live_set(&vault))).collect();
     let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);
     if have_vaults_changed {
         // Local stripes of a newly tracked vault may be missing from its list.
-        sync.inventory.own.nominate_all();
+        sync.inventory.local_source.propose_all_for_listing();
         sync.inventory.poll_due.notify_one();
     }
 }
@@ -119,11 +124,11 @@ fn update_inventory(sync: &InventorySync) {
 /// Informs the inventory if the node was rolled back or suspended, and so may have missed commits.
 fn detect_missed_commits(sync: &InventorySync) {
     if sync.vaults.heads.take_rollback() {
-        sync.inventory.note_return();
+        sync.inventory.record_rejoin();
     }
     // The uptime stands still during a suspension and the wall clock does not, so their difference then jumps.
     let boot_time_ms = sync.ctx.now_ms().saturating_sub(sync.ctx.uptime().as_millis() as u64);
-    sync.inventory.note_start(boot_time_ms);
+    sync.inventory.check_for_suspension(boot_time_ms);
 }
 
 /// Calls `update_inventory` whenever the membership changes or an update is requested, and periodically.

@@ -65,9 +65,9 @@ impl Club {
     /// The count, after these nodes have answered.
     pub(super) fn count(&self, answering: impl IntoIterator<Item = usize>) -> Count {
         for node in answering.into_iter().map(|node| self.ids[node]) {
-            let cursor = Cursor { run: 1, next: 0 };
+            let cursor = Cursor { run_id: 1, next_change: 0 };
             let live_sets = BTreeMap::new();
-            let answered = PollResult { cursor, live_sets, compared: Instant::now() };
+            let answered = PollResult { cursor, live_sets, compared_at: Instant::now() };
             let question = self.inventory.begin_poll(&self.view, &node);
             question.inspect(|question| _ = self.inventory.end_poll(&node, question, Some(answered)));
         }
@@ -91,11 +91,11 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
     use prost::Message;
 
     use super::holdings::{decode, encode};
-    use super::{EnrolledStripe, StripeId};
+    use super::{ListedStripe, StripeId};
 
     let club = Club::open(folder);
     let mut reports = Vec::new();
-    club.inventory.list(TAG, &[EnrolledStripe { stripe: StripeId([5; 32]), live_set: 0, bytes: 1000 }]);
+    club.inventory.add_to_list(TAG, &[ListedStripe { stripe: StripeId([5; 32]), live_set: 0, bytes: 1000 }]);
     let mut take = |kind: u8, bytes: &[u8]| match usize::from(kind % 8) {
         6 => club.inventory.decode_rows(bytes, &Vec::from_iter((0..6).map(Some))).is_ok(),
         7 => StatusReply::decode(bytes).map(|report| reports.push(report)).is_ok(),
@@ -110,6 +110,6 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
     let margin = super::report::margin(&count);
     let own = StatusReply { count: Some(count), margin: Some(margin), ..Default::default() };
     _ = ClusterOverview::of(&TABLE, club.ids.iter().copied().zip([&own].into_iter().chain(&reports)), None);
-    assert!(club.inventory.save().is_ok());
+    assert!(club.inventory.save_holders().is_ok());
     accepted == parts.len()
 }

@@ -10,15 +10,15 @@ use super::*;
 
 impl Club {
     fn listed(&self) -> Vec<(u8, u64)> {
-        let lines =
-            pages(0..self.inventory.file_len()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
+        let lines = pages(0..self.inventory.file_len())
+            .flat_map(|page| self.inventory.read_entries(page, &|it| it == TAG).unwrap());
         BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.live_set))).into_iter().collect()
     }
 
     fn live_set(&self, number: u64, alive: &[u8]) {
         let live_set = LiveSet::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
         self.inventory.update(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(live_set)))]);
-        self.inventory.take_unrevised().into_iter().for_each(|vault| self.inventory.revise(vault).unwrap());
+        self.inventory.take_vaults_to_prune().into_iter().for_each(|vault| self.inventory.prune_vault(vault).unwrap());
     }
 
     fn hear(&self, node: usize, all: Vec<Holding>, replaced: &[(Prefix, Prefix)]) -> Option<bool> {
@@ -40,13 +40,14 @@ impl Club {
     }
 }
 
-fn enrolled(byte: u8, live_set: u64) -> EnrolledStripe {
-    EnrolledStripe { stripe: StripeId([byte; 32]), live_set, bytes: 0x0102 }
+fn enrolled(byte: u8, live_set: u64) -> ListedStripe {
+    ListedStripe { stripe: StripeId([byte; 32]), live_set, bytes: 0x0102 }
 }
 
 /// Shards of a stripe of 2+2.
 fn holding(prefix: Prefix, indices: &[u8]) -> Holding {
-    let shards = HeldShards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, live_set: 0 };
+    let shards =
+        HeldShards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, live_set_number: 0 };
     Holding { vault: TAG, prefix, shards: (!indices.is_empty()).then_some(shards) }
 }
 
@@ -57,10 +58,10 @@ fn the_book_is_as_documented_and_damage_costs_only_its_line() {
     let open = || Club::open(folder.path());
     let file = folder.path().join("rolls");
     let club = open();
-    club.inventory.list(TAG, &[enrolled(1, 3)]);
+    club.inventory.add_to_list(TAG, &[enrolled(1, 3)]);
     let fields = [&[7; 8][..], &[1; 32], &3u64.to_le_bytes(), &[2, 1, 0, 0]].concat();
     assert_eq!(std::fs::read(&file).unwrap(), [&[1, 0], &fields[..], &blake3::hash(&fields).as_bytes()[..4]].concat());
-    club.inventory.list(TAG, &[enrolled(2, 0), enrolled(1, 2), enrolled(3, 0), enrolled(3, 5)]);
+    club.inventory.add_to_list(TAG, &[enrolled(2, 0), enrolled(1, 2), enrolled(3, 0), enrolled(3, 5)]);
     assert_eq!(open().listed(), [(1, 3), (2, 0), (3, 5)]);
 
     let mut bytes = std::fs::read(&file).unwrap();
@@ -68,7 +69,7 @@ fn the_book_is_as_documented_and_damage_costs_only_its_line() {
     std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     let club = open();
     assert_eq!(club.listed(), [(1, 3), (3, 0)]);
-    club.inventory.list(TAG, &[enrolled(4, 0)]);
+    club.inventory.add_to_list(TAG, &[enrolled(4, 0)]);
     assert_eq!(open().listed(), [(1, 3), (3, 0), (4, 0)]);
 }
 
@@ -76,12 +77,13 @@ fn the_book_is_as_documented_and_damage_costs_only_its_line() {
 fn a_live_set_takes_stripes_off_the_list_and_out_of_its_sums_and_the_book_shrinks() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [ours, theirs] = folders.each_ref().map(|folder| Club::open(folder.path()));
-    (0..50)
-        .for_each(|live_set| _ = ours.inventory.list(TAG, &Vec::from_iter((0..99).map(|it| enrolled(it, live_set)))));
-    ours.inventory.list(TAG, &[enrolled(200, 50)]);
-    theirs.inventory.list(TAG, &[enrolled(9, 0), enrolled(200, 0)]);
+    (0..50).for_each(|live_set| {
+        _ = ours.inventory.add_to_list(TAG, &Vec::from_iter((0..99).map(|it| enrolled(it, live_set))))
+    });
+    ours.inventory.add_to_list(TAG, &[enrolled(200, 50)]);
+    theirs.inventory.add_to_list(TAG, &[enrolled(9, 0), enrolled(200, 0)]);
     let differing = || {
-        let [ours, theirs] = [&ours, &theirs].map(|club| club.inventory.sums(TAG).unwrap());
+        let [ours, theirs] = [&ours, &theirs].map(|club| club.inventory.list_checksums(TAG).unwrap());
         Vec::from_iter((0..256).filter(|first| ours[*first] != theirs[*first]))
     };
     assert_eq!(differing().len(), 97, "the sum of the stripe of zeros is zero");
@@ -99,7 +101,7 @@ fn a_stripe_counts_once_it_is_listed_or_placed_and_until_it_is_swept() {
     club.holds(2, 5, &[1]);
     assert!(holders().is_empty(), "a refused put leaves as much");
     club.holds(3, 5, &[2]);
-    club.inventory.list(TAG, &[enrolled(6, 0)]);
+    club.inventory.add_to_list(TAG, &[enrolled(6, 0)]);
     assert_eq!(holders(), [vec![], vec![1, 2, 3]]);
     assert_eq!([club.holds(4, 5, &[3]), club.holds(1, 5, &[])], [Some(false), Some(true)]);
     club.live_set(1, &[]);
@@ -114,11 +116,11 @@ fn a_comparison_replaces_only_its_ranges_and_then_the_sums_agree() {
     let scheme = Scheme::new(2, 2).unwrap();
     let all = Vec::from_iter((0..1000).map(|number| u64::MAX / 1000 * number));
     club.hear(1, all.iter().map(|prefix| holding(*prefix, &[1])).collect(), &[]);
-    let bounds = Vec::from_iter(bounds(&club.inventory.ranges(&club.ids[1], &[TAG], 0)));
+    let bounds = Vec::from_iter(range_bounds(&club.inventory.range_checksums(&club.ids[1], &[TAG], 0)));
     assert_eq!((bounds.len(), bounds[6].1), (7, u64::MAX));
     assert_eq!(club.hear(1, vec![holding(all[1], &[3])], &bounds[..1]), Some(true));
     let kept = all.iter().filter(|it| **it > bounds[0].1).map(|prefix| shard_checksum(TAG, *prefix, scheme, 1));
-    let sums = club.inventory.ranges(&club.ids[1], &[TAG], 0).sums;
+    let sums = club.inventory.range_checksums(&club.ids[1], &[TAG], 0).sums;
     assert_eq!(
         sums.into_iter().fold(0, u64::wrapping_add),
         kept.fold(shard_checksum(TAG, all[1], scheme, 3), u64::wrapping_add)
@@ -131,10 +133,10 @@ fn the_holders_outlast_a_restart_but_count_only_after_their_answer() {
     let folder = tempfile::tempdir().unwrap();
     let club = Club::open(folder.path());
     let file = folder.path().join("holders");
-    club.inventory.list(TAG, &[enrolled(5, 0)]);
+    club.inventory.add_to_list(TAG, &[enrolled(5, 0)]);
     club.holds(1, 5, &[0]);
     club.holds(4, 5, &[1, 3]);
-    club.inventory.save().unwrap();
+    club.inventory.save_holders().unwrap();
     let block = |it: Vec<u8>| [&(it.len() as u32).to_le_bytes(), &it[..], &blake3::hash(&it).as_bytes()[..8]].concat();
     let front = [1, 0].into_iter().chain(club.ids.iter().flat_map(|node| node.0)).collect();
     let rows = [&[7; 8][..], &[5; 8], &[2, 2, 232, 3, 0, 0, 0, 0, 3, 1, 0, 4, 1, 4, 3]].concat();
@@ -165,7 +167,7 @@ fn one_party_alone_cannot_fill_the_memory_and_real_stripes_have_no_limit() {
     };
     assert_eq!([claims(1, 0..UNPROVEN_LIMIT), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false), None]);
     assert_eq!([claims(2, 0..9), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false); 2]);
-    assert!(club.inventory.list(TAG, &[enrolled(255, 0)]));
+    assert!(club.inventory.add_to_list(TAG, &[enrolled(255, 0)]));
     assert_eq!(club.inventory.state.lock().tracked_stripe_count(), UNPROVEN_LIMIT + 10);
 }
 
@@ -179,7 +181,7 @@ proptest! {
         let folder = tempfile::tempdir().unwrap();
         let club = Club::open(folder.path());
         for (holders, stripe) in stripes.iter().zip(1..) {
-            club.inventory.state.lock().vaults.get_mut(&TAG).unwrap().list(&StripeId([stripe; 32]), 0, 0);
+            club.inventory.state.lock().vaults.get_mut(&TAG).unwrap().add_to_list(&StripeId([stripe; 32]), 0, 0);
             holders.iter().enumerate().for_each(|(node, held)| _ = club.holds(node, stripe, &Vec::from_iter(held.clone())));
             let shards = holders.iter().enumerate().flat_map(|(node, it)| it.iter().map(move |it| (node, usize::from(*it))));
             prop_assert_eq!(club.holders(stripe), Vec::from_iter(shards));

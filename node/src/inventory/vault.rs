@@ -13,13 +13,13 @@ use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
 
 use super::holdings::HeldShards;
-use super::stripes::{ListState, Prefix, Shard, StripeRow, StripeTable, lowest, prefix};
+use super::stripes::{ListState, Prefix, Shard, StripeRow, StripeTable, lowest_id_with_prefix, prefix};
 
 pub(super) struct VaultInventory {
     pub(crate) stripes: StripeTable,
     /// For each first byte of a stripe id, the XOR of a part of the listed ids. Replicas compare these to find where
     /// their lists differ.
-    pub(crate) sums: Vec<u64>,
+    pub(crate) list_checksums: Vec<u64>,
     /// The vault's newest live set that this node has accepted.
     pub(crate) live_set: Option<Arc<LiveSet>>,
     /// The number of the last live set that was applied to all stripes.
@@ -28,16 +28,16 @@ pub(super) struct VaultInventory {
 
 impl Default for VaultInventory {
     fn default() -> Self {
-        Self { stripes: StripeTable::default(), sums: vec![0; 256], live_set: None, applied_live_set: 0 }
+        Self { stripes: StripeTable::default(), list_checksums: vec![0; 256], live_set: None, applied_live_set: 0 }
     }
 }
 
 impl VaultInventory {
     /// Returns whether the live set prunes a stripe that was last needed as of the live set number `needed_as_of`.
-    pub(super) fn drops(&self, prefix: Prefix, needed_as_of: u32) -> bool {
+    pub(super) fn is_pruned(&self, prefix: Prefix, needed_as_of: u32) -> bool {
         let Some(live_set) = &self.live_set else { return false };
         // A live set looks only at prefixes, so any id with this prefix will do.
-        let stripe = lowest(prefix);
+        let stripe = lowest_id_with_prefix(prefix);
         // A store keeps two numbers, for when a shard was written and when it was last reused. A row has only one.
         let number = u64::from(needed_as_of);
         live_set.is_unreferenced(&stripe, number, number)
@@ -45,25 +45,25 @@ impl VaultInventory {
 
     /// Lists a stripe that is needed as of the live set with the number `live_set`. Returns its previous row, or `None`
     /// if nothing has changed.
-    pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<StripeRow> {
+    pub(super) fn add_to_list(&mut self, id: &StripeId, live_set_number: u32, bytes: u32) -> Option<StripeRow> {
         let previous = self.stripes.get(prefix(id)).unwrap_or_default();
-        let is_listed = previous.class.need == ListState::Listed;
-        if (is_listed && live_set <= previous.live_set) || self.drops(prefix(id), live_set) {
+        let is_listed = previous.class.list_state == ListState::Listed;
+        if (is_listed && live_set_number <= previous.live_set_number) || self.is_pruned(prefix(id), live_set_number) {
             return None;
         }
         if !is_listed {
-            self.toggle(id);
+            self.toggle_in_checksum(id);
         }
-        let mut stripe = StripeRow { live_set, bytes: previous.bytes.max(bytes), ..previous.clone() };
-        stripe.class.need = ListState::Listed;
+        let mut stripe = StripeRow { live_set_number, bytes: previous.bytes.max(bytes), ..previous.clone() };
+        stripe.class.list_state = ListState::Listed;
         self.stripes.set(prefix(id), stripe);
         Some(previous)
     }
 
     /// Adds a stripe to the checksums, or removes it if it is in them. It uses the eight bytes after the id's prefix,
     /// because the first byte already selects the checksum.
-    pub(super) fn toggle(&mut self, StripeId(id): &StripeId) {
-        self.sums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
+    pub(super) fn toggle_in_checksum(&mut self, StripeId(id): &StripeId) {
+        self.list_checksums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
     }
 
     /// Applies the `shards` that `node` reports to hold of a stripe. `node` and `me`, this node, are node numbers.
@@ -77,7 +77,7 @@ impl VaultInventory {
         let previous = self.stripes.get(prefix).unwrap_or_default();
         let mut stripe = previous.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
-        if let Some(HeldShards { scheme, indices, bytes, live_set }) = shards {
+        if let Some(HeldShards { scheme, indices, bytes, live_set_number }) = shards {
             // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
             if !stripe.class.holders().any(|holder| holder == me) {
                 stripe.class.scheme = Some(*scheme);
@@ -89,23 +89,23 @@ impl VaultInventory {
             stripe.class.shards.sort_unstable();
             // Only an unlisted stripe takes the holder's live set number, so that no holder can keep a listed one from
             // being pruned.
-            if stripe.class.need != ListState::Listed {
-                stripe.live_set = stripe.live_set.max(*live_set);
+            if stripe.class.list_state != ListState::Listed {
+                stripe.live_set_number = stripe.live_set_number.max(*live_set_number);
             }
         }
         let has_lost = previous.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
-        stripe.class.has_lost |= has_lost;
+        stripe.class.has_lost_shard |= has_lost;
         if stripe != previous {
-            self.put(prefix, stripe);
+            self.store_row(prefix, stripe);
         }
-        has_lost && previous.class.need != ListState::Dropped
+        has_lost && previous.class.list_state != ListState::Dropped
     }
 
     /// Stores a stripe's row. For a stripe that is not listed, the live set decides whether it is dropped.
-    pub(super) fn put(&mut self, prefix: Prefix, mut stripe: StripeRow) {
-        if stripe.class.need != ListState::Listed {
-            stripe.class.need =
-                if self.drops(prefix, stripe.live_set) { ListState::Dropped } else { ListState::Unlisted };
+    pub(super) fn store_row(&mut self, prefix: Prefix, mut stripe: StripeRow) {
+        if stripe.class.list_state != ListState::Listed {
+            stripe.class.list_state =
+                if self.is_pruned(prefix, stripe.live_set_number) { ListState::Dropped } else { ListState::Unlisted };
         }
         self.stripes.set(prefix, stripe);
     }
@@ -114,31 +114,31 @@ impl VaultInventory {
     /// rejects.
     ///
     /// Adds the stripes that leave the list to `dropped`. Returns the prefix at which the next batch starts.
-    pub(super) fn revise(
+    pub(super) fn prune_batch(
         &mut self,
         (first, limit): (Prefix, usize),
         should_keep_holder: &dyn Fn(u16) -> bool,
         dropped: &mut Vec<Prefix>,
     ) -> Option<Prefix> {
-        let mut batch: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
+        let mut batch: Vec<_> = self.stripes.iter_from(first).take(limit + 1).collect();
         let first_of_next_batch = if batch.len() > limit { batch.pop() } else { None };
         for (prefix, mut stripe) in batch {
-            let is_dropped = self.drops(prefix, stripe.live_set);
-            let was_dropped = stripe.class.need == ListState::Dropped;
+            let is_dropped = self.is_pruned(prefix, stripe.live_set_number);
+            let was_dropped = stripe.class.list_state == ListState::Dropped;
             let old_shard_count = stripe.class.shards.len();
             stripe.class.shards.retain(|shard| should_keep_holder(shard.node));
             let has_lost_holder = stripe.class.shards.len() < old_shard_count;
             if !has_lost_holder && is_dropped == was_dropped {
                 continue;
             }
-            stripe.class.has_lost |= has_lost_holder;
+            stripe.class.has_lost_shard |= has_lost_holder;
             if is_dropped {
-                if stripe.class.need == ListState::Listed {
+                if stripe.class.list_state == ListState::Listed {
                     dropped.push(prefix);
                 }
-                stripe.class.need = ListState::Dropped;
+                stripe.class.list_state = ListState::Dropped;
             }
-            self.put(prefix, stripe);
+            self.store_row(prefix, stripe);
         }
         first_of_next_batch.map(|(prefix, _)| prefix)
     }

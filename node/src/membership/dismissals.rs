@@ -30,7 +30,7 @@ fn is_due(view: &View) -> bool {
 async fn dismiss_departed(membership: &Membership, key: &SecretKey) {
     let mut views = membership.watch();
     while views.wait_for(|view| is_due(view)).await.is_ok() {
-        membership.caught_up().await;
+        membership.wait_until_caught_up().await;
         let view = membership.view();
         for node in view.table.delegations().departed_delegates().filter(|_| view.has_majority()) {
             // Merging suffices: the task in `exchange` then saves the member table and spreads it.

@@ -7,8 +7,8 @@
 //! Three tasks run:
 //!
 //! - `run` exchanges after the start and after each change, and then at intervals that grow to a minute.
-//! - `search` tries members that are down.
-//! - `greet` contacts members that send gossip but are missing from the table.
+//! - `retry_down_members` tries members that are down.
+//! - `contact_unknown_senders` contacts members that send gossip but are missing from the table.
 //!
 //! A node has *caught up* once it has exchanged with a few peers after being off or suspended. Most incoming RPCs wait
 //! for that.
@@ -118,7 +118,7 @@ pub(super) fn probe() -> request::Kind {
 }
 
 /// Exchanges tables with `node`, and learns which nodes it sees as up. `new_entries` are those that it probably lacks.
-pub(crate) async fn with_node(
+pub(crate) async fn exchange_with(
     membership: &Membership,
     swim: &SwimHandle,
     endpoint: &Endpoint,
@@ -133,7 +133,7 @@ pub(crate) async fn with_node(
     let mut paging_guard = None;
     loop {
         let view = membership.view();
-        let call = request::Kind::Members(sync.call(view.digest, view.entry_hashes().to_vec()));
+        let call = request::Kind::Members(sync.next_request(view.digest, view.entry_hashes().to_vec()));
         let began = Instant::now();
         let (answer, _) = endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await?;
         let reply::Kind::Members(answer) = answer else {
@@ -141,7 +141,7 @@ pub(crate) async fn with_node(
         };
         apply_answer(membership, swim, node, &answer, began);
         let view = membership.view();
-        if sync.is_over(&view.table, view.digest, &answer)? {
+        if sync.finish_or_advance(&view.table, view.digest, &answer)? {
             return Ok(());
         }
         // A long table comes in pages. Fetch them from one member at a time, so that no page is fetched twice.
@@ -175,7 +175,7 @@ fn apply_answer(
 }
 
 /// Exchanges tables with whichever member answers first at these addresses, and returns its id.
-pub(crate) async fn at_addresses(
+pub(crate) async fn exchange_at_addresses(
     membership: &Membership,
     swim: &SwimHandle,
     endpoint: &Endpoint,
@@ -186,7 +186,7 @@ pub(crate) async fn at_addresses(
         if node == membership.me {
             return Err(CallError::Unreachable { peer: node.into(), reason: "that is this node itself".into() });
         }
-        with_node(membership, swim, endpoint, node, None).await.map(|()| node)
+        exchange_with(membership, swim, endpoint, node, None).await.map(|()| node)
     };
     if addresses.is_empty() {
         return Err(CallError::BadRequest("no address is given".into()));
@@ -230,7 +230,7 @@ pub(crate) async fn run((membership, swim, endpoint, mut rng): ExchangeParts, mu
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = membership.catch_up_wanted() => {}
+            () = membership.wait_for_catch_up_request() => {}
             () = tokio::time::sleep_until(wake_at) => {}
             _ = changes.changed(), if !has_changed => continue,
         }
@@ -283,7 +283,7 @@ impl ExchangeRound {
     /// Exchanges tables with all partners, and records whether this node has thereby caught up.
     async fn run(&self, membership: &Membership, swim: &SwimHandle, endpoint: &Endpoint) {
         let exchange_with_partner = |node: NodeId| async move {
-            let result = with_node(membership, swim, endpoint, node, self.new_entries.clone()).await;
+            let result = exchange_with(membership, swim, endpoint, node, self.new_entries.clone()).await;
             result.inspect_err(|error| tracing::debug!(with = %node.short(), %error, "no exchange of members"))
         };
         let mut exchanges: FuturesUnordered<_> = self.partners.iter().copied().map(exchange_with_partner).collect();
@@ -313,14 +313,17 @@ fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 ///
 /// A returning node normally finds its peers by itself. It does not after a partition in which each side still has
 /// peers, or after it has lost its table.
-pub(crate) async fn search((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn retry_down_members(
+    (membership, swim, endpoint, mut rng): ExchangeParts,
+    mut stop: watch::Receiver<bool>,
+) {
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
         let try_one_member = async {
             tokio::time::sleep(pause).await;
             let view = membership.view();
             let Some(node) = possible_peers(&view).filter(|node| !view.is_up(node)).choose(&mut rng) else { return };
-            if with_node(&membership, &swim, &endpoint, node, None).await.is_ok() {
+            if exchange_with(&membership, &swim, &endpoint, node, None).await.is_ok() {
                 tracing::info!(node = %node.short(), "found again");
             }
         };
@@ -335,7 +338,7 @@ pub(crate) async fn search((membership, swim, endpoint, mut rng): ExchangeParts,
 /// Exchanges tables with members that send gossip but are missing from the table, until `stop` is set.
 ///
 /// An old table may list only nodes that no longer answer, and peers would start an exchange only by chance.
-pub(crate) async fn greet(
+pub(crate) async fn contact_unknown_senders(
     membership: Arc<Membership>,
     swim: SwimHandle,
     endpoint: Endpoint,
@@ -348,7 +351,7 @@ pub(crate) async fn greet(
             let Some(node) = last_sender.filter(|node| membership.view().table.record(node).is_none()) else {
                 continue;
             };
-            if let Err(error) = with_node(&membership, &swim, &endpoint, node, None).await {
+            if let Err(error) = exchange_with(&membership, &swim, &endpoint, node, None).await {
                 tracing::debug!(with = %node.short(), %error, "no exchange with an unknown member");
             }
             tokio::time::sleep(ISOLATED_INTERVAL).await;

@@ -64,7 +64,7 @@ impl InviteHash {
     /// Returns the hash of a short token, one whose secret is never sent. Such a token is identified by a public key
     /// that is derived from it. Members that forward the request see that key, so the hash differs from `of_secret`.
     #[must_use]
-    pub(crate) fn of_name(public_key: PublicKey) -> Self {
+    pub(crate) fn of_short_token(public_key: PublicKey) -> Self {
         Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &public_key.0)))
     }
 }
@@ -87,11 +87,11 @@ pub struct Invite {
     pub(crate) zone: String,
     /// In bytes, a node's capacity limit (0: [`default_capacity_limit`] at redemption) or a vault's quota (0:
     /// unlimited).
-    pub(crate) bytes: u64,
+    pub(crate) limit_bytes: u64,
     /// The expiry time, in seconds since 1970.
     pub(crate) expires_s: u64,
     /// The absent node that the new node replaces. It is cleared when the invite is redeemed.
-    pub(crate) replaces: Option<NodeId>,
+    pub(crate) replaced_node: Option<NodeId>,
     /// `None` while the invite is open.
     redeemed: Option<Redemption>,
 }
@@ -99,8 +99,8 @@ pub struct Invite {
 impl Invite {
     /// Creates an invite that nobody has redeemed yet.
     #[must_use]
-    pub fn new(hash: InviteHash, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
-        Self { hash, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
+    pub fn new(hash: InviteHash, kind: InviteKind, zone: &str, limit_bytes: u64, expires_s: u64) -> Self {
+        Self { hash, kind, zone: zone.into(), limit_bytes, expires_s, replaced_node: None, redeemed: None }
     }
 
     fn is_cancelled(&self) -> bool {
@@ -219,14 +219,14 @@ impl Invites {
         let cert = issue(invite, &invites);
         let mut updated_invites = invites.clone();
         updated_invites[position].redeemed = Some(Redemption { key, cert: cert.clone() });
-        updated_invites[position].replaces = None;
+        updated_invites[position].replaced_node = None;
         self.write(&updated_invites)?;
         *invites = updated_invites;
         Ok(cert)
     }
 
     /// Returns the zone and the quota of an invite whose vault part can still be redeemed.
-    pub(crate) fn terms(&self, hash: InviteHash, now_s: u64) -> Result<(String, u64), wire::Error> {
+    pub(crate) fn zone_and_quota(&self, hash: InviteHash, now_s: u64) -> Result<(String, u64), wire::Error> {
         let invites = self.invites.lock();
         let part = |kind| {
             invites.iter().find(|invite| invite.hash == hash && invite.kind == kind).ok_or_else(unknown_invite_error)
@@ -234,7 +234,7 @@ impl Invites {
         let node = part(InviteKind::Node)?;
         let vault = part(InviteKind::Vault)?;
         vault.check_open(&invites, now_s)?;
-        Ok((node.assigned_zone().unwrap_or_else(|| node.zone.clone()), vault.bytes))
+        Ok((node.assigned_zone().unwrap_or_else(|| node.zone.clone()), vault.limit_bytes))
     }
 
     /// Cancels the parts of an invite that nobody has redeemed; durable on return. A redeemed part still gives its
@@ -244,7 +244,7 @@ impl Invites {
         let mut updated_invites = invites.clone();
         for invite in updated_invites.iter_mut().filter(|invite| invite.hash == hash) {
             invite.redeemed.get_or_insert(Redemption { key: NOBODY, cert: Vec::new() });
-            invite.replaces = None;
+            invite.replaced_node = None;
         }
         if updated_invites != *invites {
             self.write(&updated_invites)?;
@@ -274,8 +274,8 @@ impl Invites {
     }
 
     /// Returns the node that an invite's node would replace if it joined now.
-    pub(crate) fn replaces(&self, hash: InviteHash) -> Option<NodeId> {
-        self.invites.lock().iter().filter(|part| part.hash == hash).find_map(|part| part.replaces)
+    pub(crate) fn replaced_node(&self, hash: InviteHash) -> Option<NodeId> {
+        self.invites.lock().iter().filter(|part| part.hash == hash).find_map(|part| part.replaced_node)
     }
 
     /// Returns the vaults that were admitted by a two-part token, each with its owner as the node part implies it.
@@ -310,10 +310,10 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
         encoder
             .raw(invite.hash.0.as_bytes())
             // The kind: 0 is a node, 1 a vault, and 2 a node that replaces another, whose id follows.
-            .u8(if invite.replaces.is_some() { 2 } else { u8::from(invite.kind == InviteKind::Vault) })
-            .raw(invite.replaces.as_ref().map_or(&[], |node| &node.0))
+            .u8(if invite.replaced_node.is_some() { 2 } else { u8::from(invite.kind == InviteKind::Vault) })
+            .raw(invite.replaced_node.as_ref().map_or(&[], |node| &node.0))
             .bytes(invite.zone.as_bytes())
-            .u64(invite.bytes)
+            .u64(invite.limit_bytes)
             .u64(invite.expires_s);
         match &invite.redeemed {
             None => encoder.u8(0),
@@ -323,25 +323,25 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
-    let mut decoder = Decoder::new(bytes);
+fn decode(limit_bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
+    let mut decoder = Decoder::new(limit_bytes);
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", MAX_INVITES)? {
         let hash = InviteHash(decoder.id("mark")?);
-        let (kind, replaces) = match decoder.u8("kind")? {
+        let (kind, replaced_node) = match decoder.u8("kind")? {
             1 => (InviteKind::Vault, None),
             2 => (InviteKind::Node, Some(decoder.id("replaced node")?)),
             _ => (InviteKind::Node, None),
         };
         let zone = decoder.text("zone", potluck_proto::cert::ZONE_LIMIT)?.to_string();
-        let bytes = decoder.u64("bytes")?;
+        let limit_bytes = decoder.u64("bytes")?;
         let expires_s = decoder.u64("expiry")?;
         let redeemed = match decoder.u8("redeemed")? {
             0 => None,
             _ => Some(Redemption { key: decoder.id("key")?, cert: decoder.bytes("certificate", CERT_LIMIT)?.to_vec() }),
         };
-        invites.push(Invite { hash, kind, zone, bytes, expires_s, replaces, redeemed });
+        invites.push(Invite { hash, kind, zone, limit_bytes, expires_s, replaced_node, redeemed });
     }
     decoder.finish()?;
     Ok(invites)
@@ -386,7 +386,7 @@ mod tests {
     #[test]
     fn using_a_token_up_voids_only_its_open_half() {
         let folder = tempfile::tempdir().unwrap();
-        let [hash, other] = [1, 2].map(|name| InviteHash::of_name(PublicKey([name; 32])));
+        let [hash, other] = [1, 2].map(|name| InviteHash::of_short_token(PublicKey([name; 32])));
         let halves = |hash| [InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(hash, kind, "", 0, 100));
         let redeem = |invites: &Invites, hash, kind, key| {
             invites.redeem(hash, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
@@ -409,7 +409,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
         let is_called_cancelled = |name, is_half_used: bool| {
-            let hash = InviteHash::of_name(PublicKey([name; 32]));
+            let hash = InviteHash::of_short_token(PublicKey([name; 32]));
             invites
                 .add(&[InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(hash, kind, "", 0, 100)), 0)
                 .unwrap();
@@ -417,7 +417,7 @@ mod tests {
                 invites.redeem(hash, InviteKind::Node, PublicKey([3; 32]), 0, |_, _| vec![7]).unwrap();
             }
             invites.cancel(hash).unwrap();
-            invites.terms(hash, 0).unwrap_err().message == CANCELLED
+            invites.zone_and_quota(hash, 0).unwrap_err().message == CANCELLED
         };
         assert!(is_called_cancelled(1, false) && !is_called_cancelled(2, true));
     }
@@ -426,7 +426,7 @@ mod tests {
     fn a_successors_invite_admits_one_node_and_no_other_vault_however_often_it_is_asked_for() {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
-        let hash = InviteHash::of_name(PublicKey([1; 32]));
+        let hash = InviteHash::of_short_token(PublicKey([1; 32]));
         let cert = VaultCert::issue(&potluck_proto::key::SecretKey::from_seed(&[0; 32]), VaultId([2; 32]), 0, 0);
         let ask = |now_s| invites.add_successor(Invite::new(hash, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
         let redeem = |kind, key| invites.redeem(hash, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();

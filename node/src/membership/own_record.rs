@@ -34,7 +34,7 @@ pub(crate) enum Renewal {
     /// Something in the record has changed.
     Change,
     /// The node has started, has lost shards, or must supersede a record that this process did not sign.
-    NewLife,
+    NewIncarnation,
     /// The node is empty and has left for good, unless its departure was cancelled meanwhile.
     Left,
     /// The departure is cancelled, unless the node has left meanwhile.
@@ -128,14 +128,14 @@ impl OwnRecord {
         self.sign_and_publish(reason, || {})
     }
 
-    /// Does the work of `renew`. For `Renewal::Stay`, it also clears `is_leaving`, after calling
+    /// Does the work of `renew_own_record`. For `Renewal::Stay`, it also clears `is_leaving`, after calling
     /// `on_departure_cancelled` if that was set.
     fn sign_and_publish(&self, reason: Renewal, on_departure_cancelled: impl FnOnce()) -> io::Result<()> {
         let addresses = self.addresses();
         let capacity = self.capacity_to_publish()?;
         // A rival's record has its own incarnation, which the new record must exceed.
-        let is_new_incarnation = reason == Renewal::NewLife || self.membership.rival().is_some();
-        self.membership.renew(|old| {
+        let is_new_incarnation = reason == Renewal::NewIncarnation || self.membership.rival_record().is_some();
+        self.membership.renew_own_record(|old| {
             // Renewals are serialized, so only one of `Left` and `Stay` takes effect.
             let left = (reason == Renewal::Left && self.is_leaving()) || old.is_some_and(|old| old.left);
             if reason == Renewal::Stay && !left {
@@ -146,7 +146,7 @@ impl OwnRecord {
             }
             MemberRecord {
                 cert: self.ctx.identity.cert.clone(),
-                // `Membership::renew` sets the generation.
+                // `Membership::renew_own_record` sets the generation.
                 generation: 0,
                 start_count: old.map_or(0, |old| old.start_count) + u64::from(is_new_incarnation),
                 addresses: (self.add_mapped_addresses)(addresses),
@@ -162,8 +162,8 @@ impl OwnRecord {
 
     /// Renews the record if it is out of date. Blocks on the disk.
     pub(crate) fn refresh(&self) -> io::Result<()> {
-        // The record of another process with this key is superseded by `network::rival`, at a limited rate.
-        let is_due = self.is_stale()? && self.membership.rival().is_none();
+        // The record of another process with this key is superseded by `network::rival_record`, at a limited rate.
+        let is_due = self.is_stale()? && self.membership.rival_record().is_none();
         let renewed = if is_due { self.renew(Renewal::Change) } else { Ok(()) };
         if renewed.is_err() {
             // The disk may be completely full, and peers must still learn that, so that they stop sending shards.
@@ -218,7 +218,7 @@ impl OwnRecord {
 
     /// Returns the bytes that the disks can hold, if that is clearly less than the configured capacity, or without one,
     /// than `published`.
-    pub(crate) fn disk_shortage(&self, published: u64) -> Option<u64> {
+    pub(crate) fn disk_limit_if_too_small(&self, published: u64) -> Option<u64> {
         let promised = self.configured_capacity().unwrap_or(published);
         self.store.max_size_on_disk().ok().filter(|disk_limit| capacity::falls_short(*disk_limit, promised))
     }
@@ -247,7 +247,7 @@ impl OwnRecord {
         let folder = &self.ctx.identity.folder;
         // The store may be on a separate disk.
         let store = folder.join(STORE_FOLDER);
-        let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::in_use(&store)?)?;
+        let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::writable(&store)?)?;
         let usage = self.store.usage();
         let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
         let updated = MeasuredCapacity::next(*saved, measured, self.ctx.running_ms());

@@ -37,7 +37,7 @@ impl PublicAddresses {
 
     /// Returns the addresses that enough of this node's peers report, in a stable order.
     #[must_use]
-    pub(crate) fn agreed(&self, peer_count: usize) -> Vec<IpAddr> {
+    pub(crate) fn agreed_ips(&self, peer_count: usize) -> Vec<IpAddr> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for (_, ip) in &*self.0.lock() {
             *counts.entry(*ip).or_default() += 1;
@@ -65,7 +65,7 @@ impl PublicAddresses {
         let ips = merge_addresses(
             own_address(IpFamily::V4),
             own_ipv6,
-            with_last_router_address(self.agreed(peer_count), last_published),
+            with_last_router_address(self.agreed_ips(peer_count), last_published),
         );
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
     }
@@ -157,15 +157,15 @@ mod tests {
         let say = |node: u8, last| outside.record(NodeId([node; 32]), ip(last));
         say(1, 7);
         say(1, 7);
-        assert_eq!((outside.agreed(5), outside.agreed(1)), (vec![], vec![ip(7)]));
+        assert_eq!((outside.agreed_ips(5), outside.agreed_ips(1)), (vec![], vec![ip(7)]));
         say(2, 7);
         outside.record(NodeId([3; 32]), IpAddr::from([127, 0, 0, 1]));
         outside.record(NodeId([4; 32]), IpAddr::from([127, 0, 0, 1]));
-        assert_eq!(outside.agreed(5), [ip(7)]);
+        assert_eq!(outside.agreed_ips(5), [ip(7)]);
         // The provider assigns a new address, and the old one fades out.
         (3..=4).for_each(|node| say(node, 8));
-        assert_eq!(outside.agreed(5), [ip(7), ip(8)]);
+        assert_eq!(outside.agreed_ips(5), [ip(7), ip(8)]);
         (1..=2).for_each(|node| say(node, 8));
-        assert_eq!(outside.agreed(5), [ip(8)]);
+        assert_eq!(outside.agreed_ips(5), [ip(8)]);
     }
 }

@@ -20,7 +20,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     let on_each_change = async {
         while views.changed().await.is_ok() {
             if abandoned_nodes(&membership.view().table).next().is_some() {
-                membership.caught_up().await;
+                membership.wait_until_caught_up().await;
                 declare_lost(&membership, key.as_ref());
             }
         }

@@ -265,7 +265,7 @@ impl PeerScores {
 
     /// Returns the mean uptime of this node and the peers that were ever up. This node counts as always up until
     /// `own_uptime` is measured.
-    pub(crate) fn usual_uptime(&self, own_uptime: Option<f64>) -> f64 {
+    pub(crate) fn mean_uptime(&self, own_uptime: Option<f64>) -> f64 {
         let peer_windows =
             Vec::from_iter(self.peers.lock().values().map(PeerScore::window_counts).filter(|windows| windows.up > 0));
         let sum: f64 = peer_windows.iter().map(|windows| windows.up as f64 / windows.total() as f64).sum();

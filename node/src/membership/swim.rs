@@ -1,7 +1,7 @@
 //! The failure detector: the SWIM gossip protocol, as the crate foca implements it, over QUIC datagrams.
 //!
-//! Gossip identifies a node by a `Life`: its id and an *incarnation* number. A node that is wrongly declared down
-//! *refutes* that by switching to a higher incarnation. Each restart also raises the incarnation, through the
+//! Gossip identifies a node by a `GossipIdentity`: its id and an *incarnation* number. A node that is wrongly declared
+//! down *refutes* that by switching to a higher incarnation. Each restart also raises the incarnation, through the
 //! `start_count` in the node's member record.
 //!
 //! foca trusts every peer, so this file adds three checks. A datagram counts only if it names the sender that TLS has
@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use self::datagram::{filter_members, read_members, says_goodbye, write_goodbye};
 use self::effects::Effects;
-pub use self::identity::Life;
+pub use self::identity::GossipIdentity;
 use self::identity::is_plausible_incarnation;
 use self::probe::{ProbeTask, Suspects};
 use super::Membership;
@@ -100,7 +100,7 @@ const MAX_UNRECORDED_NODES: usize = 128;
 
 /// The failure detector's task and its state.
 pub(crate) struct Swim {
-    foca: Foca<Life, PostcardCodec, StdRng, NoCustomBroadcast>,
+    foca: Foca<GossipIdentity, PostcardCodec, StdRng, NoCustomBroadcast>,
     input: mpsc::Receiver<SwimInput>,
     handle: SwimHandle,
     membership: Arc<Membership>,
@@ -150,7 +150,8 @@ impl Swim {
         let view = membership.view();
         let start_count = view.table.record(&view.me).map_or(0, |record| record.start_count);
         let mut rng = StdRng::seed_from_u64(seed);
-        let foca = Foca::new(Life::new(view.me, start_count), config(1), StdRng::from_rng(&mut rng), PostcardCodec);
+        let foca =
+            Foca::new(GossipIdentity::new(view.me, start_count), config(1), StdRng::from_rng(&mut rng), PostcardCodec);
         let SwimQueue(input, handle) = queue;
         Self {
             foca,
@@ -225,7 +226,7 @@ impl Swim {
 
     /// Validates a gossip datagram from the authenticated node `from`, and passes it to foca.
     fn handle_datagram(&mut self, from: NodeId, data: Bytes) {
-        let header: Result<foca::Header<Life>, _> = PostcardCodec.decode_header(&data[..]);
+        let header: Result<foca::Header<GossipIdentity>, _> = PostcardCodec.decode_header(&data[..]);
         let Some(sender) = header.ok().map(|header| header.src).filter(|sender| sender.node == from.0) else {
             tracing::debug!(from = %from.short(), "a gossip datagram is damaged or names a false sender");
             return;
@@ -234,12 +235,12 @@ impl Swim {
         let members = read_members(&data);
         let view = self.membership.view();
         let recorded_start_count =
-            |identity: &Life| view.table.record(&NodeId(identity.node)).map(|record| record.start_count);
+            |identity: &GossipIdentity| view.table.record(&NodeId(identity.node)).map(|record| record.start_count);
         if recorded_start_count(&sender).is_none() {
             self.membership.unknown_sender.send_replace(Some(from));
         }
-        let is_recorded = |member: &Member<Life>| recorded_start_count(member.id()).is_some();
-        let is_plausible = |member: &Member<Life>| {
+        let is_recorded = |member: &Member<GossipIdentity>| recorded_start_count(member.id()).is_some();
+        let is_plausible = |member: &Member<GossipIdentity>| {
             is_plausible_incarnation(member.id(), recorded_start_count(member.id()).unwrap_or(0))
         };
         if members.iter().any(|member| is_recorded(member) && !is_plausible(member)) {
@@ -268,11 +269,11 @@ impl Swim {
     /// Passes the nodes that a peer reports as up to foca.
     fn handle_reported_up(&mut self, nodes: Vec<NodeId>) {
         let view = self.membership.view();
-        let identities: Vec<Life> = {
+        let identities: Vec<GossipIdentity> = {
             let suspects = self.suspects.lock();
             let is_down_or_suspect =
                 |node: &NodeId| *node != view.me && (!view.is_up(node) || suspects.nodes.contains(node));
-            let identity = |node| view.table.record(&node).map(|record| Life::new(node, record.start_count));
+            let identity = |node| view.table.record(&node).map(|record| GossipIdentity::new(node, record.start_count));
             nodes.into_iter().filter(is_down_or_suspect).filter_map(identity).collect()
         };
         let members: Vec<_> = identities.iter().copied().map(Member::alive).collect();
@@ -322,7 +323,7 @@ impl Swim {
 
     /// Marks a node down on its own goodbye, without a probe, even if foca ignored it as addressed to an old
     /// incarnation.
-    fn handle_goodbye(&mut self, identity: Life) {
+    fn handle_goodbye(&mut self, identity: GossipIdentity) {
         let from = NodeId(identity.node);
         if let Err(error) = self.foca.apply_many(std::iter::once(Member::down(identity)), true, &mut self.effects) {
             tracing::debug!(%error, from = %from.short(), "a goodbye was refused");
@@ -334,7 +335,7 @@ impl Swim {
         }
         self.effects.down.retain(|node| *node != from);
         self.suspects.lock().nodes.remove(&from);
-        if self.membership.set_up(from, false) {
+        if self.membership.set_liveness(from, false) {
             tracing::info!(node = %from.short(), "down: it has said goodbye");
         }
     }
@@ -354,7 +355,7 @@ impl Swim {
     /// Switches to the incarnation of this node's record, if that is newer.
     fn adopt_record_incarnation(&mut self) {
         let Some(record) = self.membership.last_signed_record() else { return };
-        let identity = Life::new(record.node(), record.start_count);
+        let identity = GossipIdentity::new(record.node(), record.start_count);
         if identity.win_addr_conflict(self.foca.identity()) {
             self.switch_identity(identity);
         }
@@ -375,18 +376,18 @@ impl Swim {
         let identities =
             self.foca.iter_membership_state().map(|member| *member.id()).filter(|identity| identity.node == me.node);
         let newest = identities.map(|identity| identity.incarnation).fold(me.incarnation, u64::max);
-        self.switch_identity(Life { incarnation: newest.saturating_add(1), ..me });
+        self.switch_identity(GossipIdentity { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
         tracing::info!("peers considered this node down: it announced that it is up");
         // Refuting has not helped, so peers must know a far higher incarnation. Request a record with a higher
         // `start_count`.
         if self.refutation_backoff.attempts() > MAX_REFUTATIONS {
-            self.membership.set_outlived();
+            self.membership.set_superseded();
         }
     }
 
     /// Switches to another incarnation and announces it.
-    fn switch_identity(&mut self, identity: Life) {
+    fn switch_identity(&mut self, identity: GossipIdentity) {
         self.refute_at = None;
         let changed = self.foca.change_identity(identity, &mut self.effects);
         // Any input makes foca resume probing.
@@ -423,7 +424,7 @@ impl Swim {
             return;
         }
         suspects.nodes.remove(&node);
-        let was_down = self.membership.set_up(node, true);
+        let was_down = self.membership.set_liveness(node, true);
         drop(suspects);
         if was_down {
             tracing::info!(node = %node.short(), "up");

@@ -16,7 +16,7 @@ fn persist_is_durable_despite_concurrent_writers() {
     let empty = MemberTable::new(cluster.public().into());
     let membership = Membership::open(store.clone(), key.clone(), empty.clone(), Arc::new(|| 0)).unwrap();
     let renew = |membership: &Membership| {
-        membership.renew(|_| MemberRecord {
+        membership.renew_own_record(|_| MemberRecord {
             cert: cert.clone(),
             generation: 0,
             start_count: 1,

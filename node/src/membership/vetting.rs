@@ -35,13 +35,13 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
     let mut views = membership.watch();
     loop {
         let view = membership.view();
-        let now = membership.stamp(ctx.running_ms());
+        let now = membership.timestamp(ctx.running_ms());
         // Record arrivals only with a current member table: a node that has just joined does not know the others yet.
         let is_caught_up = membership.is_caught_up();
         is_unsaved |= is_caught_up && arrivals.observe(&view.table, now);
         // Use the last wall clock time that peers have confirmed, so that no node becomes new again while they cannot.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
-        membership.set_aged(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
+        membership.set_vetted_nodes(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {
             let bytes = arrivals.encode();
             let path = ctx.config.data.join(ARRIVALS_FILE);

@@ -34,7 +34,7 @@ pub struct View {
     /// Caches `split_by_ring`.
     up_by_ring: OnceLock<UpNodes>,
     /// The nodes that have been members for long enough to count as vetted.
-    pub(crate) aged: Arc<AgedNodes>,
+    pub(crate) vetted: Arc<AgedNodes>,
     /// Caches the capacity model. It is shared by all views with the same table and the same vetted nodes.
     capacity_model: Arc<OnceLock<CapacityModel>>,
 }
@@ -59,7 +59,7 @@ impl View {
             ring,
             up,
             up_by_ring: OnceLock::new(),
-            aged: Arc::default(),
+            vetted: Arc::default(),
             capacity_model: Arc::default(),
         }
     }
@@ -77,12 +77,12 @@ impl View {
 
     /// Returns a copy of this view with another set of vetted nodes.
     pub(super) fn with_vetted_nodes(&self, vetted: Arc<AgedNodes>) -> Self {
-        Self { aged: vetted, capacity_model: Arc::default(), ..self.clone() }
+        Self { vetted, capacity_model: Arc::default(), ..self.clone() }
     }
 
     /// Returns the cluster's capacity model, which includes the erasure scheme that is in force.
-    pub(crate) fn layout(&self) -> &CapacityModel {
-        self.capacity_model.get_or_init(|| CapacityModel::of(&self.table, &self.aged))
+    pub(crate) fn capacity_model(&self) -> &CapacityModel {
+        self.capacity_model.get_or_init(|| CapacityModel::of(&self.table, &self.vetted))
     }
 
     /// Returns whether a stripe with this many distinct holders lacks only an optional third copy.
@@ -91,18 +91,20 @@ impl View {
     /// has space for it, but does not report it as missing.
     pub(crate) fn lacks_only_optional_copy(&self, scheme: Scheme, holders: usize) -> bool {
         let has_two_of_three_copies = scheme.k() == 1 && scheme.n() == 3 && holders == 2;
-        // `is_recorded` means that the nodes' votes, and not the planner, decide the scheme.
-        has_two_of_three_copies && self.layout().is_recorded() && self.layout().scheme().n() == 2
+        // `is_decided_by_votes` means that the nodes' votes, and not the planner, decide the scheme.
+        has_two_of_three_copies
+            && self.capacity_model().is_decided_by_votes()
+            && self.capacity_model().scheme().n() == 2
     }
 
     /// Returns whether a node has been a member for long enough to be trusted with the only copy of a shard.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
-        self.aged.is_vetted(&self.table, node)
+        self.vetted.is_vetted(&self.table, node)
     }
 
     /// Returns whether some nodes are new, and there are enough vetted nodes to do without them.
-    pub(crate) fn has_vetted_nodes(&self) -> bool {
-        self.aged.vetted_nodes(&self.table).is_some()
+    pub(crate) fn can_avoid_new_nodes(&self) -> bool {
+        self.vetted.vetted_count_if_sufficient(&self.table).is_some()
     }
 
     /// Returns the key and addresses of a node, or `None` if it is unknown.
@@ -117,12 +119,12 @@ impl View {
     }
 
     /// Returns the nodes of the ring that are up.
-    pub fn present(&self) -> &PresentNodes {
+    pub fn up_on_ring(&self) -> &PresentNodes {
         &self.split_by_ring().on_ring
     }
 
     /// Returns the peers that are up but not on the ring, such as those that are leaving.
-    pub(crate) fn off_ring(&self) -> &[NodeId] {
+    pub(crate) fn up_off_ring(&self) -> &[NodeId] {
         &self.split_by_ring().off_ring
     }
 

@@ -15,7 +15,7 @@ pub(super) fn update(monitor: &Monitor, status: &wire::StatusReply) {
     update_stripes(metrics, status);
     update_head_replicas(monitor);
     let view = monitor.membership.view();
-    metrics.few_zones.set(view.ring.has_few_zones(view.layout().scheme()).into());
+    metrics.few_zones.set(view.ring.has_few_zones(view.capacity_model().scheme()).into());
     update_peer_trust(metrics, status);
     update_store_and_transport(monitor);
 }

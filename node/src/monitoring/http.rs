@@ -86,7 +86,7 @@ pub enum Report {
 }
 
 /// The page's contents. A method is called for every request and must not block.
-pub trait Page: Send + Sync + 'static {
+pub trait PageSource: Send + Sync + 'static {
     /// All metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 
@@ -116,7 +116,7 @@ pub trait Page: Send + Sync + 'static {
 /// Only if the listener is unusable. A failed connection does not affect others.
 pub async fn serve(
     listener: TcpListener,
-    page: Arc<dyn Page>,
+    page: Arc<dyn PageSource>,
     access: HttpAccess,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
@@ -125,7 +125,7 @@ pub async fn serve(
 
 async fn serve_within(
     listener: TcpListener,
-    page: Arc<dyn Page>,
+    page: Arc<dyn PageSource>,
     access: HttpAccess,
     stop: impl Future<Output = ()> + Send + 'static,
     limits: ListenerLimits,
@@ -165,11 +165,11 @@ async fn serve_within(
         .await
 }
 
-async fn metrics(State(page): State<Arc<dyn Page>>) -> impl IntoResponse {
+async fn metrics(State(page): State<Arc<dyn PageSource>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], page.metrics())
 }
 
-async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
+async fn health(State(page): State<Arc<dyn PageSource>>) -> (StatusCode, String) {
     match page.health() {
         Ok(()) => (StatusCode::OK, "ok\n".into()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -179,7 +179,7 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
 /// Serves the status to any caller. The verdict's text names other members' nodes, so it is guarded like a `Report`.
 async fn status(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
-    State((page, access)): State<(Arc<dyn Page>, HttpAccess)>,
+    State((page, access)): State<(Arc<dyn PageSource>, HttpAccess)>,
     headers: HeaderMap,
 ) -> Json<serde_json::Value> {
     connection.extend_deadline();

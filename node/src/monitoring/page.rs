@@ -12,16 +12,16 @@ use potluck_proto::id::NodeId;
 use potluck_proto::verdict::Verdict;
 use potluck_proto::wire;
 
-use super::http::{Page, Report};
+use super::http::{PageSource, Report};
 use super::{Monitor, gauges};
 use crate::network::reach;
 use crate::store::segments::recovery::ReplayProgress;
 
-/// The `Page` of a real node.
+/// The `PageSource` of a real node.
 #[derive(Default)]
 pub(crate) struct NodePage {
     /// Progress of opening the store.
-    pub(crate) opening: Arc<ReplayProgress>,
+    pub(crate) replay_progress: Arc<ReplayProgress>,
     /// The node, once it runs.
     running: OnceLock<Arc<Monitor>>,
 }
@@ -35,13 +35,13 @@ impl NodePage {
     /// The running node, or a sentence about its start.
     fn monitor(&self) -> Result<&Arc<Monitor>, String> {
         self.running.get().ok_or_else(|| {
-            let (read, segments) = self.opening.now();
+            let (read, segments) = self.replay_progress.now();
             format!("the node is starting: {read} of the log's {segments} segments are read")
         })
     }
 }
 
-impl Page for NodePage {
+impl PageSource for NodePage {
     fn metrics(&self) -> String {
         // An empty scrape is valid.
         let Some(monitor) = self.running.get() else { return "# the node is starting\n".into() };
@@ -83,7 +83,7 @@ impl Page for NodePage {
                 status
             }
             None => {
-                let (read, segments) = self.opening.now();
+                let (read, segments) = self.replay_progress.now();
                 let verdict = Verdict::pending("the node is starting");
                 serde_json::json!({ "starting": { "segments_read": read, "segments": segments }, "verdict": verdict })
             }
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn a_node_that_starts_says_how_far_it_is() {
         let page = NodePage::default();
-        page.opening.begin(64);
-        (0..12).for_each(|_| _ = page.opening.step());
+        page.replay_progress.begin(64);
+        (0..12).for_each(|_| _ = page.replay_progress.step());
         assert_eq!(page.health().unwrap_err(), "the node is starting: 12 of the log's 64 segments are read");
         assert_eq!(page.status()["starting"], serde_json::json!({ "segments_read": 12, "segments": 64 }));
         assert_eq!(page.status()["verdict"]["answer"], "unknown");

@@ -1,7 +1,8 @@
 //! Builds a node's status reply from all its subsystems.
 //!
 //! Peers combine these replies into the verdict, and `potluck node status` and the HTTP server show them. `status`
-//! returns the latest figures at once. `report` answers the `Status` call, and first waits briefly for current ones.
+//! returns the latest figures at once. `answer_status_call` answers the `Status` call, and first waits briefly for
+//! current ones.
 //!
 //! The figures about stripes come from two places:
 //!
@@ -61,7 +62,7 @@ const NEVER_MS: u64 = u64::MAX;
 impl Monitor {
     /// Answers a `Status` call from a node or, unless `is_caller_a_node`, from a device. First waits briefly for new
     /// figures if the last ones are outdated.
-    pub(crate) async fn report(&self, call: wire::Status, is_caller_a_node: bool) -> wire::StatusReply {
+    pub(crate) async fn answer_status_call(&self, call: wire::Status, is_caller_a_node: bool) -> wire::StatusReply {
         // A device that asks for a brief status is about to write, so it gets the last figures at once.
         if call.brief && !is_caller_a_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
@@ -100,10 +101,11 @@ impl Monitor {
             }
         };
         let started_at = Instant::now();
-        let inventory = sync::settle(&self.inventory_sync, limits.inventory);
+        let inventory = sync::wait_for_complete_count(&self.inventory_sync, limits.inventory);
         let _ = join(inventory, tokio::time::timeout(limits.survey, survey)).await;
         // A commit may have changed the inventory while the survey ran, so wait for the inventory once more.
-        sync::settle(&self.inventory_sync, limits.inventory.saturating_sub(started_at.elapsed())).await;
+        sync::wait_for_complete_count(&self.inventory_sync, limits.inventory.saturating_sub(started_at.elapsed()))
+            .await;
     }
 
     /// Returns whether the figures of the last survey, which published this `progress`, may no longer be true.
@@ -199,7 +201,7 @@ impl Monitor {
         if let Some(record) = view.table.record(&view.me) {
             status.capacity = record.weight();
             // This is set only if the disks hold clearly less than the node offers.
-            status.disk_holds = self.record.disk_shortage(record.capacity);
+            status.disk_holds = self.record.disk_limit_if_too_small(record.capacity);
         }
         status.used = usage.live;
         status.trash = usage.trash;
@@ -257,10 +259,10 @@ impl Monitor {
         let mut margin = report::margin(&inventory_summary);
         let bytes_per_second = self.repair.speed.lock().rate(&self.ctx.config);
         if let Some(progress) = progress {
-            // `repair_bytes` is all remaining work. `repairing_bytes` is the part that no longer waits for absent
+            // `repair_bytes` is all remaining work. `due_bytes` is the part that no longer waits for absent
             // nodes.
             status.repair_left_ms = progress.repair_bytes * 1000 / bytes_per_second;
-            margin.repairing_ms = (progress.repairing_bytes * 1000).div_ceil(bytes_per_second);
+            margin.repairing_ms = (progress.due_bytes * 1000).div_ceil(bytes_per_second);
             // These are the nodes whose shards are being rebuilt elsewhere.
             margin.replaced = progress.replaced.iter().map(|node| short_id_prefix(&node.0)).collect();
         }

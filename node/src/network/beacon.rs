@@ -101,7 +101,7 @@ async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
     if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
         return;
     }
-    match exchange::at_addresses(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
+    match exchange::exchange_at_addresses(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
         Ok(node) => tracing::info!(node = %node.short(), "found by its beacon"),
         Err(error) => tracing::debug!(?addresses, %error, "no member answers at a beacon"),
     }

@@ -209,7 +209,7 @@ impl Announcement {
 
         // Prefer a configured or mapped port to the listening one, since that is the port which the router forwards.
         let listening_port = network.ctx.endpoint.local_address().port();
-        let host_name_ports = network.ctx.config.names.iter().map(|(_, port)| *port);
+        let host_name_ports = network.ctx.config.host_names.iter().map(|(_, port)| *port);
         let mut ports = host_name_ports.chain(addresses.iter().map(SocketAddr::port));
         let port = ports.find(|port| *port != listening_port).unwrap_or(listening_port);
 
@@ -246,7 +246,13 @@ async fn search(network: &Network, view: &View) {
             return;
         }
     };
-    match exchange::at_addresses(&network.membership, &network.swim, &network.ctx.endpoint, &announced_addresses).await
+    match exchange::exchange_at_addresses(
+        &network.membership,
+        &network.swim,
+        &network.ctx.endpoint,
+        &announced_addresses,
+    )
+    .await
     {
         Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
         Err(error) => tracing::debug!(hints = ?announced_addresses, %error, "no member answers where the DHT says"),

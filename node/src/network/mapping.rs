@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 
 use potluck_proto::sync::Mutex;
 
-pub(crate) use self::state::{Failure, Protocol, State};
+pub(crate) use self::state::{MappingFailure, Protocol, State};
 #[cfg(feature = "testing")]
 pub use self::{pcp::parse_pcp, upnp::parse_upnp};
 use crate::config::Config;
@@ -52,7 +52,7 @@ impl Mapping {
 
     /// Adds the mapped addresses to those that the node publishes.
     pub(crate) fn with_mapped_addresses(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        self.state_for(IpFamily::V4).added_to(self.state_for(IpFamily::V6).added_to(addresses))
+        self.state_for(IpFamily::V4).with_mapped_address(self.state_for(IpFamily::V6).with_mapped_address(addresses))
     }
 
     /// Sets the state for one IP version. Returns whether it changed.

@@ -45,7 +45,7 @@ const ENOUGH_OUTSIDE_PEERS: usize = 2;
 /// Gives the endpoint a way to look up the host names and rendezvous nodes of any member.
 pub(crate) fn install_route_lookup(network: &Network) {
     let views = network.membership.watch();
-    network.ctx.endpoint.set_directions_source(move |key| {
+    network.ctx.endpoint.set_route_hints_source(move |key| {
         let view = views.borrow().clone();
         view.table.routes().route_hints(&key.into(), |node| view.is_up(node))
     });
@@ -204,7 +204,7 @@ fn choose_witnesses(network: &Network, view: &View) -> Vec<(NodeId, Peer)> {
 /// before the listening port.
 fn ports_to_test(network: &Network, view: &View) -> Vec<u16> {
     let listening_port = network.ctx.endpoint.local_address().port();
-    let host_name_ports = network.ctx.config.names.iter().map(|(_, port)| *port);
+    let host_name_ports = network.ctx.config.host_names.iter().map(|(_, port)| *port);
     let mut ports: Vec<u16> = own_addresses(view).iter().map(SocketAddr::port).chain(host_name_ports).collect();
     ports.sort_unstable_by_key(|port| (*port == listening_port, *port));
     ports.dedup();
@@ -232,10 +232,10 @@ async fn ask_witnesses(network: &Network, witnesses: &[(NodeId, Peer)], ports: &
 fn publish_advertisement(network: &Network) {
     let view = network.membership.view();
     let config = &network.ctx.config;
-    let has_no_names = config.name.is_none() && config.names.is_empty();
+    let has_no_names = config.name.is_none() && config.host_names.is_empty();
     let has_nothing_to_say = is_loopback_only(network) && has_no_names && view.table.advertisement(&view.me).is_none();
     // Publish nothing while another process (a rival) uses this node's key: the two would supersede each other forever.
-    if has_nothing_to_say || network.membership.rival().is_some() {
+    if has_nothing_to_say || network.membership.rival_record().is_some() {
         return;
     }
 
@@ -246,8 +246,8 @@ fn publish_advertisement(network: &Network) {
         // Every current node accepts certificates from delegates, the nodes that may invite. Version 0.6 checks this
         // flag.
         reads_delegations: true,
-        names: config.names.clone(),
-        name: config.name.clone(),
+        host_names: config.host_names.clone(),
+        display_name: config.name.clone(),
     };
     let has_changed = network.membership.advertise(advertisement, capabilities(network));
     if has_changed && reachability != Reachability::Unknown {
@@ -260,12 +260,12 @@ fn capabilities(network: &Network) -> Capabilities {
     Capabilities {
         uptime_percent: network.record.uptime_percent(),
         // A helper node encodes stripes for a device, and distributes their shards.
-        helps: network.ctx.config.helper_budget > 0,
+        is_helper: network.ctx.config.helper_budget > 0,
         uses_dht: network.ctx.config.dht == Some(true),
         // Every current node accepts shards from helpers, enforces the deletion grace period, and serves files that
         // were shared with another member. Version 0.6 still checks the three flags that say so.
-        takes_help: true,
-        delays: true,
+        accepts_helper_shards: true,
+        enforces_grace_period: true,
         serves_gifts: true,
         ..Capabilities::default()
     }
@@ -292,7 +292,7 @@ fn collect_facts(network: &Network, view: &View) -> ReachFacts {
         listening: network.ctx.endpoint.local_address(),
         addresses: if has_configured_addresses { config.advertise.clone() } else { own_addresses(view) },
         has_configured_addresses,
-        has_host_names: !config.names.is_empty(),
+        has_host_names: !config.host_names.is_empty(),
         ipv4_mapping: network.mapping.state_for(IpFamily::V4),
         ipv6_mapping: network.mapping.state_for(IpFamily::V6),
         witnesses: network.last_reach_test.lock().witnesses.clone(),

@@ -54,10 +54,10 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             _ = views.changed() => {}
-            () = network.membership.outlived() => {}
+            () = network.membership.wait_until_superseded() => {}
         }
-        let foreign_record = network.membership.rival();
-        let peers_know_later_start = network.membership.take_outlived();
+        let foreign_record = network.membership.rival_record();
+        let peers_know_later_start = network.membership.take_superseded();
         if foreign_record.is_none() && !peers_know_later_start {
             continue;
         }
@@ -95,7 +95,7 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
 /// Signs a record as for a new start of this node, which supersedes all records that are known so far.
 async fn supersede(network: &Arc<Network>) {
     let job_network = network.clone();
-    match network.ctx.executor.run(move || job_network.record.renew(Renewal::NewLife)).await {
+    match network.ctx.executor.run(move || job_network.record.renew(Renewal::NewIncarnation)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::error!(%error, "this node's record cannot be written to disk"),
         Err(error) => tracing::error!(%error, "this node's record cannot be written to disk"),

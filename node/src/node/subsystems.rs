@@ -103,7 +103,7 @@ impl Subsystems {
         let ran_before_ms = match running_ms(&folder)? {
             // Without a saved running time, use that of the last move to the trash. It is only a fallback, because
             // older records may hold a time in the future.
-            0 => store.with_table(LogTable::last_trashed),
+            0 => store.with_table(LogTable::last_trashed_ms),
             saved_ms => saved_ms,
         };
         let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seeds, ran_before_ms)?);
@@ -122,7 +122,7 @@ impl Subsystems {
         let vaults = Arc::new(Vaults {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: record.clone(),
+            own_record: record.clone(),
             scores: scores.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
@@ -148,7 +148,7 @@ impl Subsystems {
             ctx: ctx.clone(),
             membership: membership.clone(),
             swim: swim.clone(),
-            record: record.clone(),
+            own_record: record.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
             vaults: vaults.clone(),
@@ -158,7 +158,7 @@ impl Subsystems {
             scores,
             failed_audits: Default::default(),
             refusals: Default::default(),
-            awaited: Default::default(),
+            rebuild_reservations: Default::default(),
             uploads: Default::default(),
             progress: Default::default(),
             speed: Default::default(),
@@ -208,7 +208,7 @@ impl Subsystems {
         let rpc = Arc::new(Rpc {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: record.clone(),
+            own_record: record.clone(),
             vaults: vaults.clone(),
             inventory_sync: inventory_sync.clone(),
             repair: repair.clone(),
@@ -220,7 +220,7 @@ impl Subsystems {
             throttle,
             admission,
             gate,
-            helping: HelperBudget::new(ctx.config.helper_budget),
+            helper_budget: HelperBudget::new(ctx.config.helper_budget),
         });
 
         let subsystems =
@@ -246,8 +246,10 @@ impl Subsystems {
         let exchange_parts = || (membership.clone(), swim.clone(), endpoint.clone(), ctx.rng());
         spawn(detector.run(stop.clone()).boxed());
         spawn(exchange::run(exchange_parts(), stop.clone()).boxed());
-        spawn(exchange::search(exchange_parts(), stop.clone()).boxed());
-        spawn(exchange::greet(membership.clone(), swim.clone(), endpoint.clone(), stop.clone()).boxed());
+        spawn(exchange::retry_down_members(exchange_parts(), stop.clone()).boxed());
+        spawn(
+            exchange::contact_unknown_senders(membership.clone(), swim.clone(), endpoint.clone(), stop.clone()).boxed(),
+        );
         spawn(absence::run(ctx.clone(), membership.clone(), repair.scores.clone(), stop.clone()).boxed());
         spawn(dismissals::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
         spawn(replacements::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
@@ -278,8 +280,8 @@ impl Subsystems {
             let (membership, swim, endpoint, rng) = exchange_parts();
             spawn(beacon::run(beacon::Beacon { membership, swim, endpoint }, rng, stop.clone()).boxed());
         }
-        spawn(autosave::run_for_member_table(ctx.clone(), membership.clone(), stop.clone()).boxed());
-        spawn(autosave::run_for_running_time(vaults.clone(), stop.clone()).boxed());
+        spawn(autosave::keep_saving_member_table(ctx.clone(), membership.clone(), stop.clone()).boxed());
+        spawn(autosave::keep_saving_running_time(vaults.clone(), stop.clone()).boxed());
         spawn(farewell::run(record.clone(), swim.clone(), stop.clone()).boxed());
     }
 }

@@ -96,7 +96,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
     let stripes: BTreeSet<StripeId> = due_stripes.iter().chain(&new_stripes).copied().chain(sample).collect();
 
     for batch in Vec::from_iter(stripes).chunks(ASSESSMENT_BATCH) {
-        let context = repair.situation();
+        let context = repair.repair_context();
         let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
             if new_stripes.contains(stripe) || due_stripes.contains(stripe) {
                 let likely_holders =
@@ -106,7 +106,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
                 failing.clone()
             }
         };
-        for (stripe, census) in poll::ask(repair, &view, batch, nodes_to_ask).await.stripes {
+        for (stripe, census) in poll::take_census(repair, &view, batch, nodes_to_ask).await.stripes {
             let peer_shards: Vec<_> = shards(&census.live).filter(|(node, _)| *node != view.me).collect();
             if let Some((node, index)) = peer_shards.iter().find(|(node, _)| failing.contains(node))
                 && extra_audits_left > 0
@@ -148,7 +148,8 @@ async fn audit_new_stripe(
     let has_enough_holders = census.live.len() >= census.scheme.degraded_minimum();
     // A census also calls a stripe complete if the inventory lists it. That is no proof, so the first holder still asks
     // for one.
-    let must_prove_anyway = || is_first_holder && has_enough_holders && repair.inventory.lists(census.vault, &stripe);
+    let must_prove_anyway =
+        || is_first_holder && has_enough_holders && repair.inventory.is_listed(census.vault, &stripe);
     if census.complete && !must_prove_anyway() {
         challenge::mark_complete(repair, stripe).await;
     } else if has_enough_holders && (is_first_holder || rng.random_ratio(1, RECHECK_ONE_IN)) {

@@ -80,14 +80,14 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 /// vault, and has fewer than k intact shards.
 pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     let view = repair.membership.view();
-    for keys in repair.store.damaged_keys(None, usize::MAX).chunks(ASSESSMENT_BATCH) {
+    for keys in repair.store.impaired_keys(None, usize::MAX).chunks(ASSESSMENT_BATCH) {
         for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
             let is_needed = |shard_info: &ShardInfo| {
-                (shard_info.complete || repair.inventory.lists(shard_info.vault, &key.stripe))
+                (shard_info.complete || repair.inventory.is_listed(shard_info.vault, &key.stripe))
                     && repair.vaults.live_sets.liveness_of_damaged(&key.stripe, shard_info) == Liveness::Needed
                     && !has_k_intact(shard_info, &sources)
             };
-            if repair.store.damaged(&key.stripe).iter().any(is_needed) {
+            if repair.store.impaired_shards(&key.stripe).iter().any(is_needed) {
                 return true;
             }
         }
@@ -134,7 +134,7 @@ impl DamagedShardRepair<'_> {
         let repair = self.repair;
         self.failed.retain(|_, failed| failed.at.elapsed() < 2 * MAX_RETRY_PAUSE);
         let after = self.after;
-        let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, MAX_SHARDS_PER_PASS)).await?;
+        let keys = repair.blocking(move |repair| repair.store.impaired_keys(after, MAX_SHARDS_PER_PASS)).await?;
         // If the limit was not reached, this is `None`, and the next pass starts from the beginning.
         self.after = keys.get(MAX_SHARDS_PER_PASS - 1).copied();
         let mut result = Ok(());
@@ -150,7 +150,7 @@ impl DamagedShardRepair<'_> {
     /// Deletes one damaged shard if it is replaced or expired, or rebuilds it if ordinary repair cannot.
     async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
         let repair = self.repair;
-        let shards = repair.store.damaged(&key.stripe);
+        let shards = repair.store.impaired_shards(&key.stripe);
         let Some(shard_info) = shards.into_iter().find(|shard_info| shard_info.index == key.index) else {
             return Ok(());
         };
@@ -217,7 +217,7 @@ impl DamagedShardRepair<'_> {
         let vault =
             view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == shard_info.vault);
         let vault_policy = vault.and_then(|vault| view.table.vault_states().vault_policy(&vault));
-        let grace_period = vault_policy.map(|policy| policy.delay).unwrap_or_default();
+        let grace_period = vault_policy.map(|policy| policy.grace_period).unwrap_or_default();
         let unneeded_for = Duration::from_millis(self.repair.ctx.running_ms().saturating_sub(since_ms));
         unneeded_for >= grace_period + self.repair.ctx.config.trash_time
     }
@@ -281,7 +281,8 @@ impl DamagedShardRepair<'_> {
             let key = ShardKey { stripe: header.id(), index: shard_info.index };
             // The newest live set number that a writer has sent with the stripe. Only a later live set can trash the
             // shard.
-            let live_set_number = shard_info.touched.max(repair.vaults.live_sets.newest_named(&key.stripe));
+            let live_set_number =
+                shard_info.protected_through_live_set.max(repair.vaults.live_sets.max_touched(&key.stripe));
             repair.store.put(&header, key.index, &shard, &tree, live_set_number)?;
             repair.ctx.metrics.repaired_shards.inc();
             repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
@@ -296,6 +297,6 @@ impl DamagedShardRepair<'_> {
         // The stripe still lacks other shards, and a loss alert makes repair look at it at once.
         self.repair.alerts.add_loss(stripe);
         let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);
-        notify::rebuilt_here(self.repair, view, stripe, others.collect()).await;
+        notify::announce_rebuild(self.repair, view, stripe, others.collect()).await;
     }
 }

@@ -34,7 +34,8 @@ impl SyncedPeers {
     /// fails.
     async fn stays(&mut self, repair: &Repair, node: NodeId) -> bool {
         if !self.0.contains(&node) {
-            let synced = exchange::with_node(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
+            let synced =
+                exchange::exchange_with(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
             if let Err(error) = synced {
                 tracing::debug!(node = %node.short(), %error, "cannot tell a peer that this node is leaving");
                 return false;
@@ -50,7 +51,7 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
     let mut synced = SyncedPeers::default();
     let mut changes = NodesByStripe::new();
     // The departure can be cancelled at any moment.
-    for &stripe in batch.stripes.keys().take_while(|_| repair.record.is_leaving()) {
+    for &stripe in batch.stripes.keys().take_while(|_| repair.own_record.is_leaving()) {
         let mut handover = StripeHandover {
             repair,
             view: &batch.view,
@@ -59,16 +60,16 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
             takers: BTreeSet::new(),
             changed_nodes: BTreeSet::new(),
         };
-        for (index, handoff) in batch.placement(&repair.situation(), &stripe).departure() {
+        for (index, handoff) in batch.placement(&repair.repair_context(), &stripe).departure_handoffs() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {
                     if is_home || handover.synced.stays(repair, keeper).await {
                         handover.leave_to_keeper(index, keeper).await;
                     }
                 }
-                Handoff::Forgo(holders) => handover.trash_if_holders_prove(index, holders).await,
+                Handoff::DropWithoutReplacement(holders) => handover.trash_if_holders_prove(index, holders).await,
                 Handoff::Send(targets) => handover.send(index, targets).await,
-                Handoff::Cover { keeper, takers } => handover.copy_and_trash(index, keeper, takers).await,
+                Handoff::DropAfterVettedCopy { keeper, takers } => handover.copy_and_trash(index, keeper, takers).await,
             }
         }
         changes.insert(stripe, &handover.changed_nodes | &handover.takers);
@@ -91,8 +92,8 @@ struct StripeHandover<'a> {
 impl StripeHandover<'_> {
     /// Trashes a shard once `keeper` has proved its own copy.
     async fn leave_to_keeper(&mut self, index: usize, keeper: NodeId) {
-        if self.repair.record.is_leaving()
-            && rebuild::hand_over(self.repair, self.view, self.stripe, index, keeper).await
+        if self.repair.own_record.is_leaving()
+            && rebuild::trash_after_proof(self.repair, self.view, self.stripe, index, keeper).await
         {
             self.changed_nodes.extend([self.view.me, keeper]);
         }
@@ -140,7 +141,7 @@ impl StripeHandover<'_> {
 
     /// Trashes a local shard, unless the departure was cancelled.
     async fn trash(&mut self, index: usize) {
-        if self.repair.record.is_leaving() && rebuild::trash(self.repair, self.stripe, index).await {
+        if self.repair.own_record.is_leaving() && rebuild::trash(self.repair, self.stripe, index).await {
             self.changed_nodes.insert(self.view.me);
         }
     }
@@ -165,8 +166,8 @@ pub(super) async fn offer(
     targets: Vec<NodeId>,
 ) -> Option<NodeId> {
     for target in targets.into_iter().take(MAX_OFFERS) {
-        match rebuild::send(repair, view, stripe, index, target).await {
-            SendResult::Taken => return Some(target),
+        match rebuild::send_local_shard(repair, view, stripe, index, target).await {
+            SendResult::Stored => return Some(target),
             // It may have the shard although its answer was lost.
             SendResult::NoAnswer => repair.alerts.add_move(stripe, [target].into()),
             SendResult::Refused => {}
@@ -177,7 +178,7 @@ pub(super) async fn offer(
 
 /// Marks a leaving node as having left, once it is empty.
 pub(super) async fn finish(repair: &Arc<Repair>) {
-    if !repair.record.is_leaving() || repair.store.usage().shards > 0 {
+    if !repair.own_record.is_leaving() || repair.store.usage().shards > 0 {
         return;
     }
     let view = repair.membership.view();
@@ -192,9 +193,9 @@ pub(super) async fn finish(repair: &Arc<Repair>) {
         );
         return;
     }
-    match repair.blocking(move |repair| repair.record.renew(Renewal::Left)).await.flatten() {
+    match repair.blocking(move |repair| repair.own_record.renew(Renewal::Left)).await.flatten() {
         // The departure was cancelled meanwhile.
-        Ok(()) if !repair.record.is_leaving() => {}
+        Ok(()) if !repair.own_record.is_leaving() => {}
         Ok(()) => {
             tracing::info!("this node holds nothing any more and has left the cluster: it may be switched off")
         }

@@ -1,7 +1,7 @@
 //! Sends `Alert` calls, which inform a stripe's other holders that shards were lost or have moved.
 //!
-//! An alert has two optional parts. `stripe` names a stripe that lacks a shard, and is empty otherwise. `moved` lists
-//! the nodes that have gained or dropped shards.
+//! An alert has two optional parts. `stripe` names a stripe that lacks a shard, and is empty otherwise.
+//! `announce_moves` lists the nodes that have gained or dropped shards.
 //!
 //! The *ledger* is what this node's repair task remembers of each stripe's holders. An `AssessedBatch` has some stripes
 //! whose holders were just asked for their shards. Nothing depends on delivery: a peer that misses an alert finds the
@@ -24,18 +24,23 @@ use crate::membership::View;
 
 /// Reports `changes`, the nodes that have gained or dropped shards of each stripe, to the ledger and to the stripe's
 /// holders and homes.
-pub(super) async fn moved(repair: &Repair, ledger: &mut RepairLedger, batch: &AssessedBatch, changes: NodesByStripe) {
+pub(super) async fn announce_moves(
+    repair: &Repair,
+    ledger: &mut RepairLedger,
+    batch: &AssessedBatch,
+    changes: NodesByStripe,
+) {
     let changes = Vec::from_iter(changes.into_iter().map(|(stripe, changed_nodes)| (batch, stripe, changed_nodes)));
-    moved_in_batches(repair, ledger, changes).await;
+    announce_moves_of_batches(repair, ledger, changes).await;
 }
 
-/// Like `moved`, but each stripe comes with its own batch.
-pub(super) async fn moved_in_batches(
+/// Like `announce_moves`, but each stripe comes with its own batch.
+pub(super) async fn announce_moves_of_batches(
     repair: &Repair,
     ledger: &mut RepairLedger,
     changes: Vec<(&AssessedBatch, StripeId, BTreeSet<NodeId>)>,
 ) {
-    let context = repair.situation();
+    let context = repair.repair_context();
     let mut moves_by_node = BTreeMap::<NodeId, Vec<wire::Moved>>::new();
     for (batch, stripe, changed_nodes) in changes.into_iter().filter(|(.., changed_nodes)| !changed_nodes.is_empty()) {
         let nodes = changed_nodes.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
@@ -50,19 +55,19 @@ pub(super) async fn moved_in_batches(
 }
 
 /// Informs the other holders that this node has lost its live shards of these stripes.
-pub(super) async fn lost(repair: &Repair, ledger: &RepairLedger, stripes: &[StripeId]) {
-    let context = repair.situation();
+pub(super) async fn announce_losses(repair: &Repair, ledger: &RepairLedger, stripes: &[StripeId]) {
+    let context = repair.repair_context();
     let mut alerts = Vec::new();
     for stripe in stripes {
         let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
         let scheme = repair.store.shards_of(stripe).first().map(|held| held.scheme);
-        alerts.extend(ledger.to_alert(&context, stripe, scheme).into_iter().map(|node| (node, alert.clone())));
+        alerts.extend(ledger.nodes_to_alert(&context, stripe, scheme).into_iter().map(|node| (node, alert.clone())));
     }
     send_alerts(repair, &context.view, alerts.into_iter()).await;
 }
 
 /// Informs the other `holders` that this node has rebuilt its damaged shard, so that they can now repair the stripe.
-pub(super) async fn rebuilt_here(repair: &Repair, view: &View, stripe: StripeId, holders: BTreeSet<NodeId>) {
+pub(super) async fn announce_rebuild(repair: &Repair, view: &View, stripe: StripeId, holders: BTreeSet<NodeId>) {
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
     let moved = wire::Moved { stripe: stripe.clone(), nodes: vec![Bytes::copy_from_slice(view.me.as_bytes())] };
     // Both parts are set: this node has gained a shard, and the stripe still lacks others.

@@ -27,7 +27,7 @@ pub(crate) const MAX_CONCURRENT_CALLS: usize = 16;
 pub(crate) const CENSUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Takes a census of each of `stripes` that is held here. `nodes_to_ask` chooses the peers for a stripe.
-pub(crate) async fn ask(
+pub(crate) async fn take_census(
     repair: &Repair,
     view: &View,
     stripes: &[StripeId],
@@ -67,9 +67,9 @@ fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> He
     if !is_head_replica {
         // This node keeps no inventory of the vault.
         HeadReference::Unknown
-    } else if repair.inventory.lists_all(view) {
+    } else if repair.inventory.is_list_complete(view) {
         // The inventory is complete, so no head refers to the stripe yet.
-        HeadReference::Pending
+        HeadReference::NotListed
     } else {
         // The inventory may have missed a head.
         HeadReference::NotSeen
@@ -78,7 +78,7 @@ fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> He
 
 /// Asks all nodes that were not asked yet about the `short` stripes, which lack shards so far, and adds their replies
 /// to the `answers`.
-pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
+pub(crate) async fn ask_all_nodes(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would delay the assessment again.
     let has_failed = |node: &NodeId| answers.lineages.get(node).is_some_and(Option::is_none);
@@ -101,7 +101,7 @@ pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Cens
     if view.evicted().next().is_none() {
         return;
     }
-    let short = short_of(repair, answers, |_, scheme| scheme.k());
+    let short = stripes_with_too_few_shards(repair, answers, |_, scheme| scheme.k());
     if short.is_empty() {
         return;
     }
@@ -116,7 +116,7 @@ pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Cens
 }
 
 /// Returns the stripes with fewer than `enough` trusted shards.
-pub(super) fn short_of(
+pub(super) fn stripes_with_too_few_shards(
     repair: &Repair,
     answers: &CensusBatch,
     enough: impl Fn(&StripeId, Scheme) -> usize,

@@ -37,8 +37,8 @@ use tokio::time::Instant;
 
 use self::sources::download;
 pub(super) use self::surplus::trash;
-pub(crate) use self::surplus::{SendResult, hand_over, send};
-use self::turn::Slots;
+pub(crate) use self::surplus::{SendResult, send_local_shard, trash_after_proof};
+use self::turn::RepairPermits;
 use super::Repair;
 use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete};
 use super::policy::ledger::RepairOutcome;
@@ -62,7 +62,7 @@ const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
 /// The number of slots for stripes in memory, which lets some be placed while others are fetched. Since a stripe takes
 /// at least one slot, this is also the most stripes that are repaired at once.
-pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
+pub(super) const MAX_CONCURRENT_STRIPES: usize = 2 * TRANSFER_SLOTS;
 
 /// Bytes of idle buffers kept for rebuilt shards.
 const POOL_LIMIT: usize = 16 << 20;
@@ -84,7 +84,7 @@ struct SlowNodes(Mutex<BTreeSet<NodeId>>);
 
 impl SlowNodes {
     /// Adds `node` if the error is a timeout or the node is unreachable.
-    fn note(&self, node: NodeId, error: &CallError) {
+    fn add_if_unresponsive(&self, node: NodeId, error: &CallError) {
         if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
             self.add(node);
         }
@@ -125,16 +125,16 @@ pub(super) struct RepairResult {
     pub(super) stripe: StripeId,
     pub(super) outcome: RepairOutcome,
     /// The nodes that have gained shards.
-    pub(super) changed: BTreeSet<NodeId>,
+    pub(super) changed_nodes: BTreeSet<NodeId>,
 }
 
 /// Executes orders as they arrive, a few at once, within the budget. It runs concurrently with the task that sends
 /// them, so that the links stay busy during an assessment.
 pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
-    let memory = &Semaphore::new(STRIPES_AT_ONCE);
-    let fetches = &Semaphore::new(TRANSFER_SLOTS);
-    let places = &Semaphore::new(TRANSFER_SLOTS);
-    let targets = &Mutex::default();
+    let memory_slots = &Semaphore::new(MAX_CONCURRENT_STRIPES);
+    let fetch_slots = &Semaphore::new(TRANSFER_SLOTS);
+    let placement_slots = &Semaphore::new(TRANSFER_SLOTS);
+    let permits_by_target = &Mutex::default();
     let links = &Mutex::new(SourceLinks::new(Instant::now()));
     let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
         let RepairBatch { assessed, slow } = &*batch;
@@ -142,19 +142,21 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
             repair,
             view: &assessed.view,
             batch: assessed,
-            slow,
+            slow_nodes: slow,
             links,
-            memory,
-            fetches,
-            places,
-            targets,
+            memory_slots,
+            fetch_slots,
+            placement_slots,
+            permits_by_target,
         };
-        let mut changed = BTreeSet::new();
-        let outcome = stripe_repair.repair_stripe(stripe, plan, &mut changed).await;
+        let mut changed_nodes = BTreeSet::new();
+        let outcome = stripe_repair.repair_stripe(stripe, plan, &mut changed_nodes).await;
         // The survey stops listening only when the node stops.
-        let _ = done.send(RepairResult { batch, stripe, outcome, changed });
+        let _ = done.send(RepairResult { batch, stripe, outcome, changed_nodes });
     };
-    stream::poll_fn(|context| orders.poll_recv(context)).for_each_concurrent(STRIPES_AT_ONCE, carry_out_one).await;
+    stream::poll_fn(|context| orders.poll_recv(context))
+        .for_each_concurrent(MAX_CONCURRENT_STRIPES, carry_out_one)
+        .await;
 }
 
 /// The context of one stripe's repair: its batch, and the limits that all repairs share.
@@ -162,18 +164,18 @@ struct StripeRepair<'a> {
     repair: &'a Arc<Repair>,
     view: &'a View,
     batch: &'a AssessedBatch,
-    slow: &'a SlowNodes,
+    slow_nodes: &'a SlowNodes,
     links: &'a Mutex<SourceLinks>,
     /// Slots to hold a stripe's shards, to fetch them, and to place one.
-    memory: &'a Semaphore,
-    fetches: &'a Semaphore,
-    places: &'a Semaphore,
+    memory_slots: &'a Semaphore,
+    fetch_slots: &'a Semaphore,
+    placement_slots: &'a Semaphore,
     /// Permits to place a shard, for each member that has been a target.
-    targets: &'a Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    permits_by_target: &'a Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl StripeRepair<'_> {
-    /// Executes one plan. Adds the nodes that gain shards to `changed`.
+    /// Executes one plan. Adds the nodes that gain shards to `changed_nodes`.
     async fn repair_stripe(&self, stripe: StripeId, plan: RepairPlan, changed: &mut BTreeSet<NodeId>) -> RepairOutcome {
         let ordered_at = Instant::now();
         let mut has_revived_all = true;
@@ -191,11 +193,11 @@ impl StripeRepair<'_> {
             }
         }
         let outcome = if to_rebuild.is_empty() {
-            RepairOutcome::Whole
+            RepairOutcome::Repaired
         } else {
             self.rebuild_missing(stripe, plan.condition, to_rebuild, ordered_at, changed).await
         };
-        if outcome == RepairOutcome::Whole && !has_revived_all { RepairOutcome::Partly } else { outcome }
+        if outcome == RepairOutcome::Repaired && !has_revived_all { RepairOutcome::Incomplete } else { outcome }
     }
 
     /// Waits for this node's turn, and then rebuilds and places the shards in `to_rebuild`, each given as its index and
@@ -211,7 +213,7 @@ impl StripeRepair<'_> {
         let repair = self.repair;
         let shared = repair.clone();
         let Ok(Ok(header)) = repair.ctx.executor.run(move || shared.store.header(&stripe)).await else {
-            return RepairOutcome::Partly;
+            return RepairOutcome::Incomplete;
         };
         let header = Arc::new(header);
 
@@ -219,8 +221,9 @@ impl StripeRepair<'_> {
         let (rebuilt_by_others, permits) = self.await_turn(&header, &mut to_rebuild, changed).await;
         let still_missing = missing_at_start - rebuilt_by_others;
         // `await_turn` has also removed the shards that no node would take, and those stay missing.
-        let best_outcome = if to_rebuild.len() < still_missing { RepairOutcome::Partly } else { RepairOutcome::Whole };
-        let Some(Slots { memory: _memory_permit, fetch: fetch_permit, first: assigned_shard }) = permits else {
+        let best_outcome =
+            if to_rebuild.len() < still_missing { RepairOutcome::Incomplete } else { RepairOutcome::Repaired };
+        let Some(RepairPermits { memory: _memory_permit, fetch: fetch_permit, first: assigned_shard }) = permits else {
             return best_outcome;
         };
 
@@ -244,30 +247,34 @@ impl StripeRepair<'_> {
         let outcome = tokio::select! {
             biased;
             outcome = rebuild_and_place => {
-                if outcome == RepairOutcome::Whole && self.is_shared(&header) {
+                if outcome == RepairOutcome::Repaired && self.is_contested(&header) {
                     self.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
                 }
                 outcome
             }
             // Stop if a faster holder places the shard first. With several missing shards, this node's own
             // placement of the first one would look the same.
-            () = self.overtaken(&header, assigned_shard), if still_missing == 1 && self.is_shared(&header) => {
+            () = self.wait_until_overtaken(&header, assigned_shard), if still_missing == 1 && self.is_contested(&header) => {
                 let (_, target) = assigned_shard;
                 changed.insert(target);
-                RepairOutcome::Whole
+                RepairOutcome::Repaired
             }
         };
-        if outcome == RepairOutcome::Whole { best_outcome } else { outcome }
+        if outcome == RepairOutcome::Repaired { best_outcome } else { outcome }
     }
 
     /// Returns how many slots a stripe of this size takes.
-    fn slots(&self, header: &SignedHeader) -> u32 {
+    fn slots_needed(&self, header: &SignedHeader) -> u32 {
         self.links.lock().slots(header.data_len.into())
     }
 
     /// Returns the semaphore that limits concurrent placements on `target`.
     fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
-        self.targets.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET))).clone()
+        self.permits_by_target
+            .lock()
+            .entry(target)
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET)))
+            .clone()
     }
 
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
@@ -289,13 +296,13 @@ impl StripeRepair<'_> {
                 transfer_timeout(header.shard_len as usize),
                 Instant::now(),
             );
-            let siblings = Arc::new(siblings.ok_or(RepairOutcome::Partly)?);
+            let siblings = Arc::new(siblings.ok_or(RepairOutcome::Incomplete)?);
             match rebuild(repair, header, &siblings, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
                 Ok(None) => {}
                 Err(error) => {
                     tracing::error!(%stripe, %error, "a stripe cannot be rebuilt");
-                    return Err(RepairOutcome::Partly);
+                    return Err(RepairOutcome::Incomplete);
                 }
             }
             let corrupt_siblings = corrupt_siblings(repair, header, &siblings).await;
@@ -329,25 +336,26 @@ impl StripeRepair<'_> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let mut outcome = RepairOutcome::Whole;
+        let mut outcome = RepairOutcome::Repaired;
         let mut used_targets = BTreeSet::new();
         let vault = VaultTag::from(&header.vault);
-        let is_precaution = self.batch.placement(&repair.situation(), &stripe).is_precaution();
+        let is_precaution = self.batch.placement(&repair.repair_context(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
             let mut is_placed = false;
             for target in targets {
-                let refuses = || repair.refusals.of(vault, header.shard_len, Instant::now()).has(&target);
+                let refuses =
+                    || repair.refusals.refusing_nodes(vault, header.shard_len, Instant::now()).contains(&target);
                 if used_targets.contains(&target) || refuses() {
                     continue;
                 }
                 // The permits are held until the target has proved the shard.
                 let _target_permit = self.permits_of(target).acquire_owned().await;
-                let _placement_permit = self.places.acquire_many(self.slots(header)).await;
+                let _placement_permit = self.placement_slots.acquire_many(self.slots_needed(header)).await;
                 // A refused shard costs budget too, since it was sent.
                 repair.throttle.pace_transfer(shard_cost(shard.len()), is_urgent).await;
                 let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
                 let sent_at = Instant::now();
-                let is_taken = place(repair, view, self.slow, to_place, target).await;
+                let is_taken = place(repair, view, self.slow_nodes, to_place, target).await;
                 self.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard.len()), Instant::now());
                 if !is_taken {
                     continue;
@@ -367,7 +375,7 @@ impl StripeRepair<'_> {
                 }
             }
             if !is_placed {
-                outcome = RepairOutcome::Partly;
+                outcome = RepairOutcome::Incomplete;
             }
         }
         outcome
@@ -375,7 +383,7 @@ impl StripeRepair<'_> {
 }
 
 /// An unverified shard and its source.
-struct Sibling {
+struct SourceShard {
     node: NodeId,
     index: usize,
     bytes: Bytes,
@@ -388,7 +396,7 @@ struct Sibling {
 async fn rebuild(
     repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
-    siblings: &Arc<Vec<Sibling>>,
+    siblings: &Arc<Vec<SourceShard>>,
     wanted: &[usize],
 ) -> Result<Option<Vec<(usize, Bytes, BlockTree)>>, Box<dyn std::error::Error + Send + Sync>> {
     let header = header.clone();
@@ -436,13 +444,13 @@ pub(super) async fn delivers_intact(
 async fn corrupt_siblings(
     repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
-    siblings: &Arc<Vec<Sibling>>,
+    siblings: &Arc<Vec<SourceShard>>,
 ) -> Vec<(NodeId, usize)> {
     let header = header.clone();
     let siblings = siblings.clone();
     let checked = repair.ctx.executor.run(move || {
         let is_corrupt =
-            |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
+            |sibling: &&SourceShard| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
         siblings.iter().filter(is_corrupt).map(|sibling| (sibling.node, sibling.index)).collect()
     });
     checked.await.unwrap_or_default()
@@ -471,7 +479,7 @@ async fn place(
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
     // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
     // trash the shard.
-    let live_set = repair.vaults.live_sets.newest_named(&header.id());
+    let live_set = repair.vaults.live_sets.max_touched(&header.id());
     if target == view.me {
         let shared = repair.clone();
         let header = header.clone();
@@ -498,12 +506,12 @@ async fn place(
     });
     match repair.ctx.endpoint.call(&peer, call, vec![shard.clone()], transfer_timeout(shard.len())).await {
         Ok((reply::Kind::PutShard(_), _)) => {
-            repair.refusals.remove(target, &header.vault);
+            repair.refusals.record_accepted(target, &header.vault);
             true
         }
         Ok(_) => false,
         Err(error) => {
-            slow.note(target, &error);
+            slow.add_if_unresponsive(target, &error);
             tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
             match error.code() {
                 Some(Code::VaultEnded) => {
@@ -538,7 +546,7 @@ pub(crate) async fn take_from_trash(
         let revived = repair.ctx.executor.run(move || {
             // A garbage-collected stripe must not be revived. Check by its header, because after a start the set of
             // such stripes is rebuilt only gradually.
-            let is_condemned = shared.vaults.live_sets.condemns_held(&shared.store.header(&stripe)?);
+            let is_condemned = shared.vaults.live_sets.condemns_local_shards(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
         return matches!(revived.await, Ok(Ok(true)));
@@ -548,7 +556,7 @@ pub(crate) async fn take_from_trash(
     // With `hold`, the peer revives the stripe's shards, and keeps them despite live sets up to that number.
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes,
-        hold: Some(repair.vaults.live_sets.newest_named(&stripe)),
+        hold: Some(repair.vaults.live_sets.max_touched(&stripe)),
     });
     let Ok((reply::Kind::HaveShards(reply), _)) = repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await
     else {

@@ -22,7 +22,12 @@ pub(super) enum FailedClaims {
 }
 
 /// Removes the claims that have failed an audit from the censuses in `answers`.
-pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut CensusBatch, handling: FailedClaims) {
+pub(super) async fn drop_failed_claims(
+    repair: &Arc<Repair>,
+    view: &View,
+    answers: &mut CensusBatch,
+    handling: FailedClaims,
+) {
     // A node that times out, or fails to deliver, is not waited for twice.
     let mut nodes_to_skip = repair.scores.excluded();
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {

@@ -25,7 +25,7 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use self::pass::{CompletedPass, inventoried};
+use self::pass::{CompletedPass, describe_from_inventory};
 use self::shedding::Shedding;
 use self::steps::RunningRepairs;
 use super::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
@@ -90,10 +90,10 @@ struct Survey<'a> {
     /// When the survey last turned from repair to other work.
     last_repair_step: Instant,
     /// Progress is not published again between passes before this time.
-    next_update: Instant,
+    next_publish_at: Instant,
     last_pass: Option<CompletedPass>,
     /// Some shard has been placed or moved since the last pass began.
-    has_moved: bool,
+    has_moved_shards: bool,
 }
 
 /// Surveys and repairs until `stop` is set.
@@ -107,9 +107,9 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         shedding: Shedding::default(),
         running,
         last_repair_step: now,
-        next_update: now,
+        next_publish_at: now,
         last_pass: None,
-        has_moved: false,
+        has_moved_shards: false,
     };
     tokio::select! {
         biased;
@@ -131,7 +131,7 @@ impl<'a> Survey<'a> {
         let first_pass = Instant::now() + VIEW_BATCH_DELAY;
         let mut schedule = Schedule { next_pass: first_pass, soonest_pass: first_pass, catch_up_due: None, view };
         loop {
-            if self.has_moved && self.ledger.can_refill_window() {
+            if self.has_moved_shards && self.ledger.can_refill_window() {
                 schedule.pass_no_later_than(Instant::now() + VIEW_BATCH_DELAY);
             }
             let next_pass = schedule.next_pass;
@@ -146,7 +146,7 @@ impl<'a> Survey<'a> {
                     schedule.pass_no_later_than(schedule.soonest_pass);
                     continue;
                 }
-                () = repair.alerts.move_reported.notified(), if self.ledger.has_short() => {
+                () = repair.alerts.move_reported.notified(), if self.ledger.has_short_stripes() => {
                     schedule.catch_up_no_later_than(self.catch_up_time(MOVE_BATCH_DELAY));
                     continue;
                 }
@@ -162,7 +162,7 @@ impl<'a> Survey<'a> {
 
     /// Schedules a pass or a catch-up, if the change of the membership calls for one.
     fn on_view_change(&self, schedule: &mut Schedule) {
-        let context = self.repair.situation();
+        let context = self.repair.repair_context();
         if self.ledger.needs_immediate_pass(&context, &schedule.view) {
             schedule.pass_no_later_than(context.now + VIEW_BATCH_DELAY);
         } else if schedule.view.up != context.view.up {
@@ -179,11 +179,11 @@ impl<'a> Survey<'a> {
             SurveyWork::Pass => {
                 schedule.view = repair.membership.view();
                 schedule.catch_up_due = None;
-                self.has_moved = false;
+                self.has_moved_shards = false;
                 self.pass().await;
                 repair.ctx.metrics.surveyed(repair.ctx.uptime());
-                schedule.soonest_pass = Instant::now() + self.pause();
-                schedule.next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.pause());
+                schedule.soonest_pass = Instant::now() + self.min_pause();
+                schedule.next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.min_pause());
             }
             SurveyWork::CatchUp => {
                 schedule.catch_up_due = None;
@@ -200,20 +200,20 @@ impl<'a> Survey<'a> {
 
     /// Returns the time for a catch-up after `delay`. It is not before progress may be published again.
     fn catch_up_time(&self, delay: Duration) -> Instant {
-        self.next_update.max(Instant::now() + delay)
+        self.next_publish_at.max(Instant::now() + delay)
     }
 
     /// Informs the ledger of the current view and of moved shards. Asks the nodes that have returned for their
     /// *lineage*, the id of their store, which shows whether they have lost shards.
     async fn update_ledger(&mut self) -> RepairContext<'a> {
         let repair = self.repair;
-        let context = self.repair.situation();
+        let context = self.repair.repair_context();
         // The ledger's cache must know each holder that the inventory may name, and since when a down one is absent.
         for node in repair.inventory.holders() {
             let generation = context.view.table.record(&node).map(|record| record.generation);
             self.ledger.locations.register(node, || repair.scores.away_since(&node, generation, context.now));
         }
-        self.ledger.set_unreported(repair.inventory.unreported(&context.view));
+        self.ledger.set_unreported(repair.inventory.unreported_nodes(&context.view));
         let mut returned = self.ledger.apply_view(&context, repair.alerts.take_moves());
         returned.retain(|node| *node != context.view.me);
         self.ledger.record_lineage(&context, context.view.me, &repair.store.lineage());
@@ -240,7 +240,7 @@ impl<'a> Survey<'a> {
                 return;
             }
             let batch = self.assess(&stripes, cause).await;
-            self.publish_if_due();
+            self.publish_progress_if_due();
             self.repair_step().await;
             self.rebalance(&batch, cause).await;
             // Two batches of alerts never run back to back, or a stream of them would keep the pass from ending.
@@ -261,7 +261,7 @@ impl<'a> Survey<'a> {
             self.ledger.agenda.add(stripe, now, AssessmentCause::Loss);
         }
         for batch in not_held.chunks(ASSESSMENT_BATCH) {
-            notify::lost(repair, &self.ledger, batch).await;
+            notify::announce_losses(repair, &self.ledger, batch).await;
         }
     }
 
@@ -269,7 +269,7 @@ impl<'a> Survey<'a> {
     async fn assess(&mut self, stripes: &[StripeId], cause: AssessmentCause) -> AssessedBatch {
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let context = repair.situation();
+        let context = repair.repair_context();
         ledger.apply_view(&context, repair.alerts.take_moves());
         // Skip the stripes that garbage collection has given up.
         let is_wanted =
@@ -279,34 +279,36 @@ impl<'a> Survey<'a> {
         for stripe in &wanted {
             if ledger.locations.scheme(stripe).is_none()
                 && let Some(inventory_entry) =
-                    inventoried(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
+                    describe_from_inventory(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
             {
                 let is_store_full = false;
-                ledger.remember(&context, inventory_entry, is_store_full);
+                ledger.cache_from_inventory(&context, inventory_entry, is_store_full);
             }
         }
-        let mut answers = poll::ask(repair, &context.view, &wanted, |stripe, scheme| {
+        let mut answers = poll::take_census(repair, &context.view, &wanted, |stripe, scheme| {
             ledger.nodes_to_ask(&context, stripe, scheme, cause)
         })
         .await;
         // A search goes on to all nodes if the nearby ones have too few shards.
         if cause.searches() {
-            let short = poll::short_of(repair, &answers, |stripe, scheme| ledger.enough_shards(stripe, scheme));
-            poll::ask_everybody(repair, &context.view, &mut answers, &short).await;
+            let short = poll::stripes_with_too_few_shards(repair, &answers, |stripe, scheme| {
+                ledger.enough_shards(stripe, scheme)
+            });
+            poll::ask_all_nodes(repair, &context.view, &mut answers, &short).await;
         }
         ledger.fill_in_remembered(&context, &mut answers);
         // Downloading a whole shard to clear a failed audit is worth it only if that may save a rebuild.
         let failed_claims =
             if cause == AssessmentCause::Repair { retrial::FailedClaims::Retry } else { retrial::FailedClaims::Ignore };
-        retrial::discount(repair, &context.view, &mut answers, failed_claims).await;
+        retrial::drop_failed_claims(repair, &context.view, &mut answers, failed_claims).await;
         poll::ask_evicted(repair, &context.view, &mut answers).await;
-        ledger.assess(&RepairContext { view: context.view, ..repair.situation() }, cause, answers)
+        ledger.assess(&RepairContext { view: context.view, ..repair.repair_context() }, cause, answers)
     }
 
     /// Marks a batch's misplaced shards, so that the next pass assesses them again. It moves nothing.
     fn mark_misplaced(&mut self, batch: &AssessedBatch) {
         // With the cause `Repair`, the ledger only marks the shards, and returns no moves.
         let is_store_full = false;
-        self.ledger.moves(&self.repair.situation(), batch, AssessmentCause::Repair, is_store_full);
+        self.ledger.plan_moves(&self.repair.repair_context(), batch, AssessmentCause::Repair, is_store_full);
     }
 }

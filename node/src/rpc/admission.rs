@@ -169,12 +169,12 @@ pub(super) async fn claim(
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
     }
     let view = admission.membership.view();
-    if kind == ClaimKind::Return && view.table.vault(&key.into()).is_none() {
+    if kind == ClaimKind::Rejoin && view.table.vault(&key.into()).is_none() {
         return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault"));
     }
     // `call.inviter` is a prefix of the inviter's id. In a forwarded claim it is empty, which matches any node.
     let is_inviter = view.me.0.starts_with(&call.inviter);
-    let hash = InviteHash::of_name(token);
+    let hash = InviteHash::of_short_token(token);
     let applicant = match kind {
         // Any node serves the key bundles that it has.
         ClaimKind::Device => return fetch_key_bundle(admission, token).await,
@@ -187,7 +187,7 @@ pub(super) async fn claim(
         ClaimKind::VoidRest => return cancel_unredeemed_parts(admission, hash).await,
         ClaimKind::Node => Applicant::Node,
         ClaimKind::Vault => Applicant::NewVault,
-        ClaimKind::Return => Applicant::ReturningVault,
+        ClaimKind::Rejoin => Applicant::ReturningVault,
     };
     admit(admission, Redemption { hash, applicant, key, requested_zone: zone }).await
 }
@@ -201,7 +201,8 @@ async fn fetch_key_bundle(admission: &Arc<Admission>, token: PublicKey) -> Resul
 
 /// Returns an invite's zone and quota, and the member table, without redeeming the invite.
 async fn preview_invite(admission: &Arc<Admission>, view: &View, hash: InviteHash) -> Result<reply::Kind, wire::Error> {
-    let terms = admission.blocking(move |admission| admission.invites.terms(hash, admission.ctx.now_ms() / 1000));
+    let terms =
+        admission.blocking(move |admission| admission.invites.zone_and_quota(hash, admission.ctx.now_ms() / 1000));
     let (zone, quota) = terms.await.map_err(internal_error)??;
     let table = view.table.exchange().for_newcomer(view.contacts());
     Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }))

@@ -116,7 +116,7 @@ async fn set_capacity(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wi
     if bytes == 0 {
         return Err(wire::Error::new(Code::BadRequest, "a node cannot offer nothing: let it leave"));
     }
-    match rpc.blocking(move |rpc| rpc.record.set_capacity(bytes)).await.flatten() {
+    match rpc.blocking(move |rpc| rpc.own_record.set_capacity(bytes)).await.flatten() {
         Ok(true) => Ok(wire::AdminReply::default()),
         Ok(false) => Err(wire::Error::new(Code::BadRequest, "so large a change needs a restart")),
         Err(error) => Err(wire::Error::new(Code::Internal, format!("the others are not told yet: {error}"))),
@@ -127,8 +127,9 @@ async fn set_capacity(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wi
 async fn contact_at_addresses(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
     let addresses: Vec<_> =
         call.addresses.iter().filter_map(|address| address.parse().ok()).take(ADDRESS_LIMIT).collect();
-    let node =
-        exchange::at_addresses(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
+    let node = exchange::exchange_at_addresses(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses)
+        .await
+        .map_err(|error| {
             wire::Error::new(
                 Code::NotFound,
                 format!("no other member answers there ({}). {UNREACHABLE_ADVICE}", explain_call_error(&error)),
@@ -224,7 +225,7 @@ async fn dismiss(
     cluster_key: ClusterKeyForCall<'_>,
     node: NodeId,
 ) -> Result<wire::AdminReply, wire::Error> {
-    rpc.membership.caught_up().await;
+    rpc.membership.wait_until_caught_up().await;
     let key = cluster_key.key()?;
     let view = rpc.membership.view();
     if view.table.delegations().delegation(&node).is_none() {
@@ -278,7 +279,7 @@ async fn switch_shares(
     let mut legacy_owners = rpc.admission.invites.owners();
     legacy_owners.retain(|(_, vault, owner)| table.admin_records().owner(vault).is_none() && owner.node.is_some());
     let assignments = legacy_owners.into_iter().map(|(_, vault, owner)| RecordedDecision::AssignVault(vault, owner));
-    let decisions = assignments.chain([RecordedDecision::Shares(on)]);
+    let decisions = assignments.chain([RecordedDecision::EnforceShares(on)]);
     rpc.membership.merge(&table.admin_records().sign_decisions(cluster_key.key()?.into(), decisions));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
@@ -289,11 +290,11 @@ async fn choose_scheme(
     cluster_key: ClusterKeyForCall<'_>,
     call: admin::Scheme,
 ) -> Result<wire::AdminReply, wire::Error> {
-    rpc.membership.caught_up().await;
+    rpc.membership.wait_until_caught_up().await;
     let view = rpc.membership.view();
     let refusal = |reason: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {reason}"));
     let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|reason| refusal(reason.to_string()))?;
-    view.layout().check_choice(&view.table, scheme).map_err(|reason| refusal(reason.to_string()))?;
+    view.capacity_model().check_choice(&view.table, scheme).map_err(|reason| refusal(reason.to_string()))?;
     rpc.membership.merge(&view.table.admin_records().choose_scheme(cluster_key.key()?, scheme));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }

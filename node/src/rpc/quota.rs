@@ -56,7 +56,7 @@ fn account_by_quota(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
 /// The vault may use what it already has on this node, plus this node's part of what its member has left. If the member
 /// is over its limit, the allowance on this node shrinks in proportion.
 fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> QuotaAccount {
-    let ShareBalance { here: local_bytes, taken: member_used, allowed: member_limit, .. } = balance;
+    let ShareBalance { local_bytes, member_used, member_limit, .. } = balance;
     let view = rpc.membership.view();
     let ring_fraction = view.ring.share(&view.me);
     let allowed = match member_limit.checked_sub(member_used) {
@@ -76,14 +76,14 @@ pub(crate) fn check(
     is_from_repair: bool,
 ) -> Result<AdmissionReason, wire::Error> {
     let vault = header.vault;
-    let has_share = rpc.membership.view().table.admin_records().has_share(&vault);
+    let has_share = rpc.membership.view().table.admin_records().is_limited_by_share(&vault);
     if has_share && is_from_repair {
         // Under a share, a repair needs no confirmation. A vault can exceed its share without any abuse, when its
         // member's contribution shrinks. Demanding a confirmation would then block the repair of a last copy, which no
         // other node could confirm.
         return Ok(AdmissionReason::Repair);
     }
-    let balance = if has_share { rpc.vaults.shares.balance(&vault) } else { None };
+    let balance = if has_share { rpc.vaults.shares.balance_and_request_round(&vault) } else { None };
     let account = match balance {
         Some(balance) => Some(account_by_share(rpc, header, balance)),
         None => account_by_quota(rpc, header),
@@ -121,7 +121,7 @@ fn fits_reserve(rpc: &Rpc, header: &SignedHeader, account: &QuotaAccount) -> boo
     account.fits_reserve(u64::from(header.shard_len), is_prune, key_epoch)
 }
 
-/// Returns the error for a put that does not fit. `balance` is `None` if a fixed quota was applied.
+/// Returns the error for a put that does not fit. `balance_and_request_round` is `None` if a fixed quota was applied.
 fn refusal(balance: Option<ShareBalance>) -> wire::Error {
     match balance {
         None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),

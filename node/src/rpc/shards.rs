@@ -111,7 +111,7 @@ fn is_hidden(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Result<boo
 /// the device read other vaults' shards for a gift reveals nothing new.
 fn check_gift_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = require_rights(caller, Rights::READ)?.map(|cert| cert.vault());
-    if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().serving_zone(&vault).is_none()) {
+    if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().zone_of_active_owner(&vault).is_none()) {
         return Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts"));
     }
     Ok(())
@@ -136,14 +136,14 @@ pub(super) async fn list_given(
 
 /// Returns the damaged shards of a stripe that the caller may see. See `is_hidden`.
 fn visible_damaged(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Vec<ShardInfo> {
-    let mut damaged = rpc.store.damaged(stripe);
+    let mut damaged = rpc.store.impaired_shards(stripe);
     if let Visibility::OnlyVault(vault) = visibility {
         damaged.retain(|shard| {
             if shard.vault != VaultTag::default() {
                 return shard.vault == VaultTag::from(&vault);
             }
             let key = ShardKey { stripe: *stripe, index: shard.index };
-            rpc.store.header_of_damaged(key).is_some_and(|header| header.vault == vault)
+            rpc.store.header_of_impaired(key).is_some_and(|header| header.vault == vault)
         });
     }
     damaged
@@ -175,7 +175,7 @@ async fn list_visible(
     run_blocking(rpc, move |rpc| {
         let view = rpc.membership.view();
         // A node that holds more than its capacity is about to hand shards on, so it does not report itself as a home.
-        let keeps_its_shards = rpc.record.excess_bytes() == 0;
+        let keeps_its_shards = rpc.own_record.excess_bytes() == 0;
         let mut holdings = Vec::with_capacity(stripes.len());
         for stripe in &stripes {
             let shards = find_and_hold(rpc, stripe, visibility, call.hold)?;
@@ -222,7 +222,7 @@ fn describe_stripe(rpc: &Rpc, stripe: &StripeId, shards: &[ShardInfo], visibilit
         live: shards.iter().filter(|shard| shard.state == ShardState::Live).map(index).collect(),
         trash: shards.iter().filter(|shard| shard.state != ShardState::Live).map(index).collect(),
         damaged: visible_damaged(rpc, stripe, visibility).iter().map(index).collect(),
-        condemned: rpc.vaults.live_sets.has_condemned(stripe),
+        condemned: rpc.vaults.live_sets.was_trashed_as_garbage(stripe),
         waiting: rpc.vaults.live_sets.is_in_grace_period(stripe, shards),
         complete: shards.iter().any(|shard| shard.complete),
         needed: shards.first().map_or(0, |shard| shard.scheme.k() as u32),

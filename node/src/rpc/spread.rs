@@ -53,10 +53,10 @@ pub(super) async fn answer(
     let remote_count = targets.iter().filter(|target| target.node != rpc.ctx.identity.node()).count();
     let upload_bytes = u64::from(header.shard_len) * remote_count.max(1) as u64;
     if data.is_empty() {
-        let has_budget = rpc.helping.wait_for_readiness(header.id(), upload_bytes).await;
+        let has_budget = rpc.helper_budget.wait_for_readiness(header.id(), upload_bytes).await;
         return Ok(wire::SpreadReply { ready: has_budget && !rpc.throttle.is_paused() });
     }
-    let Some(permit) = rpc.helping.begin(header.id(), upload_bytes) else {
+    let Some(permit) = rpc.helper_budget.begin(header.id(), upload_bytes) else {
         return Ok(wire::SpreadReply { ready: false });
     };
     let put_template = wire::PutShard {

@@ -88,7 +88,7 @@ impl ClusterModel {
     pub(super) fn estimate_rare_loss_with(&self, continuations: usize) -> Result<RareLossEstimate, ModelError> {
         self.check()?;
         let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.silent_loss_after) else {
-            return Err(ModelError::NoChance);
+            return Err(ModelError::NeedsRandomDeaths);
         };
         let next_number = AtomicU64::new(0);
         let estimates = Mutex::new(Vec::new());

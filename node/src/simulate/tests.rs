@@ -99,7 +99,7 @@ fn silent_losses_are_detected_before_stripes_are_lost() {
     assert!(few.detection_times.quantile(0.5) > 10.0 * many.detection_times.quantile(0.5));
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
     let silent = ClusterModel { silent_loss_after: Some(520 * DAY), ..model("4+6", 100, churn) };
-    assert_eq!(silent.estimate_rare_loss().unwrap_err(), ModelError::NoChance);
+    assert_eq!(silent.estimate_rare_loss().unwrap_err(), ModelError::NeedsRandomDeaths);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn invalid_models_are_refused() {
     let refused = |model: ClusterModel| model.run().unwrap_err();
     let scheme = "4+4".parse().unwrap();
     assert_eq!(refused(model("4+4", 7, churn.clone())), ModelError::TooFewNodes { scheme, nodes: 7 });
-    assert_eq!(refused(ClusterModel { files: 0, ..model("4+4", 9, churn.clone()) }), ModelError::Nothing);
+    assert_eq!(refused(ClusterModel { files: 0, ..model("4+4", 9, churn.clone()) }), ModelError::EmptyModel);
     assert_eq!(refused(model("4+4", 9, random(1.0, DAY, None))), ModelError::AlwaysAway);
 }
 

@@ -157,7 +157,7 @@ impl Trace {
     /// Returns the fraction of time that nodes were absent, each from when it joined until it died. Only whole days
     /// count, if there are any: nodes have a daily rhythm, and a trace begins and ends while they are up.
     #[must_use]
-    pub fn away(&self) -> f64 {
+    pub fn absent_fraction(&self) -> f64 {
         let end = if self.end < DAY { self.end } else { self.end / DAY * DAY };
         let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
         let up: f64 = self.sessions.iter().flatten().map(|(from, to)| length(*from, *to)).sum();
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn machines_that_are_off_each_night_are_up_by_day() {
         let days: Vec<String> = (0..5).map(|day| format!("pc {} {}", day * DAY, day * DAY + 15 * 3600)).collect();
-        assert_eq!(parse(&days.join("\n")).unwrap().away(), 9.0 / 24.0);
+        assert_eq!(parse(&days.join("\n")).unwrap().absent_fraction(), 9.0 / 24.0);
     }
 
     #[test]

@@ -66,24 +66,24 @@ struct RunningRepair {
 #[derive(Clone)]
 struct SimNode {
     id: NodeId,
-    up: bool,
+    is_up: bool,
     /// When it last came up or went away.
     since: u64,
     /// Until when its peers remember a long absence, and keep copies of its shards.
     unsteady_until: u64,
     /// When it joins the ring.
-    joined: u64,
+    joined_at: u64,
     /// When it died.
     died_at: Option<u64>,
     /// When it silently lost its shards.
     silently_lost_at: Option<u64>,
     /// The stripes of which it holds a shard.
-    held: Vec<usize>,
+    held_stripes: Vec<usize>,
     job: Option<RunningRepair>,
     /// Its pending repairs, each as the number of reachable shards and the stripe, so that the weakest comes first.
     queue: BTreeSet<(usize, usize)>,
     /// The number of its finished sessions in the trace.
-    sessions: usize,
+    finished_session_count: usize,
 }
 
 /// One copy of a shard.
@@ -92,7 +92,7 @@ struct Shard {
     node: usize,
     index: usize,
     /// When it is deleted, if it is in the trash.
-    trash: Option<u64>,
+    deleted_at: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -108,18 +108,18 @@ struct Stripe {
     /// The time of its next assessment.
     next_assessment: Option<u64>,
     /// Whether a node has queued or begun its repair.
-    taken: bool,
+    is_repair_queued: bool,
     /// Whether more than m of its shards are lost for good.
-    lost: bool,
+    is_lost: bool,
 }
 
 #[derive(Clone, Default)]
 struct File {
     /// The number of its unreadable stripes.
-    unreadable: usize,
+    unreadable_stripe_count: usize,
     /// Since when it has had any.
-    since: u64,
-    lost: bool,
+    unreadable_since: u64,
+    is_lost: bool,
 }
 
 #[derive(Clone)]
@@ -138,7 +138,7 @@ pub(super) struct World<'a> {
     /// The nodes on the ring, in order.
     on_ring: Vec<usize>,
     /// When the ring was last rebuilt.
-    ring_made: u64,
+    ring_built_at: u64,
     stripes: Vec<Stripe>,
     files: Vec<File>,
     /// Real stripes per stripe of the sample.
@@ -148,7 +148,7 @@ pub(super) struct World<'a> {
     /// The results so far. Its fields are plain sums until `finish` turns them into averages.
     report: SimulationReport,
     /// Bytes moved since the day began.
-    moved: f64,
+    bytes_moved_today: f64,
     /// Summed over all days: nodes on the ring, and those that were up.
     node_days: (u64, u64),
     /// The stripes that permanently lost their first shard in the last event.
@@ -169,13 +169,13 @@ impl<'a> World<'a> {
             ring: Arc::default(),
             present: PresentNodes::default(),
             on_ring: Vec::new(),
-            ring_made: 0,
+            ring_built_at: 0,
             stripes: Vec::new(),
             files: Vec::new(),
             scale: 0.0,
             busy_nodes: 0,
             report: SimulationReport::default(),
-            moved: 0.0,
+            bytes_moved_today: 0.0,
             node_days: (0, 0),
             first_losses: Vec::new(),
         };
@@ -191,7 +191,7 @@ impl<'a> World<'a> {
     }
 
     /// Returns the number of nodes on the ring.
-    pub(super) fn members(&self) -> usize {
+    pub(super) fn member_count(&self) -> usize {
         self.on_ring.len()
     }
 
@@ -205,7 +205,7 @@ impl<'a> World<'a> {
 
     /// Stores the sample. Call it before the first step.
     pub(super) fn begin(&mut self) {
-        self.store();
+        self.place_sample();
         self.schedule(DAY, Event::Day);
     }
 
@@ -225,7 +225,7 @@ impl<'a> World<'a> {
             Event::LossDetected(node) => self.detect_loss(node),
             Event::Assess(stripe) => self.assess(stripe),
             Event::Done(node) => self.finish_job(node),
-            Event::Day => self.day(),
+            Event::Day => self.end_day(),
         }
         true
     }
@@ -243,22 +243,23 @@ impl<'a> World<'a> {
     }
 
     /// Puts each stripe of the sample on the first nodes of its preference list that are up, as a client does.
-    fn store(&mut self) {
+    fn place_sample(&mut self) {
         let model = self.model;
         let scheme = self.model.scheme;
         let count = model.files * model.stripes;
         self.files.resize_with(model.files, File::default);
         let in_sample = (count * scheme.n()) as f64 * model.shard_len() as f64;
-        self.scale = model.stored as f64 * self.members() as f64 / in_sample;
+        self.scale = model.stored as f64 * self.member_count() as f64 / in_sample;
         for stripe_index in 0..count {
             let id = StripeId(self.rng.random());
             let preference_list = self.ring.stripe_preference_list(&id, scheme);
-            let away = preference_list.iter().filter(|node| !self.nodes[number_of(node)].up);
+            let away = preference_list.iter().filter(|node| !self.nodes[number_of(node)].is_up);
             let nodes =
                 preference_list.among(&self.present).iter().chain(away).map(|node| number_of(&node)).take(scheme.n());
-            let shards: Vec<Shard> = nodes.zip(0..).map(|(node, index)| Shard { node, index, trash: None }).collect();
+            let shards: Vec<Shard> =
+                nodes.zip(0..).map(|(node, index)| Shard { node, index, deleted_at: None }).collect();
             for shard in &shards {
-                self.nodes[shard.node].held.push(stripe_index);
+                self.nodes[shard.node].held_stripes.push(stripe_index);
             }
             self.stripes.push(Stripe {
                 id,
@@ -267,8 +268,8 @@ impl<'a> World<'a> {
                 lacking_since: None,
                 unreadable_since: None,
                 next_assessment: None,
-                taken: false,
-                lost: false,
+                is_repair_queued: false,
+                is_lost: false,
             });
             self.update_stripe(stripe_index);
         }
@@ -291,16 +292,16 @@ impl<'a> World<'a> {
 
     /// Closes the open intervals, and turns the report's sums into averages.
     pub(super) fn finish(mut self) -> SimulationReport {
-        for stripe in self.stripes.iter().filter(|stripe| !stripe.lost) {
+        for stripe in self.stripes.iter().filter(|stripe| !stripe.is_lost) {
             self.report.stripe_seconds += self.end as f64;
             self.report.stripe_unreadable += stripe.unreadable_since.map_or(0.0, |since| (self.end - since) as f64);
         }
-        let unreadable = self.files.iter().filter(|file| file.unreadable > 0);
-        self.report.file_unreadable += unreadable.map(|file| (self.end - file.since) as f64).sum::<f64>();
+        let unreadable = self.files.iter().filter(|file| file.unreadable_stripe_count > 0);
+        self.report.file_unreadable += unreadable.map(|file| (self.end - file.unreadable_since) as f64).sum::<f64>();
         let (members, up) = self.node_days;
         let per_node_day = 1.0 / members.max(1) as f64;
         let kept: Vec<usize> =
-            self.stripes.iter().filter(|stripe| !stripe.lost).map(|stripe| stripe.shards.len()).collect();
+            self.stripes.iter().filter(|stripe| !stripe.is_lost).map(|stripe| stripe.shards.len()).collect();
         SimulationReport {
             stripes: self.stripes.len() as u64,
             files: self.files.len() as u64,
@@ -308,7 +309,7 @@ impl<'a> World<'a> {
             file_unreadable: self.report.file_unreadable / (self.files.len() as f64 * self.end as f64),
             away: match &self.model.churn {
                 // A daily sample would always hit the same hour.
-                Churn::Trace(trace) => trace.away(),
+                Churn::Trace(trace) => trace.absent_fraction(),
                 Churn::Random { away, .. } if members == 0 => *away,
                 Churn::Random { .. } => 1.0 - up as f64 / members as f64,
             },

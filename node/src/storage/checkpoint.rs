@@ -40,7 +40,9 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         };
         match storage.blocking(step).await.flatten() {
             Ok(0) => {}
-            Ok(files) => pause = (PAUSE_PER_FILE * files as u32).max(storage.throttle.seek_pause(2 * files as u64)),
+            Ok(files) => {
+                pause = (PAUSE_PER_FILE * files as u32).max(storage.throttle.idle_time_after_seeks(2 * files as u64))
+            }
             Err(error) => {
                 tracing::warn!(%error, "the store's checkpoint cannot be kept up to date: the next start may take longer");
                 pause = RETRY_INTERVAL;

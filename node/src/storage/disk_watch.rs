@@ -3,7 +3,7 @@
 //!
 //! The store's *lineage* is an id that changes whenever shards may be gone. Peers remember which shards a node holds,
 //! and ask again only when its member record shows a restart. So a new lineage is published as if the node had
-//! restarted (`Renewal::NewLife`).
+//! restarted (`Renewal::NewIncarnation`).
 
 pub(crate) mod folders;
 
@@ -58,7 +58,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         }
         let lineage = storage.store.lineage();
         if lineage != announced_lineage {
-            match storage.blocking(|storage| storage.record.renew(Renewal::NewLife)).await.flatten() {
+            match storage.blocking(|storage| storage.record.renew(Renewal::NewIncarnation)).await.flatten() {
                 Ok(()) => announced_lineage = lineage,
                 Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
             }
@@ -84,19 +84,19 @@ async fn salvage(
         if reported.insert(segment) {
             tracing::error!(
                 segment,
-                saved_bytes = salvaged.copied,
-                lost_shards = salvaged.lost,
+                saved_bytes = salvaged.copied_bytes,
+                lost_shards = salvaged.lost_shards,
                 "a file of the store was deleted: what could still be read is stored again, and other nodes rebuild \
                  the rest. To free space, lower this node's capacity"
             );
         }
         // Store the lost heads, member records and live sets again, from memory.
-        for (kind, key) in salvaged.facts {
+        for (kind, key) in salvaged.lost_metadata {
             rewrite(storage, kind, key).await;
         }
     }
     let still_deleted =
-        if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.vanished()).await??.len() };
+        if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.detect_vanished()).await??.len() };
     storage.deleted_segments.store(still_deleted as u64, Ordering::Relaxed);
     Ok(())
 }

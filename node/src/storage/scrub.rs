@@ -102,7 +102,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         }
 
         storage.throttle.pace(step.bytes as usize).await;
-        pause = pace.pause_after(&step, start, began.elapsed()).max(storage.throttle.seek_pause(1));
+        pause = pace.pause_after(&step, start, began.elapsed()).max(storage.throttle.idle_time_after_seeks(1));
         storage.ctx.metrics.loop_ran(Loop::Scrub, began.elapsed(), storage.ctx.uptime());
     }
     save_cursor(&storage, cursor).await;
@@ -128,11 +128,11 @@ async fn scrub_step(storage: &Arc<Storage>, start: ScrubCursor) -> StepOutcome {
 async fn handle_findings(storage: &Arc<Storage>, findings: ScrubResult) {
     storage.ctx.metrics.scrubbed_bytes.inc_by(findings.bytes);
     // This metric counts the damaged records that the node has rewritten by itself.
-    storage.ctx.metrics.store_mended.inc_by(findings.rewritten);
-    for stripe in findings.lost {
+    storage.ctx.metrics.store_mended.inc_by(findings.rewritten_count);
+    for stripe in findings.damaged_stripes {
         storage.report_corrupt(stripe, FoundBy::Scrub);
     }
-    for (kind, key) in findings.facts {
+    for (kind, key) in findings.damaged_metadata {
         tracing::warn!(?kind, "rewriting a record that scrub found damaged");
         storage.ctx.metrics.store_mended.inc();
         rewrite(storage, kind, key).await;

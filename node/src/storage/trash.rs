@@ -169,18 +169,18 @@ async fn delete_expired(
     let expired =
         storage.blocking(move |storage| storage.store.trashed_by(cutoff_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
     let uncondemned =
-        expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.has_condemned(stripe));
+        expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.was_trashed_as_garbage(stripe));
     let stripes = Vec::from_iter(BTreeSet::from_iter(uncondemned));
-    let situation = repair.situation();
+    let situation = repair.repair_context();
     let answers = poll_other_copies(repair, &situation, &stripes, &expired).await;
     let mut deleted = 0;
     for key in &expired {
-        let may_delete = storage.vaults.live_sets.has_condemned(&key.stripe)
+        let may_delete = storage.vaults.live_sets.was_trashed_as_garbage(&key.stripe)
             || is_proven_elsewhere(repair, &situation.view, &answers, *key).await;
         if may_delete && delete(storage, *key, cutoff_ms).await? {
             deleted += 1;
             // Do not yield the disk while space is short, because puts may be waiting.
-            if !storage.throttle.seek_pause(SEEKS_PER_DELETION).is_zero()
+            if !storage.throttle.idle_time_after_seeks(SEEKS_PER_DELETION).is_zero()
                 && storage.store.space.pressure() == SpacePressure::None
             {
                 storage.throttle.yield_disk(SEEKS_PER_DELETION).await;
@@ -203,13 +203,13 @@ async fn poll_other_copies(
     expired: &[ShardKey],
 ) -> CensusBatch {
     let mut answers =
-        poll::ask(repair, &situation.view, stripes, |stripe, scheme| situation.nearby(stripe, scheme)).await;
+        poll::take_census(repair, &situation.view, stripes, |stripe, scheme| situation.nearby(stripe, scheme)).await;
     let has_no_live_copy = |key: &&ShardKey| {
         let census = answers.stripes.get(&key.stripe);
         census.is_some_and(|census| census.live.values().all(|indices| !indices.contains(&key.index)))
     };
     let stripes_without_copy: Vec<StripeId> = expired.iter().filter(has_no_live_copy).map(|key| key.stripe).collect();
-    poll::ask_everybody(repair, &situation.view, &mut answers, &stripes_without_copy).await;
+    poll::ask_all_nodes(repair, &situation.view, &mut answers, &stripes_without_copy).await;
     answers
 }
 
@@ -241,7 +241,7 @@ async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
     storage.store.space.set_reclaimable_trash(remaining_bytes);
     for (key, bytes) in reclaimable.oldest_covering(lacking) {
         // A newer live set may list it by now.
-        if storage.vaults.live_sets.has_condemned(&key.stripe) && delete(storage, key, cutoff_ms).await? {
+        if storage.vaults.live_sets.was_trashed_as_garbage(&key.stripe) && delete(storage, key, cutoff_ms).await? {
             deleted += 1;
         }
         remaining_bytes -= bytes;
@@ -261,7 +261,7 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
         let keys = storage.store.trashed_by(cutoff_ms, after, BATCH_SIZE);
         let Some(last) = keys.last() else { return reclaimable };
         after = Some(*last);
-        for key in keys.into_iter().filter(|key| storage.vaults.live_sets.has_condemned(&key.stripe)) {
+        for key in keys.into_iter().filter(|key| storage.vaults.live_sets.was_trashed_as_garbage(&key.stripe)) {
             if let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) {
                 reclaimable.add(shard.since_ms, key, shard.record_bytes);
             }
@@ -273,7 +273,7 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
 async fn delete(storage: &Arc<Storage>, key: ShardKey, cutoff_ms: u64) -> Result<bool, StoreError> {
     let was_deleted = storage.blocking(move |storage| storage.store.delete(key, cutoff_ms)).await??;
     if storage.store.shards_of(&key.stripe).is_empty() {
-        storage.vaults.live_sets.forget(&key.stripe);
+        storage.vaults.live_sets.clear_condemned(&key.stripe);
     }
     Ok(was_deleted)
 }

@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::VaultTag;
 use super::segments::disk::{DiskFile, STORE_FOLDER, data_dirs};
-use super::segments::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind, SegmentHeader};
+use super::segments::format::{BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind, SegmentHeader};
 use super::segments::log::segment_number;
 use super::segments::recovery::read_segment;
 
@@ -109,7 +109,7 @@ fn decode_newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn
     records.iter().rev().find_map(|(path, record)| {
         let start = record.offset + record.payload_at();
         let payload = ReadOnlySegment::open(path)?.read_at(start..start + u64::from(record.payload_len)).ok()?;
-        if Digest::of(&payload) == record.payload { decode(&payload) } else { None }
+        if Digest::of(&payload) == record.payload_hash { decode(&payload) } else { None }
     })
 }
 
@@ -134,8 +134,8 @@ pub fn read(path: &Path, vault: VaultId, on_shard: ShardCallback<'_>) -> StoredM
                 // An old record has a tag of zeros, and may belong to any vault.
                 RecordKind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
                     // The stripe header follows the record's own header.
-                    let header = record.offset + RECORD_LEN as u64;
-                    let header = header..header + u64::from(record.header_len);
+                    let header = record.offset + RECORD_HEADER_LEN as u64;
+                    let header = header..header + u64::from(record.stripe_header_len);
                     on_shard((StripeId(record.key), record.index), &path, header, record.offset + record.payload_at());
                 }
                 RecordKind::Head if record.key == vault.0 => head_records.push((path.clone(), record)),

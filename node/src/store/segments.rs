@@ -88,7 +88,7 @@ pub struct StoreOptions {
     /// A random id, used if the store does not exist yet.
     pub new_id: StoreId,
     /// How long shards stay in the trash, in milliseconds. Needed for records that store only an expiry time.
-    pub trash_ms: u64,
+    pub trash_retention_ms: u64,
     /// The source of record timestamps, which are informational only.
     pub clock: Clock,
     /// Whether a dedicated thread writes. Otherwise the waiting callers do.
@@ -154,7 +154,7 @@ impl SegmentStore {
             capacity,
             segment_bytes: MIN_SEGMENT_BYTES,
             new_id,
-            trash_ms: 0,
+            trash_retention_ms: 0,
             clock: Arc::new(|| 0),
             threaded: false,
             index: None,
@@ -165,14 +165,14 @@ impl SegmentStore {
 
     /// Opens or creates the store. Damage is not an error: see `recovery_report`.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, StoreError> {
-        let table = LogTable::new(options.trash_ms);
+        let table = LogTable::new(options.trash_retention_ms);
         let (recovered, checkpoint) =
             recovery::open_with_checkpoint(&disk, options.new_id, options.index.as_deref(), table, &options.progress)?;
         tracing::info!(
-            segments = recovered.found.segments,
-            indexed = recovered.found.indexed,
-            records = recovered.found.records,
-            gaps = recovered.found.gaps.len(),
+            segments = recovered.report.segments,
+            indexed = recovered.report.indexed,
+            records = recovered.report.records,
+            gaps = recovered.report.gaps.len(),
             written = disk.describe(),
             "the log was read"
         );
@@ -180,14 +180,14 @@ impl SegmentStore {
         let table = Arc::new(Mutex::new(recovered.table));
         let log = Arc::new(Log::new(
             disk.clone(),
-            recovered.store,
+            recovered.store_id,
             table.clone(),
             recovered.next_segment,
             options.segment_bytes,
             options.clock,
         ));
         let mut store = Self {
-            reader: SegmentReader::new(disk.clone(), recovered.store),
+            reader: SegmentReader::new(disk.clone(), recovered.store_id),
             space: SpaceAccounting::new(
                 disk.clone(),
                 table.clone(),
@@ -196,7 +196,7 @@ impl SegmentStore {
                 options.segment_bytes,
             ),
             disk,
-            id: recovered.store,
+            id: recovered.store_id,
             table,
             log,
             losses: Losses::default(),
@@ -204,7 +204,7 @@ impl SegmentStore {
             compaction: Mutex::default(),
             scrub_listing: Mutex::default(),
             segment_bytes: options.segment_bytes,
-            recovery_report: recovered.found,
+            recovery_report: recovered.report,
             index: recovered.index,
             checkpoint: Mutex::new(checkpoint),
             unindexable: Mutex::default(),
@@ -231,7 +231,7 @@ impl SegmentStore {
 
     /// Returns how many segments were abandoned after a failed write or sync, since startup.
     #[must_use]
-    pub(crate) fn failures(&self) -> u64 {
+    pub(crate) fn write_failures(&self) -> u64 {
         self.log.failures()
     }
 
@@ -251,7 +251,7 @@ impl SegmentStore {
             indexed: segments.keys().filter(is_indexed).count() as u64,
             gaps: self.recovery_report.gaps.len() as u64,
             unusable: self.recovery_report.unusable.len() as u64,
-            failures: self.failures(),
+            failures: self.write_failures(),
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn background_cost(bytes: usize, since_client: Option<Duration>, urge
 const SEEK_TIME: Duration = Duration::from_millis(10);
 
 /// Returns how long background work leaves the disk to clients after it has made this many `seeks`.
-pub(crate) fn seek_pause(seeks: u64, since_client: Option<Duration>) -> Duration {
+pub(crate) fn idle_time_after_seeks(seeks: u64, since_client: Option<Duration>) -> Duration {
     let seeks = u32::try_from(seeks).unwrap_or(u32::MAX);
     if clients_are_active(since_client) { SEEK_TIME * (SLOWDOWN as u32 - 1) * seeks } else { Duration::ZERO }
 }
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(cost(Some(Duration::ZERO)), [1000, 400], "what is urgent less");
         assert_eq!(cost(Some(CLIENT_ACTIVE_WINDOW)), [100, 100]);
         assert_eq!([None, Some(Duration::ZERO)].map(|since| transfer_len(1 << 20, since)), [1 << 20, 256 << 10]);
-        assert_eq!([None, Some(Duration::ZERO)].map(|since| seek_pause(10, since).as_millis()), [0, 900]);
+        assert_eq!([None, Some(Duration::ZERO)].map(|since| idle_time_after_seeks(10, since).as_millis()), [0, 900]);
         assert_eq!(transfer_len(100, Some(Duration::ZERO)), 100);
     }
 

@@ -100,7 +100,7 @@ impl Endings {
 
     /// Returns a vault's countdown, if it has one.
     #[must_use]
-    pub fn of(&self, vault: &VaultId) -> Option<Countdown> {
+    pub fn countdown(&self, vault: &VaultId) -> Option<Countdown> {
         self.countdowns.lock().get(vault).copied()
     }
 
@@ -188,8 +188,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let countdowns = BTreeMap::from([(vault(1), Countdown { number: 7, since_ms: 8 })]);
         std::fs::write(folder.path().join(FILE), encode(&countdowns)).unwrap();
-        assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), countdowns.get(&vault(1)).copied());
+        assert_eq!(Endings::open(folder.path()).unwrap().countdown(&vault(1)), countdowns.get(&vault(1)).copied());
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
-        assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), None);
+        assert_eq!(Endings::open(folder.path()).unwrap().countdown(&vault(1)), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
 //!
 //! The reply holds the vault's heads, its policy, and the number of the newest live set whose deletion grace period is
-//! over (`delay_elapsed` on the wire). On request, it has the vault's earlier heads instead.
+//! over (`newest_past_grace_period` on the wire). On request, it has the vault's earlier heads instead.
 //!
 //! A policy's *rank* is its version number. A device that wants to change the policy attaches a *promise*, which
 //! reserves the next rank on this replica, as in Paxos.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use potluck_proto::id::VaultId;
-use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{PrepareRequest, VaultPolicy};
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 
@@ -34,7 +34,7 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     let vault = wire::id("vault", &call.vault)?;
     let history = &vaults.heads.history;
     if call.history {
-        let delay_elapsed = Some(vaults.live_sets.delay_elapsed(&vault));
+        let delay_elapsed = Some(vaults.live_sets.newest_past_grace_period(&vault));
         return Ok(wire::HeadsReply {
             history: history.with(&vault, Timeline::to_wire),
             delay_elapsed,
@@ -45,7 +45,7 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     let view = if call.promise.is_empty() {
         vaults.membership.view()
     } else {
-        let outcome = record_promise(vaults, vault, RankPromise::decode(&call.promise)?).await?;
+        let outcome = record_promise(vaults, vault, PrepareRequest::decode(&call.promise)?).await?;
         reply.promised = outcome.previous.unwrap_or_default();
         outcome.view
     };
@@ -64,9 +64,9 @@ fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault:
     }
     // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one. The
     // owner has waived the grace period for the live sets up to `exempt_up_to`.
-    let has_grace_period = !policy.delay.is_zero();
+    let has_grace_period = !policy.grace_period.is_zero();
     if has_grace_period {
-        reply.delay_elapsed = Some(policy.exempt_up_to.max(vaults.live_sets.delay_elapsed(&vault)));
+        reply.delay_elapsed = Some(policy.exempt_up_to.max(vaults.live_sets.newest_past_grace_period(&vault)));
     }
 }
 
@@ -74,7 +74,7 @@ fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault:
 async fn record_promise(
     vaults: &Arc<Vaults>,
     vault: VaultId,
-    promise: RankPromise,
+    promise: PrepareRequest,
 ) -> Result<PromiseOutcome, wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));

@@ -233,7 +233,7 @@ impl HeadReplicas {
         // The caller is creating the vault, so no earlier list has a head to wait for, and the replica is settled at
         // once.
         if call.is_new && !call.list.is_empty() {
-            replica.begin();
+            replica.mark_vault_new();
             self.stalls.lock().end(&vault);
         }
         let mut reply = Self::build_reply(&replica);

@@ -62,16 +62,16 @@ impl GcState {
     /// If the followed live set is still in its grace period and omits a stripe, returns that live set and the number
     /// of the last one that needed the stripe. `held` is the stripe's local shards.
     fn omitted_in_grace_period(&self, stripe: &StripeId, held: &[ShardInfo]) -> Option<(&FollowedLiveSet, u64)> {
-        let shard = held.iter().max_by_key(|shard| shard.touched)?;
+        let shard = held.iter().max_by_key(|shard| shard.protected_through_live_set)?;
         let (_, followed) = self
             .followed
             .iter()
             .find(|(vault, followed)| followed.is_in_grace_period() && VaultTag::from(*vault) == shard.vault)?;
-        match followed.liveness(stripe, shard.touched) {
+        match followed.liveness(stripe, shard.protected_through_live_set) {
             Liveness::Needed => None,
             Liveness::InGracePeriod(last_needed) => Some((followed, last_needed)),
             // An earlier live set has made the stripe garbage already, so it is not needed either.
-            Liveness::Garbage => Some((followed, shard.touched)),
+            Liveness::Garbage => Some((followed, shard.protected_through_live_set)),
         }
     }
 
@@ -117,7 +117,7 @@ impl LiveSets {
 
     /// Returns whether a live set has moved a stripe's local shards to the trash.
     #[must_use]
-    pub(crate) fn has_condemned(&self, stripe: &StripeId) -> bool {
+    pub(crate) fn was_trashed_as_garbage(&self, stripe: &StripeId) -> bool {
         self.state.lock().condemned.contains_key(stripe)
     }
 
@@ -129,8 +129,8 @@ impl LiveSets {
 
     /// Like `condemns`, with the `touched` number that is recorded for the local shards.
     #[must_use]
-    pub(crate) fn condemns_held(&self, header: &SignedHeader) -> bool {
-        self.condemns(header, self.newest_named(&header.id()))
+    pub(crate) fn condemns_local_shards(&self, header: &SignedHeader) -> bool {
+        self.condemns(header, self.max_touched(&header.id()))
     }
 
     /// Returns whether a vault no longer needs a stripe that it needed at `live_set`. This ignores the grace period.
@@ -151,13 +151,13 @@ impl LiveSets {
             return Liveness::Garbage;
         }
         let followed = state.followed.iter().find(|(vault, _)| is_owner(vault));
-        followed.map_or(Liveness::Needed, |(_, followed)| followed.liveness(stripe, held.touched))
+        followed.map_or(Liveness::Needed, |(_, followed)| followed.liveness(stripe, held.protected_through_live_set))
     }
 
     /// Reads a local shard. That revives a trashed one, unless a live set condemns it: then only a hold revives it.
     pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: VerifyBy) -> Result<ShardRead, StoreError> {
         let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
-            && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_held(&header));
+            && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_local_shards(&header));
         if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
     }
 
@@ -168,8 +168,8 @@ impl LiveSets {
     }
 
     /// Returns the number of the newest live set whose grace period is over.
-    pub(crate) fn delay_elapsed(&self, vault: &VaultId) -> u64 {
-        self.state.lock().followed.get(vault).map_or(0, FollowedLiveSet::delay_elapsed)
+    pub(crate) fn newest_past_grace_period(&self, vault: &VaultId) -> u64 {
+        self.state.lock().followed.get(vault).map_or(0, FollowedLiveSet::newest_past_grace_period)
     }
 
     /// Returns whether a stripe with these local shards is omitted by a live set whose grace period is still running.
@@ -184,14 +184,14 @@ impl LiveSets {
         state.condemned.contains_key(stripe)
             || state
                 .omitted_in_grace_period(stripe, held)
-                .is_some_and(|(followed, last_needed)| last_needed < followed.delay_elapsed_elsewhere)
+                .is_some_and(|(followed, last_needed)| last_needed < followed.grace_ended_elsewhere_through)
     }
 
     /// Accepts a hint that the live set with this number exists, or that its grace period is over. The task verifies
     /// it.
     pub fn hint(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
-        if state.followed.get(&vault).map_or(0, FollowedLiveSet::delay_elapsed) < number {
+        if state.followed.get(&vault).map_or(0, FollowedLiveSet::newest_past_grace_period) < number {
             state.hinted.insert(vault);
             self.wake.notify_one();
         }
@@ -214,8 +214,8 @@ impl LiveSets {
         wire::FollowLiveSetReply {
             live_set: followed.live_set.number(),
             done: followed.is_applied,
-            list: Bytes::copy_from_slice(followed.list.as_bytes()),
-            delay_elapsed: followed.is_in_grace_period().then(|| followed.delay_elapsed()),
+            list: Bytes::copy_from_slice(followed.stripe.as_bytes()),
+            delay_elapsed: followed.is_in_grace_period().then(|| followed.newest_past_grace_period()),
             waiting: followed.bytes_in_grace_period,
             ..progress
         }
@@ -242,12 +242,12 @@ impl LiveSets {
 
     /// Revives a stripe for a caller that names live set `number`, unless it is still condemned. Blocks on the disk.
     pub(crate) fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
-        let touched = self.newest_named(stripe).max(number);
+        let touched = self.max_touched(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, touched) {
             return Ok(());
         }
         for held in self.store.shards_of(stripe) {
-            self.store.touch(ShardKey { stripe: *stripe, index: held.index }, touched)?;
+            self.store.revive_and_protect(ShardKey { stripe: *stripe, index: held.index }, touched)?;
         }
         self.state.lock().condemned.remove(stripe);
         Ok(())
@@ -255,12 +255,12 @@ impl LiveSets {
 
     /// Returns the highest `touched` number of a stripe's local shards.
     #[must_use]
-    pub(crate) fn newest_named(&self, stripe: &StripeId) -> u64 {
-        self.store.shards_of(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
+    pub(crate) fn max_touched(&self, stripe: &StripeId) -> u64 {
+        self.store.shards_of(stripe).iter().map(|held| held.protected_through_live_set).max().unwrap_or(0)
     }
 
     /// Forgets that a stripe is condemned, as when its last local shard is deleted.
-    pub(crate) fn forget(&self, stripe: &StripeId) {
+    pub(crate) fn clear_condemned(&self, stripe: &StripeId) {
         self.state.lock().condemned.remove(stripe);
     }
 
@@ -271,25 +271,25 @@ impl LiveSets {
         stripes: &[StripeId],
         running_ms: u64,
     ) -> Result<GcBatchResult, StoreError> {
-        let live_sets = self.lists(vaults);
+        let live_sets = self.followed_live_sets(vaults);
         let mut result = GcBatchResult::default();
         for stripe in stripes {
             let shards = self.store.shards_of(stripe);
             match list_status(&live_sets, stripe, shards.iter().map(|shard| shard.vault)) {
                 ListStatus::Foreign => {}
-                ListStatus::Needed => self.forget(stripe),
+                ListStatus::Needed => self.clear_condemned(stripe),
                 ListStatus::Unlisted => {
                     result.headers_read += 1;
                     match self.store.header(stripe) {
                         Ok(header) if !vaults.contains(&header.vault) => {}
                         Ok(header) => {
-                            *result.waiting.entry(header.vault).or_default() +=
+                            *result.bytes_in_grace_period.entry(header.vault).or_default() +=
                                 self.save_last_needed(&header, &shards)?;
                             result.trashed += self.trash_if_condemned(stripe, &header, &shards, running_ms)?;
                         }
                         // A stripe with a damaged header is left to repair.
                         Err(error) if error.is_shard_lost() || matches!(error, StoreError::NotFound) => {
-                            self.forget(stripe)
+                            self.clear_condemned(stripe)
                         }
                         Err(error) => return Err(error),
                     }
@@ -307,19 +307,19 @@ impl LiveSets {
         shards: &[ShardInfo],
         running_ms: u64,
     ) -> Result<u64, StoreError> {
-        if !self.condemns_held(header) {
-            self.forget(stripe);
+        if !self.condemns_local_shards(header) {
+            self.clear_condemned(stripe);
             return Ok(0);
         }
         let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
         let mut trashed_count = 0;
         for shard in shards.iter().filter(|shard| shard.state == ShardState::Live) {
             let key = ShardKey { stripe: *stripe, index: shard.index };
-            trashed_count += u64::from(self.store.trash_if_untouched(key, number, running_ms)?);
+            trashed_count += u64::from(self.store.trash_unless_protected(key, number, running_ms)?);
         }
         // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
         let mut state = self.state.lock();
-        if state.condemns(header, self.newest_named(stripe)) {
+        if state.condemns(header, self.max_touched(stripe)) {
             state.condemned.insert(*stripe, header.vault);
         }
         Ok(trashed_count)
@@ -328,11 +328,11 @@ impl LiveSets {
     /// If a stripe is in its grace period, saves the last live set that needed it as its `touched` number, and returns
     /// the bytes of its live shards. Blocks on the disk.
     fn save_last_needed(&self, header: &SignedHeader, held: &[ShardInfo]) -> Result<u64, StoreError> {
-        let touched = self.newest_named(&header.id());
+        let touched = self.max_touched(&header.id());
         let mut bytes = 0;
         let Liveness::InGracePeriod(last_needed) = self.state.lock().liveness(header, touched) else { return Ok(0) };
         for held in held.iter().filter(|held| held.state == ShardState::Live) {
-            self.store.touch(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
+            self.store.revive_and_protect(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
             bytes += u64::from(held.len);
         }
         Ok(bytes)
@@ -349,12 +349,12 @@ impl LiveSets {
     }
 
     /// Returns the followed live sets of these vaults.
-    fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
-        vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), self.list(vault)?))).collect()
+    fn followed_live_sets(&self, vaults: &BTreeSet<VaultId>) -> Lists {
+        vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), self.followed_live_set(vault)?))).collect()
     }
 
     /// Returns a vault's followed live set. An ended vault gets an empty one.
-    pub(crate) fn list(&self, vault: &VaultId) -> Option<Arc<LiveSet>> {
+    pub(crate) fn followed_live_set(&self, vault: &VaultId) -> Option<Arc<LiveSet>> {
         let state = self.state.lock();
         if state.ended.contains(vault) {
             return Some(Arc::new(LiveSet::new(ENDED, &[])));
@@ -386,7 +386,11 @@ impl LiveSets {
     }
 
     /// Reads or changes a vault's followed live set.
-    pub(crate) fn with<T: Default>(&self, vault: &VaultId, action: impl FnOnce(&mut FollowedLiveSet) -> T) -> T {
+    pub(crate) fn with_followed<T: Default>(
+        &self,
+        vault: &VaultId,
+        action: impl FnOnce(&mut FollowedLiveSet) -> T,
+    ) -> T {
         self.state.lock().followed.get_mut(vault).map(action).unwrap_or_default()
     }
 
@@ -402,7 +406,7 @@ impl LiveSets {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
             let known = followed.live_set.number();
-            number > known || (number == known && live_set_stripe != followed.list)
+            number > known || (number == known && live_set_stripe != followed.stripe)
         })
     }
 
@@ -415,7 +419,7 @@ impl LiveSets {
             // The stripes that it lists are needed again. Like any other shard, theirs may now be deleted only if
             // another node proves that it has a copy.
             state.condemned.retain(|stripe, owner| *owner != vault || !live_set.contains(stripe));
-            let followed = FollowedLiveSet::after(state.followed.get(&vault), live_set_stripe, live_set, now);
+            let followed = FollowedLiveSet::follow(state.followed.get(&vault), live_set_stripe, live_set, now);
             state.followed.insert(vault, followed);
         }
     }
@@ -429,7 +433,7 @@ pub(crate) struct GcBatchResult {
     /// The number of headers that were read.
     pub(crate) headers_read: u64,
     /// The bytes that only a grace period still keeps.
-    pub(crate) waiting: BTreeMap<VaultId, u64>,
+    pub(crate) bytes_in_grace_period: BTreeMap<VaultId, u64>,
 }
 
 /// Live sets by vault.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
-use potluck_proto::records::vault_policy::RankPromise;
+use potluck_proto::records::vault_policy::PrepareRequest;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 
@@ -33,7 +33,7 @@ const FILE: &str = "promises";
 /// The highest promise for each vault, mirrored in a file.
 pub(crate) struct Promises {
     path: PathBuf,
-    highest: Mutex<BTreeMap<VaultId, RankPromise>>,
+    highest: Mutex<BTreeMap<VaultId, PrepareRequest>>,
 }
 
 impl Promises {
@@ -41,13 +41,14 @@ impl Promises {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
-        let highest =
-            bytes.chunks_exact(RankPromise::LEN).flat_map(|bytes| RankPromise::decode(&Bytes::copy_from_slice(bytes)));
+        let highest = bytes
+            .chunks_exact(PrepareRequest::LEN)
+            .flat_map(|bytes| PrepareRequest::decode(&Bytes::copy_from_slice(bytes)));
         Ok(Self { highest: Mutex::new(highest.map(|promise| (promise.vault, promise)).collect()), path })
     }
 
     /// Records `promise` if its rank is the highest so far. Blocks on the disk.
-    pub(crate) fn record(&self, promise: RankPromise, membership: &Membership) -> io::Result<PromiseOutcome> {
+    pub(crate) fn record(&self, promise: PrepareRequest, membership: &Membership) -> io::Result<PromiseOutcome> {
         let mut highest = self.highest.lock();
         let previous = highest.get(&promise.vault);
         let previous_rank = previous.map_or(0, |previous| previous.rank);

@@ -51,7 +51,9 @@ impl Rejection {
     /// Returns whether the scheme should be considered again: after a while, or if the ring or the vetted nodes have
     /// changed.
     fn is_outdated(&self, view: &View) -> bool {
-        self.at.elapsed() >= RETRY_INTERVAL || !Arc::ptr_eq(&self.view.ring, &view.ring) || self.view.aged != view.aged
+        self.at.elapsed() >= RETRY_INTERVAL
+            || !Arc::ptr_eq(&self.view.ring, &view.ring)
+            || self.view.vetted != view.vetted
     }
 }
 
@@ -91,10 +93,10 @@ impl Voter {
         let is_waiting = self.awaiting_successor_since.is_some_and(|since| since.elapsed() < SUCCESSOR_WAIT);
         // Do not vote while another process (a rival) uses this node's key: the two would supersede each other's votes
         // forever.
-        if vaults.membership.rival().is_some() || is_waiting {
+        if vaults.membership.rival_record().is_some() || is_waiting {
             return;
         }
-        if vaults.membership.vote_on_scheme(model.vote(&view.table, view.me)) {
+        if vaults.membership.vote_on_scheme(model.vote_to_cast(&view.table, view.me)) {
             tracing::debug!(scheme = %model.scheme(), "voted on the club's scheme");
         }
     }
@@ -104,27 +106,27 @@ impl Voter {
 async fn keep_voting(vaults: &Vaults) {
     let mut views = vaults.membership.watch();
     let mut voter = Voter::default();
-    vaults.membership.ages_are_known().await;
+    vaults.membership.wait_until_vetting_is_known().await;
     loop {
         // Unless this is the only node, first catch up with the changes of the member table.
         if vaults.membership.view().table.records().nth(1).is_some() {
-            vaults.membership.caught_up().await;
+            vaults.membership.wait_until_caught_up().await;
         }
         let view = views.borrow_and_update().clone();
         // With too many voters, withdraw the vote: planning takes long, and the member table changes all the time.
         if voter_count(&view) > VOTERS_LIMIT {
-            if vaults.membership.rival().is_none() {
+            if vaults.membership.rival_record().is_none() {
                 vaults.membership.vote_on_scheme(None);
             }
             sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let mut model = view.layout().clone();
+        let mut model = view.capacity_model().clone();
         let mut wait = MAX_CHECK_INTERVAL;
         if voter.should_consider_change(&model, &view) {
             match model_with_usage(vaults, &view).await {
                 // The scheme has changed while the reports were collected, so they do not match `model`. Start again.
-                Some(_) if vaults.membership.view().layout().scheme() != model.scheme() => continue,
+                Some(_) if vaults.membership.view().capacity_model().scheme() != model.scheme() => continue,
                 Some(with_usage) => {
                     model = with_usage;
                     voter.try_better_scheme(&mut model, &view);
@@ -150,7 +152,7 @@ fn voter_count(view: &View) -> usize {
 
 /// Returns whether a node's vote counts. While there are enough vetted nodes, only theirs do.
 fn is_voter(view: &View, node: &NodeId) -> bool {
-    !view.has_vetted_nodes() || view.is_vetted(node)
+    !view.can_avoid_new_nodes() || view.is_vetted(node)
 }
 
 /// Returns whether a node was replaced or just reported lost, and its successor does not run yet.
@@ -179,13 +181,17 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
 /// Returns the cluster's capacity model with the nodes' usage added, or `None` unless most voters report their usage.
 /// If members are not limited to a share of the space, the model needs no usage.
 async fn model_with_usage(vaults: &Vaults, view: &View) -> Option<CapacityModel> {
-    if !view.table.admin_records().has_shares() {
-        return Some(view.layout().clone());
+    if !view.table.admin_records().are_shares_enforced() {
+        return Some(view.capacity_model().clone());
     }
     let mut reports = collect_reports(vaults, view).await;
     reports.retain(|(node, _)| is_voter(view, node));
     if 2 * reports.len() <= voter_count(view) {
         return None;
     }
-    Some(view.layout().clone().with_usage_reports(&view.table, reports.iter().map(|(node, report)| (*node, report))))
+    Some(
+        view.capacity_model()
+            .clone()
+            .with_usage_reports(&view.table, reports.iter().map(|(node, report)| (*node, report))),
+    )
 }

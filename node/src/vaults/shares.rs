@@ -25,24 +25,24 @@ use crate::store::{ShardInfo, VaultTag};
 const UNCLAIMED_DIVISOR: u64 = 5;
 
 /// The pause between two rounds of collecting usage reports.
-pub(crate) const PAUSE: Duration = Duration::from_secs(10);
+pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A vault's usage and allowance at the last round, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShareBalance {
     /// The vault's usage on this node.
-    pub(crate) here: u64,
+    pub(crate) local_bytes: u64,
     /// Its member's usage on all nodes.
-    pub(crate) taken: u64,
+    pub(crate) member_used: u64,
     /// Its member's allowance on all nodes.
-    pub(crate) allowed: u64,
-    pub(crate) at: Instant,
+    pub(crate) member_limit: u64,
+    pub(crate) measured_at: Instant,
 }
 
 impl ShareBalance {
     /// Returns whether these figures are recent enough to refuse a shard for good, instead of asking for a retry.
     pub(crate) fn is_current(&self) -> bool {
-        self.at.elapsed() < 2 * PAUSE
+        self.measured_at.elapsed() < 2 * ROUND_INTERVAL
     }
 }
 
@@ -53,18 +53,18 @@ pub(crate) struct ShareAccounts {
     pub(crate) uncharged: Mutex<UnchargedBytes>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, ShareBalance>>,
     /// Notified to request a new round.
-    pub(crate) wanted: Notify,
+    pub(crate) round_requested: Notify,
 }
 
 impl ShareAccounts {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let history = Mutex::new(UsageHistory::read(folder)?);
-        Ok(Self { history, uncharged: Mutex::default(), balances: Mutex::default(), wanted: Notify::new() })
+        Ok(Self { history, uncharged: Mutex::default(), balances: Mutex::default(), round_requested: Notify::new() })
     }
 
     /// Returns a vault's balance if it is known, and requests a new round.
-    pub(crate) fn balance(&self, vault: &VaultId) -> Option<ShareBalance> {
-        self.wanted.notify_one();
+    pub(crate) fn balance_and_request_round(&self, vault: &VaultId) -> Option<ShareBalance> {
+        self.round_requested.notify_one();
         self.balances.lock().get(vault).copied()
     }
 }
@@ -107,7 +107,7 @@ impl UnchargedBytes {
     }
 
     /// Returns a vault's uncharged bytes.
-    pub(crate) fn of(&self, vault: &VaultId) -> u64 {
+    pub(crate) fn of_vault(&self, vault: &VaultId) -> u64 {
         self.by_vault.get(&vault.into()).copied().unwrap_or(0)
     }
 }

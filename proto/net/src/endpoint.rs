@@ -94,7 +94,7 @@ impl Endpoint {
 
     /// Sets the function that looks up a peer's host names and rendezvous nodes before each dial. It must be quick and
     /// must not hold this endpoint. Only the first call has an effect.
-    pub fn set_directions_source(&self, source: impl Fn(PublicKey) -> RouteHints + Send + Sync + 'static) {
+    pub fn set_route_hints_source(&self, source: impl Fn(PublicKey) -> RouteHints + Send + Sync + 'static) {
         let _ = self.context.route_hints_source.set(Box::new(source));
     }
 
@@ -190,7 +190,7 @@ impl Endpoint {
         }
         let next = self.context.pool().decide(peer, Instant::now());
         if let PoolDecision::Dial(_) = next {
-            dial::start(&self.context, peer.clone());
+            dial::start_in_background(&self.context, peer.clone());
         }
     }
 
@@ -218,7 +218,7 @@ impl Endpoint {
             PoolDecision::Use(link) => return send(context, &link, data),
             PoolDecision::Fail(_) => return dropped(),
             PoolDecision::Wait(_) => {}
-            PoolDecision::Dial(_) => dial::start(context, peer.clone()),
+            PoolDecision::Dial(_) => dial::start_in_background(context, peer.clone()),
         }
 
         let Ok(permit) = context.waiting_datagram_permits.clone().try_acquire_owned() else { return dropped() };

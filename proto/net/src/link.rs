@@ -47,7 +47,7 @@ pub(crate) struct Link {
     /// The peer's shares of the request slots, request bytes and answer bytes, common to all its connections.
     pub(crate) slot_shares: Shares,
     pub(crate) request_shares: Shares,
-    pub(crate) answer_shares: Shares,
+    pub(crate) response_shares: Shares,
     /// Whether this side sends timestamps, for the peer's congestion controller.
     sends_timestamps: bool,
     /// When this side last sent a time stamp.
@@ -77,7 +77,7 @@ impl Link {
         AdmittedConnection { connection, caller, reads_timestamps }: AdmittedConnection,
         direction: Direction,
         now: Instant,
-        [slot_shares, request_shares, answer_shares]: [Shares; 3],
+        [slot_shares, request_shares, response_shares]: [Shares; 3],
         permits: ConnectionPermits,
     ) -> Self {
         // Do not yield to other traffic on loopback: there is no uplink to protect, and a busy processor would look
@@ -96,7 +96,7 @@ impl Link {
             scheduler: FrameScheduler::new(),
             slot_shares,
             request_shares,
-            answer_shares,
+            response_shares,
             liveness: Mutex::new(Liveness { received: 0, last_received: now, ping_sent_at: None }),
             last_used: Mutex::new(now),
             last_direct_attempt: Mutex::new(now),

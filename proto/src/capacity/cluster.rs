@@ -14,7 +14,7 @@
 //!
 //! A very small cluster stores plain copies, and usually grows like this:
 //!
-//! | nodes | copies of new data | the reserve, `CapacityReserve::ForThree` |
+//! | nodes | copies of new data | the reserve, `CapacityReserve::ForThreeCopies` |
 //! |---|---|---|
 //! | 1 | 1 | only a third of the disk is shared out, so that three copies will fit later |
 //! | 2 | 2, but the stripe headers name 3 | two thirds are shared out |
@@ -58,9 +58,9 @@ pub struct CapacityModel {
     /// A hash of the ring that the decision applies to.
     ring_hash: u64,
     /// The decision for the previous ring.
-    former: Option<RingDecision>,
+    previous_decision: Option<RingDecision>,
     /// Whether the nodes' votes decide the scheme. If not, the planner does at each change.
-    is_recorded: bool,
+    is_decided_by_votes: bool,
     /// The scheme that a person has last chosen.
     choice: Option<SchemeChoice>,
     /// Whether the cluster has never had a second node.
@@ -99,7 +99,7 @@ impl CapacityModel {
     /// Builds the model from the member table alone. `aged` has the nodes that the caller has known for 30 days.
     #[must_use]
     pub fn of(table: &MemberTable, aged: &AgedNodes) -> Self {
-        let has_vetted_nodes = aged.vetted_nodes(table).is_some();
+        let has_vetted_nodes = aged.vetted_count_if_sufficient(table).is_some();
         let model_node = |record: &SignedRecord| {
             let id = record.node();
             let node = ModelNode {
@@ -108,22 +108,22 @@ impl CapacityModel {
                 is_full: record.full,
                 is_behind_nat: table.routes().reachability(&id).is_behind_nat(),
                 can_invite: record.cert.is_founder() || table.delegations().delegation(&id).is_some(),
-                last_voted_ring: voting::vote_of(table, &id).map(|vote| vote.current.ring),
+                last_voted_ring: voting::vote_of(table, &id).map(|vote| vote.current.ring_hash),
             };
             (id, node)
         };
         let mut model = Self {
             decision: replication_scheme(1).into(),
             ring_hash: 0,
-            former: None,
-            is_recorded: false,
+            previous_decision: None,
+            is_decided_by_votes: false,
             choice: table.admin_records().scheme_choice(),
             is_founding: table.records().count() == 1,
-            has_shares: table.admin_records().has_shares(),
+            has_shares: table.admin_records().are_shares_enforced(),
             disks: MemberDisk::all(table),
             nodes: table.members().filter(|record| !record.leaving).map(model_node).collect(),
             members: Vec::new(),
-            has_usage: !table.admin_records().has_shares(),
+            has_usage: !table.admin_records().are_shares_enforced(),
             earned_fractions: BTreeMap::new(),
         };
 
@@ -131,8 +131,8 @@ impl CapacityModel {
         model.ring_hash = model.hash_of_ring();
         if let Some(vote) = model.median_vote(table) {
             model.decision = vote.current.decision;
-            model.former = vote.former;
-            model.is_recorded = true;
+            model.previous_decision = vote.former;
+            model.is_decided_by_votes = true;
         }
         model.adapt_scheme_to_ring();
         model
@@ -165,7 +165,8 @@ impl CapacityModel {
             if let Some(zone) = member.zone.as_deref()
                 && let Some(contribution) = contributions.get(zone)
             {
-                let fraction = member.earning.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
+                let fraction =
+                    member.unsmoothed_earned_bytes.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
                 self.earned_fractions.insert(zone.into(), fraction.min(1.0));
             }
         }
@@ -203,7 +204,7 @@ impl CapacityModel {
     /// later.
     #[must_use]
     pub fn signed_scheme(&self) -> Scheme {
-        if self.nodes.len() == 2 && self.decision.reserve == CapacityReserve::ForThree {
+        if self.nodes.len() == 2 && self.decision.reserve == CapacityReserve::ForThreeCopies {
             replication_scheme(3)
         } else {
             self.scheme()
@@ -222,14 +223,14 @@ impl CapacityModel {
     pub fn disks(&self) -> UsableSpace {
         // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
         // the reserve for those copies at once.
-        let awaits_vote = self.decision.reserve == CapacityReserve::ForThree && self.nodes.len() > 2;
+        let awaits_vote = self.decision.reserve == CapacityReserve::ForThreeCopies && self.nodes.len() > 2;
         let without_reserve = SchemeDecision::from(self.scheme());
         self.usable_space_under(if awaits_vote { without_reserve } else { self.decision })
     }
 
     /// Returns the number of vetted nodes, if some nodes are unvetted and enough are vetted to do without them.
     #[must_use]
-    pub fn vetted_nodes(&self) -> Option<usize> {
+    pub fn vetted_node_count(&self) -> Option<usize> {
         let vetted_count = self.voters().count();
         (vetted_count < self.nodes.len()).then_some(vetted_count)
     }
@@ -239,15 +240,15 @@ impl CapacityModel {
     /// The account leaves out bytes of a node that reports far more than the others, as that node may be lying. Those
     /// bytes will count once the data has been rewritten across all nodes, so they are subtracted here.
     #[must_use]
-    pub fn lasting_share(&self, vault: &VaultId) -> u64 {
+    pub fn long_term_share(&self, vault: &VaultId) -> u64 {
         // A preview without changes has each member's present capacity for files.
         let capacity = self.preview(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
-        let file_bytes = capacity.and_then(|capacity| capacity.room_before).unwrap_or(0);
+        let file_bytes = capacity.and_then(|capacity| capacity.capacity_before).unwrap_or(0);
         let shard_bytes = (file_bytes / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
 
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
         let uncounted_bytes =
-            member.map_or(0, |member| (member.uncapped_bytes() as u64).saturating_sub(member.account.taken_bytes));
+            member.map_or(0, |member| (member.uncapped_bytes() as u64).saturating_sub(member.account.stored_bytes));
         shard_bytes.saturating_sub(uncounted_bytes)
     }
 
@@ -266,9 +267,9 @@ impl CapacityModel {
     fn usable_space_under(&self, decision: SchemeDecision) -> UsableSpace {
         // For example, two copies that will become three may fill 2/3 of the space now.
         let fillable_fraction = match (decision.reserve, self.nodes.len()) {
-            (CapacityReserve::ForTwo, 1) if self.is_founding => 1.0 / 2.0,
-            (CapacityReserve::ForThree, 1) if self.is_founding => 1.0 / 3.0,
-            (CapacityReserve::ForThree | CapacityReserve::Kept, 2..) => 2.0 / 3.0,
+            (CapacityReserve::ForTwoCopies, 1) if self.is_founding => 1.0 / 2.0,
+            (CapacityReserve::ForThreeCopies, 1) if self.is_founding => 1.0 / 3.0,
+            (CapacityReserve::ForThreeCopies | CapacityReserve::KeptAfterThirdNode, 2..) => 2.0 / 3.0,
             // The survivor of two nodes keeps no reserve, because both members must continue to back up there.
             _ => 1.0,
         };
@@ -276,12 +277,12 @@ impl CapacityModel {
     }
 
     /// Returns the nodes on the ring, each with its disk.
-    fn ring(&self) -> impl Iterator<Item = (&MemberDisk, &ModelNode)> {
+    fn ring_nodes(&self) -> impl Iterator<Item = (&MemberDisk, &ModelNode)> {
         self.disks.iter().filter_map(|disk| Some((disk, self.nodes.get(&disk.node)?)))
     }
 
     fn planner(&self) -> SchemePlanner {
-        SchemePlanner::new(self.ring().map(|(disk, _)| disk.profile.clone()))
+        SchemePlanner::new(self.ring_nodes().map(|(disk, _)| disk.profile.clone()))
     }
 
     /// Returns the cluster without its unvetted nodes. Whoever steals a node that can invite could make up such nodes.

@@ -91,7 +91,7 @@ impl SchemePlanner {
 
     /// Plans for identical nodes, each in a zone of its own.
     #[must_use]
-    pub fn of_equals(count: usize, uptime: f64) -> Self {
+    pub fn for_identical_nodes(count: usize, uptime: f64) -> Self {
         Self::new(vec![
             NodeProfile { capacity: 1 << 40, zone: String::new(), uptime };
             count.min(durability::MAX_MODELLED_NODES)
@@ -107,7 +107,7 @@ impl SchemePlanner {
 
     /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
     #[must_use]
-    pub fn scheme(&self) -> Scheme {
+    pub fn best_scheme(&self) -> Scheme {
         // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
         // durability needs this much parity too.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
@@ -165,7 +165,7 @@ impl SchemePlanner {
     /// % to 99 % nearly doubles the score.
     fn score(&self, scheme: Scheme) -> f64 {
         let capacity = self.zone_weighted_capacity(scheme);
-        let availability = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
+        let availability = self.estimate(scheme).availability.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
         // The squared availability dominates among low values, such as 40 % and 80 %. The last factor dominates among
         // high ones, such as 99 % and 99.9 %.
         capacity * availability.powi(2) * (1.0 - availability).powf(-AVAILABILITY_WEIGHT)

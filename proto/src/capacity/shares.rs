@@ -67,9 +67,11 @@ pub struct MemberAccount {
     #[serde(skip)]
     pub vaults: Vec<VaultId>,
     /// The bytes that the member's nodes offer.
-    pub given_bytes: u64,
+    #[serde(rename = "given_bytes")]
+    pub offered_bytes: u64,
     /// The bytes that the member's vaults store.
-    pub taken_bytes: u64,
+    #[serde(rename = "taken_bytes")]
+    pub stored_bytes: u64,
     /// The bytes that the member may store whatever the others do; `None` if no share applies.
     pub share_bytes: Option<u64>,
     /// The current limit: the share plus what can be borrowed, or the quota. `None` if there is no limit.
@@ -93,13 +95,13 @@ pub(crate) fn compute_shares(space: &UsableSpace, drafts: &[AccountDraft]) -> Ve
     let contributions = space.contributions();
     // A member who owns all nodes competes with nobody, and needs no limit unless space is kept for future members.
     let has_rivals = |zone: &str| {
-        contributions.iter().any(|(other_zone, contribution)| *other_zone != zone && contribution.given > 0)
+        contributions.iter().any(|(other_zone, contribution)| *other_zone != zone && contribution.offered_bytes > 0)
     };
     let share_of = |draft: &AccountDraft| {
         let zone = draft.zone.as_deref()?;
         let contribution =
             if draft.is_active { contributions.get(zone).copied().unwrap_or_default() } else { Default::default() };
-        let earned_bytes = draft.earned.unwrap_or(INITIAL_CREDIT * contribution.usable);
+        let earned_bytes = draft.earned_bytes.unwrap_or(INITIAL_CREDIT * contribution.usable);
         let is_limited = draft.has_share && (has_rivals(zone) || space.is_lone_node_with_reserve());
         is_limited.then(|| space.share(contribution, earned_bytes))
     };
@@ -118,15 +120,15 @@ struct Demand {
 /// Bytes outside the usable space are not charged, such as most of 5 TB on a large disk beside two disks of 1 TB. The
 /// reports do not say whose those bytes are, so they are divided by how unevenly each member's data is spread.
 fn compute_demands(space: &UsableSpace, drafts: &[AccountDraft], node_totals: &BTreeMap<NodeId, u64>) -> Vec<Demand> {
-    let stored_bytes: f64 = drafts.iter().map(|draft| draft.account.taken_bytes as f64).sum();
+    let stored_bytes: f64 = drafts.iter().map(|draft| draft.account.stored_bytes as f64).sum();
     let weight_of = |draft: &AccountDraft| {
-        space.bytes_beyond_full_stripes(&draft.bytes_by_node) + TOTAL_SIZE_WEIGHT * draft.account.taken_bytes as f64
+        space.bytes_beyond_full_stripes(&draft.bytes_by_node) + TOTAL_SIZE_WEIGHT * draft.account.stored_bytes as f64
     };
     let total_weight = drafts.iter().map(weight_of).sum::<f64>().max(1.0);
     let uncharged_per_weight = space.bytes_outside(stored_bytes, node_totals) / total_weight;
     let demand_of = |(draft, share): (&AccountDraft, Option<f64>)| {
         let uncharged_bytes = uncharged_per_weight * weight_of(draft);
-        Demand { share, charged: (draft.account.taken_bytes as f64 - uncharged_bytes).max(0.0) }
+        Demand { share, charged: (draft.account.stored_bytes as f64 - uncharged_bytes).max(0.0) }
     };
     drafts.iter().zip(compute_shares(space, drafts)).map(demand_of).collect()
 }
@@ -152,8 +154,8 @@ fn charged_lower_bounds(space: &UsableSpace, drafts: &[AccountDraft], node_total
             *node_total = node_total.saturating_add(bytes);
             with_silent_nodes = with_silent_nodes.saturating_add(bytes);
         }
-        account.taken_bytes = account.taken_bytes.min(with_silent_nodes);
-        assumed_by_draft.push(account.taken_bytes.saturating_sub(reported_bytes) as f64);
+        account.stored_bytes = account.stored_bytes.min(with_silent_nodes);
+        assumed_by_draft.push(account.stored_bytes.saturating_sub(reported_bytes) as f64);
     }
     let demands = compute_demands(space, &drafts, &assumed_totals);
     demands
@@ -177,7 +179,7 @@ impl LendingPool {
         // A very small cluster lends nothing of the space that it reserves for further copies. A lone node is the
         // exception: it may be filled to the threshold, and its other half is for the next member.
         let lendable_bytes =
-            if space.is_lone_node_with_reserve() { usable_bytes } else { space.shared_fraction * usable_bytes };
+            if space.is_lone_node_with_reserve() { usable_bytes } else { space.fillable_fraction * usable_bytes };
         let claimed_bytes: f64 = demands.iter().map(|demand| demand.charged.max(demand.share.unwrap_or(0.0))).sum();
         let charged_bytes: f64 = demands.iter().map(|demand| demand.charged).sum();
         Self {
@@ -210,15 +212,15 @@ fn compute_limits(
     for ((draft, demand), certainly_charged) in drafts.iter().zip(&demands).zip(lower_bounds) {
         let mut account = draft.account.clone();
         let contribution = draft.zone.as_deref().and_then(|zone| contributions.get(zone));
-        account.given_bytes = contribution.map_or(0, |contribution| contribution.given);
+        account.offered_bytes = contribution.map_or(0, |contribution| contribution.offered_bytes);
         if let Some(share) = demand.share {
             let left_in_share = share - certainly_charged;
             let left_by_borrowing = pool.headroom(share, demand.charged) + discount_for_silent_nodes(space, draft);
             account.share_bytes = Some(share as u64);
-            account.allowed_bytes = Some((account.taken_bytes as f64 + left_in_share.max(left_by_borrowing)) as u64);
+            account.allowed_bytes = Some((account.stored_bytes as f64 + left_in_share.max(left_by_borrowing)) as u64);
         }
         if let Some(allowed_bytes) = account.allowed_bytes {
-            let days = (allowed_bytes as f64 - account.taken_bytes as f64) / draft.daily_growth;
+            let days = (allowed_bytes as f64 - account.stored_bytes as f64) / draft.daily_growth;
             let is_near_limit = draft.daily_growth > 0.0 && (0.0..WARNING_DAYS).contains(&days);
             account.days_left = is_near_limit.then(|| days.ceil() as u64);
         }
@@ -234,7 +236,7 @@ fn discount_for_silent_nodes(space: &UsableSpace, draft: &AccountDraft) -> f64 {
         return 0.0;
     }
     let reported_bytes = draft.bytes_by_node.values().copied().fold(0, u64::saturating_add);
-    let guessed_bytes = draft.account.taken_bytes.saturating_sub(reported_bytes);
+    let guessed_bytes = draft.account.stored_bytes.saturating_sub(reported_bytes);
     guessed_bytes as f64 / 2.0
 }
 
@@ -246,7 +248,7 @@ impl Shares {
         reports: impl IntoIterator<Item = (NodeId, &'a UsageReport)>,
     ) -> Self {
         let reports: Vec<_> = reports.into_iter().take(MAX_USAGE_REPORTS).collect();
-        if !table.admin_records().has_shares() || reports.is_empty() {
+        if !table.admin_records().are_shares_enforced() || reports.is_empty() {
             return Self::default();
         }
         let mut accounts = compute_limits(space, &build_drafts(table, space, &reports), &total_bytes_by_node(&reports));
@@ -259,7 +261,7 @@ impl Shares {
     #[must_use]
     pub fn without_departed(mut self, table: &MemberTable, own_vault: Option<VaultId>) -> Self {
         let has_left = |vault: &VaultId| Some(*vault) != own_vault && table.admin_records().has_departed(vault);
-        self.0.retain(|account| account.taken_bytes > EMPTY_VAULT_BYTES || !account.vaults.iter().all(has_left));
+        self.0.retain(|account| account.stored_bytes > EMPTY_VAULT_BYTES || !account.vaults.iter().all(has_left));
         self
     }
 

@@ -29,7 +29,7 @@ const MIN_DEFAULT_PARITY: usize = 4;
 const PLANNED_UPTIME_MIN: f64 = 0.5;
 
 /// From this many nodes on, the default is computed instead of being looked up.
-pub const COMPUTED_FROM: usize = 16;
+pub const MIN_NODES_FOR_COMPUTED_DEFAULT: usize = 16;
 
 /// The scheme asks for more nodes than the cluster has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     match nodes {
         0..5 => scheme(1, nodes.saturating_sub(1)),
         5..10 => scheme(2, 2),
-        10..COMPUTED_FROM => scheme(4, 4),
+        10..MIN_NODES_FOR_COMPUTED_DEFAULT => scheme(4, 4),
         _ => computed_scheme(nodes, uptime),
     }
 }
@@ -68,7 +68,8 @@ pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
 fn max_stripe_width(nodes: usize) -> usize {
     nodes.saturating_mul(7) / 10
 }
-/// Computes the default for a cluster of at least `COMPUTED_FROM` nodes, as `default_scheme` describes.
+/// Computes the default for a cluster of at least `MIN_NODES_FOR_COMPUTED_DEFAULT` nodes, as `default_scheme`
+/// describes.
 fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {
     let uptime = uptime.max(PLANNED_UPTIME_MIN);
     let max_shards = max_stripe_width(nodes).min(DEFAULT_SHARDS_LIMIT);
@@ -169,10 +170,11 @@ pub fn stripes_of_file(bytes: u64) -> u64 {
 /// has the lowest overhead for its number of shards, and a lower one than all before it. The list may be empty.
 ///
 /// Nodes also fail for good. So each scheme tolerates as many failures as the default, up to 2 in small clusters and 4
-/// from [`COMPUTED_FROM`] nodes on. Those larger clusters also keep 30 % of their nodes free to rebuild on.
+/// from [`MIN_NODES_FOR_COMPUTED_DEFAULT`] nodes on. Those larger clusters also keep 30 % of their nodes free to
+/// rebuild on.
 #[must_use]
-pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Scheme> {
-    let is_small_cluster = nodes < COMPUTED_FROM;
+pub fn cheapest_schemes_meeting_goal(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Scheme> {
+    let is_small_cluster = nodes < MIN_NODES_FOR_COMPUTED_DEFAULT;
     let max_shards = if is_small_cluster { nodes } else { max_stripe_width(nodes) };
     let min_parity = if is_small_cluster { default_scheme(nodes, uptime).m().min(2) } else { MIN_DEFAULT_PARITY };
     let meets_goal =
@@ -306,25 +308,27 @@ mod tests {
         let uptime = 0.8;
         let stripes = 64;
         let goal = 0.999;
-        let found = schemes_for(40, uptime, stripes, goal);
+        let found = cheapest_schemes_meeting_goal(40, uptime, stripes, goal);
         assert!(found.is_sorted_by(|left, right| left.n() < right.n() && by_overhead(left, right).is_gt()));
         for scheme in &found {
             assert!(file_availability(*scheme, 40, uptime, stripes) >= goal, "{scheme}");
             let with_less_parity = of(&format!("{}+{}", scheme.k() + 1, scheme.m() - 1));
             assert!(file_availability(with_less_parity, 40, uptime, stripes) < goal, "{scheme} could store less");
         }
-        assert_eq!(schemes_for(4, uptime, stripes, goal), [], "1+3 is readable 99.84 % of the time");
+        assert_eq!(cheapest_schemes_meeting_goal(4, uptime, stripes, goal), [], "1+3 is readable 99.84 % of the time");
         // Disks die, however high the uptime is.
-        let tolerates =
-            |nodes, losses| schemes_for(nodes, 0.9999, stripes, goal).iter().all(|scheme| scheme.m() >= losses);
+        let tolerates = |nodes, losses| {
+            cheapest_schemes_meeting_goal(nodes, 0.9999, stripes, goal).iter().all(|scheme| scheme.m() >= losses)
+        };
         assert!(
             tolerates(2, 1)
                 && tolerates(6, 2)
                 && tolerates(20, 4)
-                && !schemes_for(20, 0.9999, stripes, goal).is_empty()
+                && !cheapest_schemes_meeting_goal(20, 0.9999, stripes, goal).is_empty()
         );
         // A shorter file needs fewer shards.
-        let fewest = |stripes| schemes_for(40, uptime, stripes, goal).first().map(|scheme| scheme.n());
+        let fewest =
+            |stripes| cheapest_schemes_meeting_goal(40, uptime, stripes, goal).first().map(|scheme| scheme.n());
         assert!(fewest(1) < fewest(stripes));
     }
 

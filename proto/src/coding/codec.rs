@@ -64,7 +64,7 @@ pub enum CodecError {
     Duplicate(usize),
     /// There is not exactly one buffer for each wanted shard.
     #[error("{found} buffers for {needed} shards")]
-    Room {
+    BufferCount {
         /// Buffers given.
         found: usize,
         /// Shards wanted.
@@ -83,12 +83,12 @@ impl Codec {
     /// The codec for `scheme`, from a process-wide cache.
     #[must_use]
     pub fn new(scheme: Scheme) -> Codec {
-        Codec::at(scheme, SimdLevel::best())
+        Codec::with_simd_level(scheme, SimdLevel::best())
     }
 
     /// The same with a chosen instruction set, for tests and benchmarks. All levels produce the same bytes.
     #[must_use]
-    pub fn at(scheme: Scheme, level: SimdLevel) -> Codec {
+    pub fn with_simd_level(scheme: Scheme, level: SimdLevel) -> Codec {
         let mut codecs = CODECS.lock();
         if let Some(matrices) = codecs.get(&(level, scheme)) {
             return Codec { scheme, matrices: matrices.clone() };
@@ -183,7 +183,7 @@ impl Codec {
             }
         }
         if buffers.len() != wanted.len() {
-            return Err(CodecError::Room { found: buffers.len(), needed: wanted.len() });
+            return Err(CodecError::BufferCount { found: buffers.len(), needed: wanted.len() });
         }
         if let Some(buffer) = buffers.iter().find(|buffer| buffer.len() != len) {
             return Err(CodecError::Unequal(len, buffer.len()));

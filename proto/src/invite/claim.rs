@@ -28,7 +28,7 @@ pub enum ClaimKind {
     VoidRest = 4,
     /// The return of a member whose vault the cluster already has. The newcomer's node replaces that member's absent
     /// node.
-    Return = 5,
+    Rejoin = 5,
     /// A preview of the members and the invite's terms, which does not use the invite up.
     Preview = 6,
 }
@@ -53,7 +53,7 @@ impl TokenClaim {
         let mut encoder = Encoder::new();
         encoder.u16(CLAIM_VERSION).raw(self.cluster.as_bytes()).raw(&self.token.0).u8(self.kind as u8);
         encoder.raw(&self.key.0).bytes(clip(&self.zone, ZONE_LIMIT).as_bytes());
-        seal(encoder, SignatureContext::Claim, token)
+        seal(encoder, SignatureContext::TokenClaim, token)
     }
 
     /// Reads a claim and checks its signature by the token's key that it names.
@@ -67,14 +67,14 @@ impl TokenClaim {
             2 => ClaimKind::Vault,
             3 => ClaimKind::Device,
             4 => ClaimKind::VoidRest,
-            5 => ClaimKind::Return,
+            5 => ClaimKind::Rejoin,
             6 => ClaimKind::Preview,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
         let key = decoder.id("key")?;
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         decoder.finish()?;
-        check(bytes, SignatureContext::Claim, token, "claim")?;
+        check(bytes, SignatureContext::TokenClaim, token, "claim")?;
         Ok(Self { cluster, token, kind, key, zone })
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct SchemeChoice {
     pub(crate) number: u64,
     pub(crate) scheme: Scheme,
     /// How many nodes the ring had then.
-    pub(crate) nodes: usize,
+    pub(crate) node_count: usize,
 }
 
 /// A read-only view of the admin records: shares, the chosen scheme, vault owners and replaced nodes.
@@ -121,13 +121,13 @@ impl<'a> AdminRecords<'a> {
     pub(crate) fn scheme_choice(self) -> Option<SchemeChoice> {
         let admin_record = self.table.admin_records.get(&DecisionSubject::Scheme)?;
         let RecordedDecision::Scheme(scheme, node_count) = admin_record.decision else { return None };
-        Some(SchemeChoice { number: admin_record.number, scheme, nodes: node_count.into() })
+        Some(SchemeChoice { number: admin_record.number, scheme, node_count: node_count.into() })
     }
 
     /// Whether shares limit the vaults that belong to a member.
     #[must_use]
-    pub fn has_shares(self) -> bool {
-        self.decision(DecisionSubject::Shares) == Some(&RecordedDecision::Shares(true))
+    pub fn are_shares_enforced(self) -> bool {
+        self.decision(DecisionSubject::Shares) == Some(&RecordedDecision::EnforceShares(true))
     }
 
     /// Returns the member that a vault belongs to. A vault that was invited without a node has none.
@@ -184,7 +184,7 @@ impl<'a> AdminRecords<'a> {
     /// Returns the zone of a vault's member, if that member still provides a node and the cluster has not closed the
     /// vault. A node that only its peers have voted lost counts, since it may come back at any time.
     #[must_use]
-    pub fn serving_zone(self, vault: &VaultId) -> Option<&'a str> {
+    pub fn zone_of_active_owner(self, vault: &VaultId) -> Option<&'a str> {
         if self.table.vault_states().has_ended(vault) {
             return None;
         }
@@ -199,9 +199,9 @@ impl<'a> AdminRecords<'a> {
 
     /// Whether a share limits this vault. A vault with a quota is limited by that instead.
     #[must_use]
-    pub fn has_share(self, vault: &VaultId) -> bool {
+    pub fn is_limited_by_share(self, vault: &VaultId) -> bool {
         let has_no_quota = || self.table.vault(vault).is_some_and(|cert| cert.quota() == 0);
-        self.has_shares() && self.owner(vault).is_some() && has_no_quota()
+        self.are_shares_enforced() && self.owner(vault).is_some() && has_no_quota()
     }
 
     /// Returns the nodes that were replaced and have not run since. Each comes with its record's generation, which a

@@ -6,9 +6,9 @@
 //!
 //! The caller keeps a `TableSync`, and repeats three steps:
 //!
-//! 1. `TableSync::call` builds a request.
+//! 1. `TableSync::next_request` builds a request.
 //! 2. The peer replies through `TableExchange::answer`, and the caller merges the reply's entries.
-//! 3. `TableSync::is_over` ends the exchange, or prepares the next request.
+//! 3. `TableSync::finish_or_advance` ends the exchange, or prepares the next request.
 
 use std::collections::HashSet;
 
@@ -152,8 +152,8 @@ impl TableExchange<'_> {
         table
     }
 
-    /// Adds the entries that the sender of `call` lacks to a `reply` that is otherwise complete. If the table needs
-    /// several pages, a sender that has no entries yet first gets those of the `contacts`.
+    /// Adds the entries that the sender of `next_request` lacks to a `reply` that is otherwise complete. If the table
+    /// needs several pages, a sender that has no entries yet first gets those of the `contacts`.
     pub fn answer(
         self,
         call: &wire::Members,
@@ -202,7 +202,7 @@ impl TableSync {
     }
 
     /// Builds the next call from the local table's current digest and entry hashes.
-    pub fn call(&mut self, digest: Digest, entry_hashes: Vec<u64>) -> wire::Members {
+    pub fn next_request(&mut self, digest: Digest, entry_hashes: Vec<u64>) -> wire::Members {
         self.call_count += 1;
         self.digest = digest;
         let digest = Bytes::copy_from_slice(digest.as_bytes());
@@ -221,7 +221,7 @@ impl TableSync {
 
     /// Returns whether the exchange is complete, and prepares the next call if it is not. Call this after merging the
     /// `reply` into `table`, which now has this `digest`.
-    pub fn is_over(
+    pub fn finish_or_advance(
         &mut self,
         table: &MemberTable,
         digest: Digest,

@@ -76,6 +76,6 @@ impl<'a> NodeNames<'a> {
     }
 
     fn node_name(self, node: &NodeId) -> Option<&'a NodeName> {
-        self.table.advertisement(node)?.content.name.as_ref()
+        self.table.advertisement(node)?.content.display_name.as_ref()
     }
 }

@@ -199,7 +199,7 @@ impl<'a> LossReports<'a> {
     /// Whether nobody can be asked to rewrite a vault's data with a new scheme, because the vault has ended or its
     /// owner has departed. An owner who has reported the loss of their newest node is expected back.
     #[must_use]
-    pub fn is_left_behind(self, vault: &VaultId) -> bool {
+    pub fn is_vault_orphaned(self, vault: &VaultId) -> bool {
         if self.table.vault_states().has_ended(vault) {
             return true;
         }
@@ -362,11 +362,11 @@ mod tests {
     #[test]
     fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
         let mut table = two_members();
-        assert!(!table.losses().is_left_behind(&vault(BOB)));
+        assert!(!table.losses().is_vault_orphaned(&vault(BOB)));
         table.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Lost { generation: 1 }, 0));
-        assert!(table.losses().is_left_behind(&vault(BOB)));
+        assert!(table.losses().is_vault_orphaned(&vault(BOB)));
         report(&mut table, BOB, 2, LossKind::Lost);
-        assert!(!table.losses().is_left_behind(&vault(BOB)));
+        assert!(!table.losses().is_vault_orphaned(&vault(BOB)));
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl RemovalStatement {
             .u8(kind)
             .u64(generation)
             .u64(issued_ms);
-        Self { cluster: cluster_id, node, reason, bytes: seal(encoder, SignatureContext::Statement, cluster) }
+        Self { cluster: cluster_id, node, reason, bytes: seal(encoder, SignatureContext::RemovalStatement, cluster) }
     }
 
     /// Reads a statement and checks its signature by the cluster key that it names.
@@ -68,7 +68,7 @@ impl RemovalStatement {
             2 => RemovalReason::Evicted,
             _ => return Err(DecodeError::Invalid { field: "verdict", why: "neither lost nor evicted" }),
         };
-        check(bytes, SignatureContext::Statement, cluster.into(), "statement")?;
+        check(bytes, SignatureContext::RemovalStatement, cluster.into(), "statement")?;
         Ok(Self { cluster, node, reason, bytes: Bytes::copy_from_slice(bytes) })
     }
 

@@ -114,7 +114,7 @@ impl Routes<'_> {
     fn addresses_of(self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
         addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
-        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.content.names);
+        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.content.host_names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
@@ -128,7 +128,7 @@ impl Routes<'_> {
         };
         RouteHints {
             addresses: self.peer(node).map(|peer| peer.addresses).unwrap_or_default(),
-            names: content.names.clone(),
+            names: content.host_names.clone(),
             is_behind_nat: content.reachability.is_behind_nat(),
             is_up: is_up(node),
             rendezvous_nodes: self

@@ -47,7 +47,8 @@ fn labels_tell_alike_names_apart() {
     let mut source = empty();
     let mut table = empty();
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
-        let said = crate::records::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
+        let said =
+            crate::records::advertisement::Advertisement { display_name: name.parse().ok(), ..Default::default() };
         source.add_record(record(number, 1));
         source.add_advertisement(said.sign(source.cluster(), 1, &node(number)));
     }
@@ -66,7 +67,8 @@ fn only_a_name_of_one_word_goes_without_quotes() {
     let nameless = NodeId::from(node(9).public()).short();
     let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb", "upꓸ", &nameless];
     for (number, name) in (2..).zip(names) {
-        let said = crate::records::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
+        let said =
+            crate::records::advertisement::Advertisement { display_name: name.parse().ok(), ..Default::default() };
         table.add_record(record(number, 1));
         table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
     }

@@ -74,7 +74,7 @@ impl Arrivals {
 
     /// Like `aged`, but judges only by the wall time, in milliseconds since 1970.
     #[must_use]
-    pub fn aged_at(&self, wall_ms: u64) -> AgedNodes {
+    pub fn aged_by_wall_clock(&self, wall_ms: u64) -> AgedNodes {
         self.aged_where(|first_seen| {
             first_seen.remaining(VETTING_PERIOD, DualTimestamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero()
         })
@@ -132,7 +132,7 @@ impl AgedNodes {
     /// Returns the number of vetted nodes on the ring, if some nodes are unvetted and enough are vetted to do without
     /// them.
     #[must_use]
-    pub fn vetted_nodes(&self, table: &MemberTable) -> Option<usize> {
+    pub fn vetted_count_if_sufficient(&self, table: &MemberTable) -> Option<usize> {
         let ring_nodes = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
         let vetted_count = ring_nodes().filter(|node| self.is_vetted(table, node)).count();
         let has_unvetted_nodes = vetted_count < ring_nodes().count();
@@ -190,7 +190,7 @@ mod tests {
         arrivals.observe(&table, day(10));
         table.merge(&table.delegations().sign_dismissal(&cluster, founder));
         assert_eq!([founder, admitted[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
-        assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_nodes(&table)), [Some(3), None]);
+        assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_count_if_sufficient(&table)), [Some(3), None]);
         table.merge(&MemberTable::sign_confirmation(&cluster, admitted[1]));
         assert_eq!(admitted.map(|node| arrivals.aged(day(11)).is_vetted(&table, &node)), [false, true]);
         assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);

@@ -65,7 +65,7 @@ pub struct Ring {
 /// The number does not depend on other nodes. A join or a change therefore never moves another node's points, and only
 /// the shards that the newcomer should hold move.
 #[must_use]
-pub(crate) fn points_of(capacity: u64) -> u64 {
+pub(crate) fn point_count_for(capacity: u64) -> u64 {
     #[cfg(feature = "testing")]
     let capacity = capacity.saturating_mul(MODEL_SCALE.get());
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
@@ -73,7 +73,7 @@ pub(crate) fn points_of(capacity: u64) -> u64 {
 
 /// Returns the most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
 #[must_use]
-pub fn stripe_target() -> usize {
+pub fn target_stripe_bytes() -> usize {
     #[cfg(feature = "testing")]
     if MODEL_SCALE.get() > 1 {
         return 1 << 19;
@@ -103,7 +103,7 @@ fn digest(entries: &BTreeMap<NodeId, RingEntry>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for (node, entry) in entries {
         let zone = entry.zone.as_bytes();
-        hasher.update(node.as_bytes()).update(&points_of(entry.capacity).to_le_bytes());
+        hasher.update(node.as_bytes()).update(&point_count_for(entry.capacity).to_le_bytes());
         hasher.update(&(zone.len() as u64).to_le_bytes()).update(zone);
     }
     *hasher.finalize().as_bytes()
@@ -160,7 +160,7 @@ impl Ring {
         self.zone_sizes[zone as usize] += 1;
         self.zones.push(zone);
         self.nodes.push(entry.node);
-        self.point_counts.push(points_of(entry.capacity) as u32);
+        self.point_counts.push(point_count_for(entry.capacity) as u32);
     }
 
     /// Adds the points of all nodes. Those of a node that is unchanged since the `old` ring are copied from there.

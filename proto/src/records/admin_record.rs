@@ -25,7 +25,7 @@ const VERSION: u16 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecordedDecision {
     /// Turns the enforcement of shares (each member's limit on storage) on or off. Only the cluster key may sign this.
-    Shares(bool),
+    EnforceShares(bool),
     /// Assigns a vault to a member.
     AssignVault(VaultId, VaultOwner),
     /// Another node has joined to replace this one. The number is the generation of this node's member record; if the
@@ -56,7 +56,7 @@ pub(crate) enum DecisionSubject {
 impl RecordedDecision {
     pub(crate) fn subject(&self) -> DecisionSubject {
         match self {
-            Self::Shares(_) => DecisionSubject::Shares,
+            Self::EnforceShares(_) => DecisionSubject::Shares,
             Self::Scheme(..) => DecisionSubject::Scheme,
             Self::AssignVault(vault, _) => DecisionSubject::Vault(*vault),
             Self::NodeReplaced(node, _) => DecisionSubject::Node(*node),
@@ -82,7 +82,7 @@ impl AdminRecord {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).raw(issuer.cluster().as_bytes()).u64(number);
         match decision {
-            RecordedDecision::Shares(on) => encoder.u8(1).u8((*on).into()),
+            RecordedDecision::EnforceShares(on) => encoder.u8(1).u8((*on).into()),
             RecordedDecision::AssignVault(vault, VaultOwner { zone, node }) => {
                 // An id of zeros stands for no node.
                 let node = node.map_or([0; 32], |node| node.0);
@@ -103,7 +103,7 @@ impl AdminRecord {
         let cluster = decoder.id("cluster")?;
         let number = decoder.u64("number")?;
         let decision = match decoder.u8("kind")? {
-            1 => RecordedDecision::Shares(decoder.u8("switch")? != 0),
+            1 => RecordedDecision::EnforceShares(decoder.u8("switch")? != 0),
             2 => {
                 let vault = decoder.id("vault")?;
                 let node: NodeId = decoder.id("node")?;

@@ -24,7 +24,7 @@ pub use crate::wire::reach::Reachability;
 pub(crate) const ADVERTISEMENT_VERSION: u16 = 1;
 
 /// The most host names that a node may advertise.
-pub const NAMES_LIMIT: usize = 2;
+pub const MAX_HOST_NAMES: usize = 2;
 
 /// The longest host name, in bytes (RFC 1035).
 const MAX_HOST_NAME_LEN: usize = 255;
@@ -55,9 +55,9 @@ pub struct Advertisement {
     /// Whether the node accepts certificates from nodes that may invite, and short invite tokens.
     pub reads_delegations: bool,
     /// The node's host names, each with a port.
-    pub names: Vec<(String, u16)>,
+    pub host_names: Vec<(String, u16)>,
     /// The node's display name.
-    pub name: Option<NodeName>,
+    pub display_name: Option<NodeName>,
 }
 
 /// The part of an advertisement that says which services the node offers, and how it votes.
@@ -66,11 +66,11 @@ pub struct Capabilities {
     /// The node's uptime over the last weeks, from 0 to 100. `None` until the node has measured it.
     pub uptime_percent: Option<u8>,
     /// Whether the node acts as a helper: it encodes stripes and distributes their shards for devices.
-    pub helps: bool,
+    pub is_helper: bool,
     /// Whether the node treats a shard from a helper like one from the device.
-    pub takes_help: bool,
+    pub accepts_helper_shards: bool,
     /// Whether the node enforces a vault's deletion grace period.
-    pub delays: bool,
+    pub enforces_grace_period: bool,
     /// Whether the node serves *gifts*, files that one vault shares with another, to their recipients.
     pub serves_gifts: bool,
     /// Whether the node's owner has switched the DHT on.
@@ -117,9 +117,9 @@ impl Advertisement {
         for (is_set, flag) in [
             (self.relays, FLAG_RELAYS),
             (self.reads_delegations, FLAG_READS_DELEGATIONS),
-            (capabilities.helps, FLAG_IS_HELPER),
-            (capabilities.takes_help, FLAG_ACCEPTS_HELPER_SHARDS),
-            (capabilities.delays, FLAG_ENFORCES_GRACE_PERIOD),
+            (capabilities.is_helper, FLAG_IS_HELPER),
+            (capabilities.accepts_helper_shards, FLAG_ACCEPTS_HELPER_SHARDS),
+            (capabilities.enforces_grace_period, FLAG_ENFORCES_GRACE_PERIOD),
             (capabilities.serves_gifts, FLAG_SERVES_GIFTS),
             (capabilities.uses_dht, FLAG_USES_DHT),
         ] {
@@ -127,8 +127,8 @@ impl Advertisement {
                 flags |= flag;
             }
         }
-        encoder.u8(self.reachability as u8).u8(flags).varint(self.names.len() as u64);
-        for (name, port) in &self.names {
+        encoder.u8(self.reachability as u8).u8(flags).varint(self.host_names.len() as u64);
+        for (name, port) in &self.host_names {
             encoder.bytes(name.as_bytes()).u16(*port);
         }
 
@@ -137,8 +137,8 @@ impl Advertisement {
             None if capabilities.vote.is_some() => Some(UPTIME_UNKNOWN),
             percent => percent,
         };
-        if self.name.is_some() || uptime.is_some() {
-            encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
+        if self.display_name.is_some() || uptime.is_some() {
+            encoder.bytes(self.display_name.as_ref().map_or("", NodeName::as_str).as_bytes());
         }
         if let Some(percent) = uptime {
             encoder.u8(percent);
@@ -173,21 +173,21 @@ impl SignedAdvertisement {
         let flags = decoder.u8("flags")?;
         let relays = flags & FLAG_RELAYS != 0;
         let reads_delegations = flags & FLAG_READS_DELEGATIONS != 0;
-        let names = (0..decoder.count("names", NAMES_LIMIT)?)
+        let host_names = (0..decoder.count("names", MAX_HOST_NAMES)?)
             .map(|_| Ok((decoder.text("name", MAX_HOST_NAME_LEN)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;
         // An invalid name is ignored, and the rest is kept. Versions differ in which characters they accept, but their
         // member tables must still agree.
-        let name = decoder.text("name", MAX_LEN).ok().and_then(|name| NodeName::new(name).ok());
+        let display_name = decoder.text("name", MAX_LEN).ok().and_then(|display_name| NodeName::new(display_name).ok());
         let uptime_percent = decoder.u8("uptime").ok().filter(|percent| *percent <= 100);
         check(bytes, SignatureContext::Advertisement, node.into(), "whereabouts")?;
         Ok(Self {
-            content: Advertisement { reachability, relays, reads_delegations, names, name },
+            content: Advertisement { reachability, relays, reads_delegations, host_names, display_name },
             capabilities: Capabilities {
                 uptime_percent,
-                helps: flags & FLAG_IS_HELPER != 0,
-                takes_help: flags & FLAG_ACCEPTS_HELPER_SHARDS != 0,
-                delays: flags & FLAG_ENFORCES_GRACE_PERIOD != 0,
+                is_helper: flags & FLAG_IS_HELPER != 0,
+                accepts_helper_shards: flags & FLAG_ACCEPTS_HELPER_SHARDS != 0,
+                enforces_grace_period: flags & FLAG_ENFORCES_GRACE_PERIOD != 0,
                 serves_gifts: flags & FLAG_SERVES_GIFTS != 0,
                 uses_dht: flags & FLAG_USES_DHT != 0,
                 vote: SchemeVote::decode(&mut decoder),
@@ -272,8 +272,8 @@ mod tests {
             reachability: Reachability::Punched,
             relays: true,
             reads_delegations: true,
-            names: vec![("nas".into(), 0x1234)],
-            name: "pi".parse().ok(),
+            host_names: vec![("nas".into(), 0x1234)],
+            display_name: "pi".parse().ok(),
         };
         let signed = said.sign(ClusterId([1; 32]), 7, &key);
         let tail = [3, 3, 1, 3, b'n', b'a', b's', 0x34, 0x12, 2, b'p', b'i'];

@@ -43,7 +43,7 @@ impl VaultEnding {
             .u64(number)
             .u8(if ends { 1 } else { 2 })
             .u64(issued_ms);
-        let bytes = seal(encoder, SignatureContext::Ending, cluster);
+        let bytes = seal(encoder, SignatureContext::VaultEnding, cluster);
         Self { cluster: cluster_id, vault, number, ends, issued_ms, bytes }
     }
 
@@ -61,7 +61,7 @@ impl VaultEnding {
         };
         let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
-        check(bytes, SignatureContext::Ending, cluster.into(), "ending")?;
+        check(bytes, SignatureContext::VaultEnding, cluster.into(), "ending")?;
         Ok(Self { cluster, vault, number, ends, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::promise::RankPromise;
+pub use self::promise::PrepareRequest;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::VaultId;
 use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
@@ -26,7 +26,7 @@ use crate::signed::{check, seal};
 pub(crate) const VAULT_POLICY_VERSION: u16 = 1;
 
 /// The deletion grace period of a vault whose owner has chosen none: 30 days.
-pub const DEFAULT_DELAY: Duration = Duration::from_secs(30 * 86_400);
+pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
 /// Longest [`PolicyTerms::keys`], in bytes: enough for some hundred devices.
 pub(crate) const KEYS_LIMIT: usize = 128 << 10;
@@ -39,7 +39,7 @@ pub struct PolicyTerms {
     /// The epoch of the keys for new data, from 1.
     pub epoch: u16,
     /// The deletion grace period: how long live sets must have omitted a stripe before it is deleted. Whole seconds.
-    pub delay: Duration,
+    pub grace_period: Duration,
     /// Live sets up to this number take effect without the grace period.
     pub exempt_up_to: u64,
     /// The devices, and the epoch's key for each. Nodes cannot read it.
@@ -58,7 +58,7 @@ impl PolicyTerms {
     /// Returns the lowest policy number that allows the live set with this number. A vault's first policy starts above
     /// it.
     #[must_use]
-    pub fn number_for(live_set: u64) -> u32 {
+    pub fn policy_number_of_live_set(live_set: u64) -> u32 {
         (live_set >> 32) as u32
     }
 
@@ -70,7 +70,7 @@ impl PolicyTerms {
             .raw(VaultId::from(vault.public()).as_bytes())
             .u32(self.number)
             .u16(self.epoch);
-        encoder.u64(self.delay.as_secs()).u64(self.exempt_up_to).bytes(&self.keys);
+        encoder.u64(self.grace_period.as_secs()).u64(self.exempt_up_to).bytes(&self.keys);
         VaultPolicy::decode(&seal(encoder, SignatureContext::VaultPolicy, vault))
     }
 }
@@ -83,7 +83,7 @@ impl VaultPolicy {
         let vault: VaultId = decoder.id("vault")?;
         let number = decoder.u32("number")?;
         let epoch = decoder.u16("epoch")?;
-        let delay = Duration::from_secs(decoder.u64("delay")?);
+        let grace_period = Duration::from_secs(decoder.u64("delay")?);
         let exempt_up_to = decoder.u64("freed")?;
         let keys = Bytes::copy_from_slice(decoder.bytes("keys", KEYS_LIMIT)?);
         decoder.raw("signature", SIGNATURE_LEN)?;
@@ -94,7 +94,7 @@ impl VaultPolicy {
         check(bytes, SignatureContext::VaultPolicy, vault.into(), "charter")?;
         Ok(Self {
             vault,
-            terms: PolicyTerms { number, epoch, delay, exempt_up_to, keys },
+            terms: PolicyTerms { number, epoch, grace_period, exempt_up_to, keys },
             bytes: Bytes::copy_from_slice(bytes),
         })
     }
@@ -140,7 +140,8 @@ mod tests {
     use crate::wire;
 
     fn vault_policy(number: u32, epoch: u16, exempt_up_to: u64) -> VaultPolicy {
-        let terms = PolicyTerms { number, epoch, delay: DEFAULT_DELAY, exempt_up_to, keys: "keys".into() };
+        let terms =
+            PolicyTerms { number, epoch, grace_period: DEFAULT_GRACE_PERIOD, exempt_up_to, keys: "keys".into() };
         terms.sign(&SecretKey::from_seed(&[1; 32])).unwrap()
     }
 

@@ -113,7 +113,7 @@ impl Replica {
     /// left, are lost or were evicted, but not for unknown ones. `silent_count` counts the other live members of the
     /// ring that gave no answer.
     #[must_use]
-    pub fn settling(
+    pub fn settle_progress(
         &self,
         me: NodeId,
         answers: &BTreeMap<NodeId, ReplicaAnswer>,

@@ -49,15 +49,15 @@ fn an_entrant_needs_a_quorum_of_the_new_and_of_the_old_list() {
     let mut answers = BTreeMap::new();
     // Itself and one more: two of the three that either list needs.
     answers.insert(node(1), answer(&new, true, &[]));
-    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Missing { .. }));
+    assert!(matches!(replica.settle_progress(node(6), &answers, |_| false, 9), SettleProgress::Missing { .. }));
     // Three of the new one, itself included, but only two of the old one.
     answers.insert(node(2), answer(&new, true, &[]));
     assert_eq!(
-        replica.settling(node(6), &answers, |_| false, 9),
+        replica.settle_progress(node(6), &answers, |_| false, 9),
         SettleProgress::Missing { list: old.clone(), heard: 2 }
     );
     answers.insert(node(3), answer(&new, true, &[]));
-    assert_eq!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Done);
+    assert_eq!(replica.settle_progress(node(6), &answers, |_| false, 9), SettleProgress::Done);
 }
 
 #[test]
@@ -66,7 +66,10 @@ fn answers_under_another_list_do_not_count() {
     let new = list([1, 2, 3, 4, 6]);
     let replica = entrant(&new, &old);
     let answers = (1..=4).map(|number| (node(number), answer(&old, true, &[]))).collect();
-    assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), SettleProgress::Missing { heard: 0 | 1, .. }));
+    assert!(matches!(
+        replica.settle_progress(node(6), &answers, |_| false, 9),
+        SettleProgress::Missing { heard: 0 | 1, .. }
+    ));
 }
 
 #[test]
@@ -74,18 +77,18 @@ fn a_replica_from_an_older_copy_hears_all_with_whom_it_may_have_agreed_alone() {
     let all = list(1..=3);
     let mut replica = entrant(&all, &list([]));
     let one = BTreeMap::from([(node(2), answer(&all, true, &[]))]);
-    assert_eq!(replica.settling(node(1), &one, |_| false, 1), SettleProgress::Done);
+    assert_eq!(replica.settle_progress(node(1), &one, |_| false, 1), SettleProgress::Done);
     assert!(replica.settle(&all, false));
     replica.mark_forgotten(node(1));
     assert!(!replica.settled() && replica.forgotten());
     assert_eq!(replica.past(), [list([2, 3])], "so also those see it that do not know what it is to forget");
     assert_eq!(Replica::decode(&replica.encode()), Ok(replica.clone()));
-    assert!(matches!(replica.settling(node(1), &one, |_| false, 1), SettleProgress::Missing { .. }));
+    assert!(matches!(replica.settle_progress(node(1), &one, |_| false, 1), SettleProgress::Missing { .. }));
     let mut both: BTreeMap<NodeId, ReplicaAnswer> = [2, 3].map(|number| (node(number), answer(&all, true, &[]))).into();
-    assert_eq!(replica.settling(node(1), &both, |_| false, 0), SettleProgress::Done);
+    assert_eq!(replica.settle_progress(node(1), &both, |_| false, 0), SettleProgress::Done);
     // If two of three have forgotten, a head that they acknowledged may be lost.
     both.insert(node(2), ReplicaAnswer { forgotten: true, ..answer(&all, false, &[list([1, 3])]) });
-    assert_eq!(replica.settling(node(1), &both, |_| false, 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(1), &both, |_| false, 0), SettleProgress::Behind);
     assert!(replica.settle(&all, false) && !replica.forgotten());
 }
 
@@ -100,14 +103,14 @@ fn what_a_forgetful_replica_says_counts_for_nobody() {
         BTreeMap::from([(node(1), first), (node(3), answer(&new, true, &[]))])
     };
     let settling =
-        |forgotten, gone: bool| replica.settling(node(4), &answers(forgotten), |id| gone && *id == node(2), 0);
+        |forgotten, gone: bool| replica.settle_progress(node(4), &answers(forgotten), |id| gone && *id == node(2), 0);
     assert_eq!(settling(false, false), SettleProgress::Done);
     assert_eq!(settling(true, false), SettleProgress::Missing { list: old.clone(), heard: 2 });
     // Once the other is gone for good, the last one knows: it has settled since.
     assert_eq!(settling(true, true), SettleProgress::Done);
     let mut alone = answers(true);
     alone.insert(node(3), answer(&new, false, std::slice::from_ref(&old)));
-    assert_eq!(replica.settling(node(4), &alone, |id| *id == node(2), 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(4), &alone, |id| *id == node(2), 0), SettleProgress::Behind);
 }
 
 #[test]
@@ -120,10 +123,10 @@ fn the_past_of_unsettled_replicas_must_be_heard_too() {
         range.map(|number| (node(number), answer(&new, false, std::slice::from_ref(&old)))).collect()
     };
     assert_eq!(
-        replica.settling(node(15), &newcomers(6..=14), |_| false, 9),
+        replica.settle_progress(node(15), &newcomers(6..=14), |_| false, 9),
         SettleProgress::Missing { list: old.clone(), heard: 0 }
     );
-    assert_eq!(replica.settling(node(15), &newcomers(3..=14), |_| false, 9), SettleProgress::Done);
+    assert_eq!(replica.settle_progress(node(15), &newcomers(3..=14), |_| false, 9), SettleProgress::Done);
 }
 
 #[test]
@@ -143,8 +146,9 @@ fn a_list_that_one_replica_names_holds_back_only_until_all_were_heard() {
         for liar in 1..=2 {
             answers.insert(node(liar), answer(&now, false, std::slice::from_ref(&foreign)));
         }
-        let settling =
-            |answers: &BTreeMap<NodeId, ReplicaAnswer>, unheard| replica.settling(node(15), answers, gone, unheard);
+        let settling = |answers: &BTreeMap<NodeId, ReplicaAnswer>, unheard| {
+            replica.settle_progress(node(15), answers, gone, unheard)
+        };
         assert!(matches!(settling(&answers, 3), SettleProgress::Missing { heard: 0, .. }));
         assert_eq!(settling(&answers, 2), SettleProgress::Done);
         assert_eq!(settling(&answers, 0), SettleProgress::Done);
@@ -183,7 +187,7 @@ proptest! {
             answers.insert(node(number), ReplicaAnswer { loss: *loss, ..answer(&now, *settled, &past) });
         }
         let is_gone = |id: &NodeId| gone.contains(&id.0[0]);
-        prop_assert_eq!(replica.settling(node(15), &answers, is_gone, silent), SettleProgress::Done);
+        prop_assert_eq!(replica.settle_progress(node(15), &answers, is_gone, silent), SettleProgress::Done);
     }
 }
 
@@ -245,9 +249,12 @@ fn a_quorum_gone_for_good_is_said_and_only_after_all_were_heard() {
     let unsettled = |past| answer(&new, false, &[past]);
     let answers = BTreeMap::from([(node(3), unsettled(old.clone())), (node(4), unsettled(list([3, 5])))]);
     let gone = |id: &NodeId| *id == node(1) || *id == node(2);
-    assert!(matches!(replica.settling(node(5), &answers, gone, 9), SettleProgress::Missing { heard: 1, .. }));
-    assert!(matches!(replica.settling(node(5), &answers, |_| false, 0), SettleProgress::Missing { heard: 1, .. }));
-    assert_eq!(replica.settling(node(5), &answers, gone, 0), SettleProgress::Behind);
+    assert!(matches!(replica.settle_progress(node(5), &answers, gone, 9), SettleProgress::Missing { heard: 1, .. }));
+    assert!(matches!(
+        replica.settle_progress(node(5), &answers, |_| false, 0),
+        SettleProgress::Missing { heard: 1, .. }
+    ));
+    assert_eq!(replica.settle_progress(node(5), &answers, gone, 0), SettleProgress::Behind);
 }
 
 /// Four nodes: one is away for a month, while two leave in good order and are replaced.
@@ -261,9 +268,9 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
     slept.switch_list(&new, None);
     let gone = |id: &NodeId| *id == node(2) || *id == node(3);
     let answers = |settled| [1, 5, 6].map(|number| (node(number), answer(&new, settled, &[]))).into();
-    assert_eq!(slept.settling(node(4), &answers(true), gone, 0), SettleProgress::Done);
+    assert_eq!(slept.settle_progress(node(4), &answers(true), gone, 0), SettleProgress::Done);
     // The same holds if a power failure unsettles all replicas: those that had settled have no past lists.
-    assert_eq!(slept.settling(node(4), &answers(false), gone, 0), SettleProgress::Done);
+    assert_eq!(slept.settle_progress(node(4), &answers(false), gone, 0), SettleProgress::Done);
     let mut restarted = entrant(&new, &old);
     restarted.settle(&new, false);
     restarted.unsettle();
@@ -271,7 +278,7 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
         (node(4), answer(&new, false, std::slice::from_ref(&old))),
         (node(5), answer(&new, false, std::slice::from_ref(&old))),
     ]);
-    assert_eq!(restarted.settling(node(1), &named, gone, 0), SettleProgress::Done);
+    assert_eq!(restarted.settle_progress(node(1), &named, gone, 0), SettleProgress::Done);
 }
 
 #[test]
@@ -287,12 +294,12 @@ fn a_replica_is_behind_if_more_than_f_others_are() {
         for number in 0..liars {
             answers.insert(node(2 + number), behind(&new));
         }
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
+        assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
         answers.insert(node(2 + liars), behind(&new));
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Behind, "{replicas}");
+        assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Behind, "{replicas}");
         // Unless this replica knows that the loss was accepted.
         replica.write(accepting(1, 1)).unwrap();
-        assert_eq!(replica.settling(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
+        assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
     }
 }
 
@@ -365,11 +372,11 @@ fn merged_lists_are_heard_whole_or_through_a_replica_that_has_settled() {
     replica.switch_list(&now, None);
     assert_eq!(replica.past().len(), PAST_LIMIT);
     let answers = |past: &[ReplicaList]| (4..=7).map(|number| (node(number), answer(&now, false, past))).collect();
-    let settling = |answers| replica.settling(node(3), &answers, |_| false, 0);
+    let settling = |answers| replica.settle_progress(node(3), &answers, |_| false, 0);
     assert!(matches!(settling(answers(replica.past())), SettleProgress::Missing { heard: 5, .. }));
     assert_eq!(settling(answers(&[])), SettleProgress::Done);
     let is_gone = |id: &NodeId| !(3..=7).contains(&id.0[0]);
-    assert_eq!(replica.settling(node(3), &answers(replica.past()), is_gone, 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(3), &answers(replica.past()), is_gone, 0), SettleProgress::Behind);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::member::{MemberRecord, RemovalReason, RemovalStatement, SignedRecord}
 use crate::placement::ring::{Ring, RingEntry, positions};
 use crate::records::loss_vote::LossVote;
 use crate::records::vault_ending::VaultEnding;
-use crate::records::vault_policy::{DEFAULT_DELAY, PolicyTerms};
+use crate::records::vault_policy::{DEFAULT_GRACE_PERIOD, PolicyTerms};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
 
 const FORMAT: &str = include_str!("../../FORMAT.md");
@@ -106,9 +106,10 @@ fn membership_and_heads() {
     let vote = LossVote::cast(key(1).public().into(), NodeId([2; 32]), 7, &key(2), 6);
     assert_vector("vote", vote.as_bytes());
     assert_vector("ending", VaultEnding::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
-    let terms = PolicyTerms { number: 3, epoch: 2, delay: DEFAULT_DELAY, exempt_up_to: 7, keys: "keys".into() };
+    let terms =
+        PolicyTerms { number: 3, epoch: 2, grace_period: DEFAULT_GRACE_PERIOD, exempt_up_to: 7, keys: "keys".into() };
     assert_vector("vault policy", terms.sign(&key(1)).unwrap().as_bytes());
-    assert_vector("promise", &terms.promise(&key(1)).bytes);
+    assert_vector("promise", &terms.sign_prepare(&key(1)).bytes);
     assert_vector("head", head().bytes());
     assert_vector("live set", &LiveSet::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
     let token = InviteToken {

@@ -34,13 +34,13 @@ pub(super) struct ClusterFacts<'a> {
     pub(crate) members: Vec<MemberSummary>,
     pub(crate) stripes: StripeTotals,
     /// Whether more than half of the ring has answered.
-    pub(crate) majority: bool,
+    pub(crate) has_majority: bool,
     /// The members that have not answered.
     pub(crate) away: Vec<NodeId>,
     /// The nodes whose shards repair is rebuilding.
-    pub(crate) replaced: BTreeSet<NodeId>,
+    pub(crate) being_rebuilt: BTreeSet<NodeId>,
     /// Why repair cannot continue without a person's help.
-    pub(crate) stuck: Option<Reason>,
+    pub(crate) stuck_reason: Option<Reason>,
     /// Which nodes are publicly reachable.
     pub(crate) entry_points: EntryPoints,
     /// The milliseconds since any node last had a complete count.
@@ -72,12 +72,12 @@ impl<'a> ClusterFacts<'a> {
         let stripes = StripeTotals::sum(table, &replies, min_stripe_width);
         let away: Vec<NodeId> =
             members.iter().filter(|member| member.state == MemberState::Away).map(|member| member.id).collect();
-        let replaced = nodes_being_rebuilt(table, &replies);
+        let being_rebuilt = nodes_being_rebuilt(table, &replies);
         let ring_nodes = || table.members().filter(|record| !record.leaving);
         let answering_count = ring_nodes().filter(|record| replies.contains_key(&record.node())).count();
         Self {
-            stuck: reason_repair_is_stuck(&stripes, &away, &replaced),
-            majority: 2 * answering_count > ring_nodes().count(),
+            stuck_reason: reason_repair_is_stuck(&stripes, &away, &being_rebuilt),
+            has_majority: 2 * answering_count > ring_nodes().count(),
             entry_points: EntryPoints::of(table, &replies),
             complete_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,
@@ -86,19 +86,19 @@ impl<'a> ClusterFacts<'a> {
             members,
             stripes,
             away,
-            replaced,
+            being_rebuilt,
             min_stripe_width,
         }
     }
 
     /// Whether the weakest data tolerates no failure, or only one while repair is stuck.
     pub(super) fn is_at_risk(&self, findings: &Findings) -> bool {
-        let highest_risky_spare = if self.stuck.is_some() { 1 } else { 0 };
+        let highest_risky_spare = if self.stuck_reason.is_some() { 1 } else { 0 };
         findings.spare.is_some_and(|spare| spare <= highest_risky_spare)
     }
 
     /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
-    pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
+    pub(super) fn findings_by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Include the nodes that are lost only by votes, because nobody has checked what they held.
         let known_node = |id: NodeId| (id_prefix(&id.0), KnownNode { id, status: self.replies.get(&id).copied() });
         let nodes = self.table.members_ignoring_votes().map(known_node).collect();
@@ -134,7 +134,7 @@ impl<'a> ClusterFacts<'a> {
         let half_of_replicas = replica_count.div_ceil(2).max(1);
         let answering_count = counts.iter().filter(|replica| !replica.status.leaving).count();
         // A replica that `lags` may have missed commits.
-        let has_caught_up = self.majority || counts.iter().any(|replica| !replica.count.lags);
+        let has_caught_up = self.has_majority || counts.iter().any(|replica| !replica.count.lags);
 
         let rate = |ReplicaCount { status, count, vault_count }| RatedCount {
             evaluation: spare::evaluate(self.table, nodes, status, count, vault, vault_count),
@@ -144,10 +144,10 @@ impl<'a> ClusterFacts<'a> {
         let rated_counts = Vec::from_iter(counts.into_iter().map(rate));
         let complete_count = rated_counts.iter().filter(|rated| rated.is_complete).count();
         let is_any_exact = rated_counts.iter().any(|rated| rated.evaluation.is_exact);
-        let mut findings = Findings::worst_of_same(select_relevant(rated_counts, half_of_replicas));
+        let mut findings = Findings::worst_of_same_data(select_relevant(rated_counts, half_of_replicas));
 
         // While no quorum answers, nothing new can be committed through these nodes, so one complete count is enough.
-        let lacks_quorum = answering_count < half_of_replicas || !self.majority;
+        let lacks_quorum = answering_count < half_of_replicas || !self.has_majority;
         if complete_count >= half_of_replicas || (complete_count > 0 && lacks_quorum) {
             return findings;
         }
@@ -163,7 +163,7 @@ impl<'a> ClusterFacts<'a> {
             // Without an exact count, the answering nodes may hold unlisted shards too. If a whole stripe could be
             // unlisted, the verdict waits for the counts to catch up.
             let uncounted_nodes = silent_nodes.len() + if is_any_exact { 0 } else { self.replies.len() };
-            findings.is_counting |= uncounted_nodes >= self.min_stripe_width.min(nodes.len());
+            findings.is_count_pending |= uncounted_nodes >= self.min_stripe_width.min(nodes.len());
         }
         findings
     }
@@ -188,7 +188,7 @@ fn select_relevant(mut counts: Vec<RatedCount>, half_of_replicas: usize) -> Vec<
     // Go from the best count to the worst.
     counts.sort_by_key(|count| {
         let findings = &count.evaluation.findings;
-        (findings.is_counting, Reverse(findings.spare.unwrap_or(i64::MAX)))
+        (findings.is_count_pending, Reverse(findings.spare.unwrap_or(i64::MAX)))
     });
     let mut better_complete_count = 0;
     let mut relevant = Vec::new();
@@ -204,7 +204,7 @@ fn select_relevant(mut counts: Vec<RatedCount>, half_of_replicas: usize) -> Vec<
 
 /// Returns the fewest shards of any stripe that the nodes or the caller know, or else those of the default scheme.
 fn min_stripe_width(table: &MemberTable, replies: &Replies<'_>, known_min_width: Option<usize>) -> usize {
-    // A reply's `margin` is the node's summary of the stripes that it holds.
+    // A reply's `margin` is the node's summary of the stripes of the vaults that it tracks.
     let reported_widths = replies.values().filter_map(|status| status.margin.as_ref()?.narrowest);
     let min_width = reported_widths.map(|width| width as usize).chain(known_min_width).min();
     let default_width = || default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n();

@@ -31,13 +31,13 @@ pub(super) struct Findings {
     pub(crate) weakest: DataAmount,
     /// The data that cannot be read now.
     pub(crate) unreadable: Option<DataAmount>,
-    /// At least `needed` of the `awaited` nodes must return before everything can be read.
-    pub(crate) needed: u32,
+    /// At least `nodes_needed` of the `awaited` nodes must return before everything can be read.
+    pub(crate) nodes_needed: u32,
     pub(crate) awaited: BTreeSet<NodeId>,
     /// Absent nodes that may be the only holders of stripes that no count lists.
     pub(crate) possible_sole_holders: BTreeSet<NodeId>,
     /// Whether some stripes have not been counted yet, but will be in a moment.
-    pub(crate) is_counting: bool,
+    pub(crate) is_count_pending: bool,
     /// Whether the real amounts may be larger.
     pub(crate) is_understated: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
@@ -58,7 +58,7 @@ impl Findings {
         }
     }
 
-    /// Adds data that cannot be read until `needed` of the `awaited` nodes are back.
+    /// Adds data that cannot be read until `nodes_needed` of the `awaited` nodes are back.
     pub(super) fn add_unreadable(
         &mut self,
         amount: &DataAmount,
@@ -66,7 +66,7 @@ impl Findings {
         awaited: impl IntoIterator<Item = NodeId>,
     ) {
         self.unreadable.get_or_insert_default().add(amount);
-        self.needed = self.needed.max(needed);
+        self.nodes_needed = self.nodes_needed.max(needed);
         self.awaited.extend(awaited);
     }
 
@@ -78,19 +78,19 @@ impl Findings {
                 worst.add_readable(spare, &findings.weakest);
             }
             if let Some(amount) = &findings.unreadable {
-                worst.add_unreadable(amount, findings.needed, findings.awaited);
+                worst.add_unreadable(amount, findings.nodes_needed, findings.awaited);
             }
             worst.possible_sole_holders.extend(findings.possible_sole_holders);
             worst.critical_zones.extend(findings.critical_zones);
             worst.without_quorum.extend(findings.without_quorum);
-            worst.is_counting |= findings.is_counting;
+            worst.is_count_pending |= findings.is_count_pending;
             worst.is_understated |= findings.is_understated;
         }
         worst
     }
 
     /// Combines findings on the same data. Each amount is the largest one found, not the sum.
-    pub(super) fn worst_of_same(all: Vec<Self>) -> Self {
+    pub(super) fn worst_of_same_data(all: Vec<Self>) -> Self {
         let most = |bytes: &dyn Fn(&Self) -> Option<u64>| all.iter().filter_map(bytes).max().unwrap_or(0);
         let fewest = all.iter().filter_map(|findings| findings.spare).min();
         let weakest = most(&|findings| (findings.spare == fewest).then_some(findings.weakest.bytes));

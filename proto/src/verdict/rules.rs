@@ -4,7 +4,7 @@
 //! stripe. `spare` is the number of further node failures that this data tolerates. A node is *silent* or *away* if it
 //! has not answered, and an *entry point* if it is publicly reachable.
 //!
-//! `wording` has the rules in order of priority, as in README.md. Repair is *stuck* if it needs a person's help. Most
+//! `decide` has the rules in order of priority, as in README.md. Repair is *stuck* if it needs a person's help. Most
 //! advice has two versions: one for the terminal, which names commands, and one for the web UI, which avoids technical
 //! terms.
 
@@ -45,12 +45,12 @@ pub(super) enum ReadingPlace {
     /// The dashboard, which shows the terminal's sentences as a headline. Names of one word have no quotes there.
     Dashboard,
     /// A member's web UI. Its text names no commands, ids, zones or vaults.
-    MemberPage,
+    WebUi,
 }
 
 impl Audience {
     fn is_web_ui(self) -> bool {
-        self.place == ReadingPlace::MemberPage
+        self.place == ReadingPlace::WebUi
     }
 }
 
@@ -64,11 +64,11 @@ struct SentenceBuilder<'a> {
 
 /// Returns the verdict for the cluster's operator.
 pub(super) fn verdict(cluster: &ClusterFacts<'_>, findings: &Findings) -> Verdict {
-    wording(cluster, findings, Audience { is_vault_owner: false, place: ReadingPlace::Terminal }).into()
+    decide(cluster, findings, Audience { is_vault_owner: false, place: ReadingPlace::Terminal }).into()
 }
 
 /// Applies the first rule that matches the findings.
-pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, audience: Audience) -> VerdictText {
+pub(super) fn decide(cluster: &ClusterFacts<'_>, findings: &Findings, audience: Audience) -> VerdictText {
     let builder = SentenceBuilder { cluster, findings, stripes: &cluster.stripes, audience };
     if let Some(amount) = &findings.unreadable {
         return builder.verdict_unreadable(amount);
@@ -79,7 +79,7 @@ pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, audience:
     if findings.spare == Some(0) {
         return builder.verdict_at_risk(0);
     }
-    if findings.is_counting {
+    if findings.is_count_pending {
         return VerdictText::pending("the machines are still counting what they hold", builder.advise_asking_again());
     }
     if findings.spare == Some(1) && cluster.is_at_risk(findings) {
@@ -127,7 +127,7 @@ impl SentenceBuilder<'_> {
         }
         // An unfinished count normally gives a *pending* verdict, for which commands exit with code 0. Here the result
         // is already certain to be Careful or worse, so it is a plain Unknown.
-        if findings.spare == Some(0) && findings.is_counting {
+        if findings.spare == Some(0) && findings.is_count_pending {
             return unknown(
                 "machines have just found each other, and some data may be unreadable",
                 self.advise_asking_again(),
@@ -145,7 +145,7 @@ impl SentenceBuilder<'_> {
         if self.has_no_entry_point() {
             return careful(&self.describe_no_entry_point(), self.advise_opening_port(), spare);
         }
-        if !self.cluster.majority {
+        if !self.cluster.has_majority {
             return careful(
                 &format!("{}, so backups may fail", self.describe_reachable_count()),
                 self.advise_bringing_back(),
@@ -178,7 +178,7 @@ impl SentenceBuilder<'_> {
     fn verdict_unreadable(&self, amount: &DataAmount) -> VerdictText {
         let findings = self.findings;
         // At least `needed` of the `awaited` nodes must return.
-        let needed = self.findings.needed as usize;
+        let needed = self.findings.nodes_needed as usize;
         let awaited = &findings.awaited;
         let names = self.list_nodes(awaited);
         let verb = if needed == 1 { "is" } else { "are" };
@@ -223,7 +223,7 @@ impl SentenceBuilder<'_> {
             self.describe_absent_nodes().map(|absent_nodes| format!(" {absent_nodes}.")).unwrap_or_default();
         let other_problem = if self.has_no_entry_point() {
             format!(" Also, {NO_ENTRY_POINT}.")
-        } else if self.cluster.majority && !self.findings.without_quorum.is_empty() {
+        } else if self.cluster.has_majority && !self.findings.without_quorum.is_empty() {
             format!(" Also, {}.", self.describe_missing_quorum())
         } else {
             String::new()
@@ -241,14 +241,14 @@ impl SentenceBuilder<'_> {
     fn advise_more_redundancy(&self) -> VerdictAdvice {
         const WEB_UI_ADVICE: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
-        match (self.cluster.stuck, self.describe_repair()) {
+        match (self.cluster.stuck_reason, self.describe_repair()) {
             _ if self.has_no_entry_point() => self.advise_opening_port(),
             (Some(reason), _) => self.advise_on_stuck_repair(reason),
             (None, Some(repair)) => {
                 VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
             }
             (None, None) if !self.cluster.away.is_empty() => self.advise_bringing_back(),
-            (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
+            (None, None) if self.stripes.queued > 0 || !self.cluster.being_rebuilt.is_empty() => {
                 VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
             }
             (None, None) if self.stripes.members == 1 => self
@@ -271,7 +271,7 @@ impl SentenceBuilder<'_> {
 
     /// Returns the Yes for data that tolerates `spare` more failures.
     fn verdict_safe(&self, spare: i64) -> VerdictText {
-        let repair = match (self.cluster.stuck, self.describe_repair()) {
+        let repair = match (self.cluster.stuck_reason, self.describe_repair()) {
             // Repair has no work: a node has left, and each remaining node already has a shard of the stripe.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
             (Some(_), _) => Some("but repair cannot go on".into()),
@@ -287,7 +287,7 @@ impl SentenceBuilder<'_> {
         };
         let advice = self
             .cluster
-            .stuck
+            .stuck_reason
             .map(|reason| self.advise_on_stuck_repair(reason))
             .or_else(|| self.warn_of_single_entry_point());
         let wording =
@@ -423,7 +423,7 @@ impl SentenceBuilder<'_> {
 
     /// Describes the running repair, if there is one.
     fn describe_repair(&self) -> Option<String> {
-        let replaced = &self.cluster.replaced;
+        let replaced = &self.cluster.being_rebuilt;
         let what = match replaced.len() {
             0 => "is missing".into(),
             1 => format!("was on the disk of {}", self.list_nodes(replaced)),
@@ -445,7 +445,7 @@ impl SentenceBuilder<'_> {
 
     /// Returns a warning that few nodes can be reached from here, or an empty text if that does not limit the verdict.
     fn describe_limited_view(&self) -> String {
-        match (self.cluster.majority, self.findings.possible_sole_holders.is_empty()) {
+        match (self.cluster.has_majority, self.findings.possible_sole_holders.is_empty()) {
             (true, true) => String::new(),
             (false, true) => format!(" From here, {}.", self.describe_reachable_count()),
             (_, false) => format!(" From here, {}, and more data may be affected.", self.describe_reachable_count()),
@@ -496,7 +496,7 @@ impl SentenceBuilder<'_> {
     fn list_nodes<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let table = self.cluster.table;
         let labels = match self.audience.place {
-            ReadingPlace::MemberPage => {
+            ReadingPlace::WebUi => {
                 return join_names(nodes.into_iter().map(|node| table.names().plain_label(node)).collect());
             }
             ReadingPlace::Dashboard => &table.names().word_labels(),

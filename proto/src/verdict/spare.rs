@@ -155,7 +155,7 @@ pub(super) fn evaluate(
             findings.add_unreadable(&amount, missing_shards, sources.nodes_needed_back(set, -most));
         } else if may_be_safe_or_at_risk && is_count_pending {
             // The next count will decide, so do not raise an alarm on the lower bound.
-            findings.is_counting = true;
+            findings.is_count_pending = true;
         } else {
             findings.add_readable(least, &amount);
         }

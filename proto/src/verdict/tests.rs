@@ -155,9 +155,9 @@ fn set(status: &mut StatusReply) -> &mut HolderSet {
 #[track_caller]
 /// A member gets the same answer in both front ends, and on the page no command, id or word of an operator.
 fn is_plain_on_the_page(world: &World) {
-    let MemberVerdict { at_terminal, on_page } = MemberVerdict::of(&world.table, world.reports(), None, VAULT);
-    assert_eq!((on_page.answer, on_page.advice.is_some()), (at_terminal.answer, at_terminal.advice.is_some()));
-    let said = on_page.reason + &on_page.advice.map(|advice| advice.text).unwrap_or_default();
+    let MemberVerdict { at_terminal, in_web_ui } = MemberVerdict::of(&world.table, world.reports(), None, VAULT);
+    assert_eq!((in_web_ui.answer, in_web_ui.advice.is_some()), (at_terminal.answer, at_terminal.advice.is_some()));
+    let said = in_web_ui.reason + &in_web_ui.advice.map(|advice| advice.text).unwrap_or_default();
     let words = ["potluck ", "vault", "zone", "node"].map(String::from);
     assert!(!words.into_iter().chain(world.ids.iter().map(NodeId::short)).any(|word| said.contains(&word)), "{said}");
 }
@@ -311,7 +311,7 @@ fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
     let no = "No: 1 MB of one vault cannot be read, as too many of its pieces are lost.";
     assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
     let each = ClusterAssessment::new(&world.table, &world.table.ring(), world.reports(), None).0.by_vault;
-    assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), SafetyAnswer::No));
+    assert_eq!((each[&VAULT].tolerated_failures, each[&other].answer), (Some(2), SafetyAnswer::No));
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn a_majority_that_is_no_quorum_gives_no_yes() {
     let seven = |silent: &[usize]| World::new(7).with(&[vec![0, 1, 2, 3]], silent, silent);
     let careful = "Careful: no backup can be saved until at least one of these machines is back: E, F and G.";
     expect([(seven(&[5, 6]), "Yes."), (seven(&[4, 5, 6]), careful)]);
-    assert_eq!(seven(&[4, 5, 6]).overview().verdict.may_fail, Some(2));
+    assert_eq!(seven(&[4, 5, 6]).overview().verdict.tolerated_failures, Some(2));
     assert!(seven(&[2, 3, 4]).said().contains("Also, no backup can be saved"));
 }
 
@@ -373,12 +373,12 @@ fn claims_are_bounded_and_improve_nothing() {
         margin(status).narrowest = Some(u32::MAX);
     });
     let overview = lies.overview();
-    assert_eq!((overview.verdict.may_fail, overview.stripes.by_spare.len()), (Some(1), SPARE_BUCKETS));
+    assert_eq!((overview.verdict.tolerated_failures, overview.stripes.by_spare.len()), (Some(1), SPARE_BUCKETS));
     assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [2 * OFFER + OFFER / 16; 2]);
     assert_eq!(overview.members[2].state, MemberState::Up);
     // Accusers cannot silence the holder that contradicts them.
     let overview = lies.change([4], |status| status.excluded = vec![EIGHT.ids[2].0.to_vec().into()]).overview();
-    assert_eq!((overview.members[2].state, overview.verdict.may_fail), (MemberState::Excluded, Some(1)));
+    assert_eq!((overview.members[2].state, overview.verdict.tolerated_failures), (MemberState::Excluded, Some(1)));
 }
 
 #[test]
@@ -420,13 +420,13 @@ proptest! {
         let left = stripes.iter().map(|holders| holders.iter().filter(|node| !now.contains(node)).count() as u64);
         let spare = left.min().unwrap().checked_sub(2);
         match verdict.answer {
-            SafetyAnswer::Yes => prop_assert!(verdict.may_fail >= Some(1) && verdict.may_fail <= spare),
+            SafetyAnswer::Yes => prop_assert!(verdict.tolerated_failures >= Some(1) && verdict.tolerated_failures <= spare),
             SafetyAnswer::No => prop_assert_eq!(spare, None),
             SafetyAnswer::Careful | SafetyAnswer::Unknown => {}
         }
         // A node that has stopped since the count counts at once.
         if (is_current && now.len() < 4) || then.iter().all(|node| now.contains(node)) {
-            prop_assert_eq!((verdict.may_fail, verdict.answer == SafetyAnswer::No), (spare.or(Some(0)), spare.is_none()));
+            prop_assert_eq!((verdict.tolerated_failures, verdict.answer == SafetyAnswer::No), (spare.or(Some(0)), spare.is_none()));
         }
     }
 }

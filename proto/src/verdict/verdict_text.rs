@@ -82,8 +82,8 @@ impl From<VerdictText> for Verdict {
             answer: wording.answer,
             text: format!("{} {}", wording.lead(), wording.reason),
             advice: wording.advice.map(|advice| advice.text),
-            may_fail: wording.may_fail,
-            counting: wording.is_counting,
+            tolerated_failures: wording.may_fail,
+            is_count_pending: wording.is_counting,
         }
     }
 }

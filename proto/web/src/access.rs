@@ -66,7 +66,7 @@ impl HttpAccess {
     /// A file exists but cannot be used.
     pub fn open(folder: &Path, listening: IpAddr) -> Result<Self, CredentialFileError> {
         let tls = files::tls(folder)?.map(|config| Arc::new(config).into());
-        let token = match files::token(folder)? {
+        let token = match files::load_token_hash(folder)? {
             None if !is_loopback(listening) => files::make_token(folder),
             token => token,
         };

@@ -38,7 +38,7 @@ fn file_error(path: &Path, why: impl ToString) -> CredentialFileError {
 }
 
 /// Returns the hash of the token, if there is one.
-pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, CredentialFileError> {
+pub(crate) fn load_token_hash(folder: &Path) -> Result<Option<blake3::Hash>, CredentialFileError> {
     let path = &folder.join(TOKEN);
     let Some(text) = read(path, "text in UTF-8")? else { return Ok(None) };
     let [line] = text.lines().collect::<Vec<_>>()[..] else {

@@ -257,7 +257,7 @@ fn reference(scheme: Scheme, task: Task) -> Result<Contender<'static>> {
 }
 
 fn ours(scheme: Scheme, task: Task, lost: usize, level: SimdLevel) -> impl FnMut(Stripe<'_>) -> Result<usize> {
-    let codec = Codec::at(scheme, level);
+    let codec = Codec::with_simd_level(scheme, level);
     let k = scheme.k();
     let m = scheme.m();
     let wanted: Vec<usize> = (0..lost).collect();

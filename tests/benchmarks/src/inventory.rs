@@ -78,7 +78,7 @@ fn look_over(stripes: usize) -> Result<Duration> {
     let mut ids: Vec<StripeId> =
         (0..stripes).map(|number| StripeId(*blake3::hash(&number.to_le_bytes()).as_bytes())).collect();
     for id in &ids {
-        inventory.learn(*id, (scheme, 50), &holders, &answered, |node| usize::from(node.0[0]));
+        inventory.record_assessment(*id, (scheme, 50), &holders, &answered, |node| usize::from(node.0[0]));
     }
     // A pass visits them in this order.
     ids.sort_unstable();

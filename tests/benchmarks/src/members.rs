@@ -73,12 +73,12 @@ fn catch_up(own: &mut MemberTable, theirs: &MemberTable) -> Result<[f64; 2]> {
     let mut sync = TableSync::new(None);
     let mut bytes = [0; 2];
     loop {
-        let call = sync.call(own.digest(), own.exchange().entry_hashes(&own.digest()));
+        let call = sync.next_request(own.digest(), own.exchange().entry_hashes(&own.digest()));
         ensure!(call.pulls, "the answer would need marks");
         let reply = theirs.exchange().answer(&call, bare.clone(), std::iter::empty()).ok().context("refused")?;
         reply.table.iter().for_each(|news| _ = own.merge(news));
         bytes = [bytes[0] + call.encoded_len(), bytes[1] + reply.encoded_len()];
-        if sync.is_over(own, own.digest(), &reply)? {
+        if sync.finish_or_advance(own, own.digest(), &reply)? {
             return Ok(bytes.map(|bytes| bytes as f64 / 1e6));
         }
     }

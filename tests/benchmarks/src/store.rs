@@ -66,7 +66,7 @@ fn open(folder: &Path) -> Result<SegmentStore> {
         capacity: u64::MAX / 2,
         segment_bytes: SEGMENT_BYTES,
         new_id: StoreId([7; 16]),
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock: Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)),
         threaded: true,
         index: Some(folder.join(INDEX_FOLDER)),

@@ -40,7 +40,7 @@ pub fn run(data: &[u8]) {
     let expected: Vec<&[u8]> = wanted.iter().map(|&index| &shards[index][range.clone()]).collect();
 
     for level in SimdLevel::all() {
-        let codec = Codec::at(scheme, level);
+        let codec = Codec::with_simd_level(scheme, level);
         let mut room = vec![0xa5; shift + m * len + 1];
         codec.encode(plain, &mut room[shift..shift + m * len]).expect("equal shards");
         assert!(room[shift..shift + m * len] == shards[k..].concat(), "{level} encodes {k}+{m}, {len} bytes");

@@ -12,7 +12,7 @@ use potluck_proto::records::admin_record::AdminRecord;
 use potluck_proto::records::advertisement::SignedAdvertisement;
 use potluck_proto::records::loss_vote::LossVote;
 use potluck_proto::records::vault_ending::VaultEnding;
-use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{PrepareRequest, VaultPolicy};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
 
@@ -38,7 +38,7 @@ pub fn run(data: &[u8]) {
     if let Ok(vault_policy) = VaultPolicy::decode(data) {
         assert_eq!(vault_policy.as_bytes(), data);
     }
-    let _ = RankPromise::decode(&owned);
+    let _ = PrepareRequest::decode(&owned);
     let _ = Arrivals::decode(data);
     let _ = VaultEnding::decode(data);
     let _ = SignedAdvertisement::decode(data);

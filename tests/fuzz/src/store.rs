@@ -9,7 +9,7 @@ use potluck_node::store::segments::check;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::disk::{Disk, DiskFile};
 use potluck_node::store::segments::format::{
-    BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, STRIPE_HEADER_LIMIT, Seal, SegmentHeader,
+    BLOCK, FormatError, RECORD_HEADER_LEN, Record, RecordHeader, RecordKind, STRIPE_HEADER_LIMIT, Seal, SegmentHeader,
     StoreId, TrashTime, decode_footer, decode_front, encode_footer,
 };
 use potluck_node::store::segments::log::segment_name;
@@ -74,40 +74,40 @@ fn decode(data: &[u8], block: &[u8]) {
     }
     if let Ok(seal) = Seal::decode(block) {
         assert_eq!(seal.encode(), block[..BLOCK]);
-        assert!(seal.footer < seal.len);
+        assert!(seal.footer_offset < seal.len);
         let _ = decode_footer(data, &seal);
     }
     if let Ok(header) = RecordHeader::decode(data) {
         written_back(&header, data);
         let end = header.payload_at() + u64::from(header.payload_len);
-        assert!(header.payload_at() >= RECORD_LEN as u64 && header.extent() >= end);
+        assert!(header.payload_at() >= RECORD_HEADER_LEN as u64 && header.record_len() >= end);
         // No length in a header may demand more memory than a front, a payload and their padding.
-        assert!(header.header_len as usize <= STRIPE_HEADER_LIMIT && header.extent() < 17 << 20);
+        assert!(header.stripe_header_len as usize <= STRIPE_HEADER_LIMIT && header.record_len() < 17 << 20);
         let _ = decode_front(&header, data);
         if let Ok(record) = Record::decode(data, header.store, header.segment, header.offset) {
             assert_eq!(record.header, header);
             assert_eq!(record.payload.len(), header.payload_len as usize);
-            assert_eq!(Digest::of(record.payload), header.payload);
+            assert_eq!(Digest::of(record.payload), header.payload_hash);
         }
     }
     // Decode it as a footer with a matching seal.
     let seal = Seal {
         store: STORE,
         segment: SEGMENT,
-        footer: BLOCK as u64 * 2,
-        count: (data.len() / RECORD_LEN) as u32,
-        headers: Digest::of(data),
+        footer_offset: BLOCK as u64 * 2,
+        record_count: (data.len() / RECORD_HEADER_LEN) as u32,
+        footer_hash: Digest::of(data),
         len: BLOCK as u64 * 4,
     };
     if let Ok(headers) = decode_footer(data, &seal) {
-        assert_eq!(headers.len() * RECORD_LEN, data.len());
-        headers.iter().zip(data.chunks(RECORD_LEN)).for_each(|(header, bytes)| written_back(header, bytes));
+        assert_eq!(headers.len() * RECORD_HEADER_LEN, data.len());
+        headers.iter().zip(data.chunks(RECORD_HEADER_LEN)).for_each(|(header, bytes)| written_back(header, bytes));
     }
 }
 
 /// A record header must encode to the bytes that it was decoded from.
 fn written_back(header: &RecordHeader, bytes: &[u8]) {
-    assert_eq!(header.encode(), bytes[..RECORD_LEN]);
+    assert_eq!(header.encode(), bytes[..RECORD_HEADER_LEN]);
 }
 
 /// Wraps arbitrary bytes in a magic number, a version and a valid checksum.
@@ -115,17 +115,18 @@ fn dressed(input: &mut Input<'_>) {
     let (magic, len) = match input.u8() % 3 {
         0 => (b"potsegmt", 42),
         1 => (b"potseald", 86),
-        _ => (b"potrecrd", RECORD_LEN - CHECKSUM_LEN),
+        _ => (b"potrecrd", RECORD_HEADER_LEN - CHECKSUM_LEN),
     };
     let mut bytes = input.0.to_vec();
     bytes.resize(bytes.len().max(BLOCK), 0);
     bytes[..8].copy_from_slice(magic);
     // Records get the current version or the unknown one on either side of it.
-    let version = if len < RECORD_LEN - CHECKSUM_LEN { 1 } else { input.0.first().map_or(1, |byte| byte % 3 + 1) };
+    let version =
+        if len < RECORD_HEADER_LEN - CHECKSUM_LEN { 1 } else { input.0.first().map_or(1, |byte| byte % 3 + 1) };
     bytes[VERSION].copy_from_slice(&[version, 0]);
     fit(&mut bytes, 0, len);
     let mut block = bytes[..BLOCK].to_vec();
-    if len < RECORD_LEN - CHECKSUM_LEN {
+    if len < RECORD_HEADER_LEN - CHECKSUM_LEN {
         block[len + CHECKSUM_LEN..].fill(0);
     }
     decode(&bytes, &block);
@@ -169,10 +170,10 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
             sequence: (SEGMENT << 32) + headers.len() as u64 + u64::from(input.u8() / 250),
             store: STORE,
             segment: SEGMENT,
-            header_len: if is_shard { u32::from(input.u8()) } else { 0 },
+            stripe_header_len: if is_shard { u32::from(input.u8()) } else { 0 },
             tree_len: if is_shard { payload.len().div_ceil(64 << 10).max(1) as u32 * 32 } else { 0 },
             payload_len: payload.len() as u32,
-            payload: Digest::of(&payload),
+            payload_hash: Digest::of(&payload),
             trashed: (input.u8() % 2 == 1).then_some(TrashTime::Since(5)),
             ..RecordHeader::bare(kind, [input.u8(); 32], input.u8() % 3)
         };
@@ -180,14 +181,14 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
             bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
         }
         header.offset = bytes.len() as u64;
-        if bytes.len() + header.extent() as usize > FILE_LIMIT {
+        if bytes.len() + header.record_len() as usize > FILE_LIMIT {
             break;
         }
         let start = bytes.len();
         bytes.extend_from_slice(&header.encode());
         bytes.resize(start + header.payload_at() as usize, 0);
         bytes.extend_from_slice(&payload);
-        bytes.resize(start + header.extent() as usize, 0);
+        bytes.resize(start + header.record_len() as usize, 0);
         headers.push(header);
     }
     bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
@@ -208,9 +209,9 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
             // Change a header field and fix up the checksum.
             _ if !headers.is_empty() => {
                 let start = headers[at % headers.len()].offset as usize;
-                if start + RECORD_LEN <= bytes.len() {
+                if start + RECORD_HEADER_LEN <= bytes.len() {
                     bytes[start + 8 + usize::from(how / 4)] ^= value;
-                    fit(&mut bytes, start, RECORD_LEN - CHECKSUM_LEN);
+                    fit(&mut bytes, start, RECORD_HEADER_LEN - CHECKSUM_LEN);
                 }
             }
             _ => {}
@@ -228,7 +229,7 @@ fn seal(bytes: &mut Vec<u8>, headers: &[RecordHeader]) {
         segment: SEGMENT,
         offset: at as u64,
         payload_len: payload.len() as u32,
-        payload: Digest::of(&payload),
+        payload_hash: Digest::of(&payload),
         ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0)
     };
     bytes.extend_from_slice(&header.encode());
@@ -238,9 +239,9 @@ fn seal(bytes: &mut Vec<u8>, headers: &[RecordHeader]) {
     let seal = Seal {
         store: STORE,
         segment: SEGMENT,
-        footer: at as u64,
-        count: headers.len() as u32,
-        headers: header.payload,
+        footer_offset: at as u64,
+        record_count: headers.len() as u32,
+        footer_hash: header.payload_hash,
         len: (bytes.len() + BLOCK) as u64,
     };
     bytes.extend_from_slice(&seal.encode());
@@ -292,14 +293,14 @@ fn read(file: &dyn DiskFile, bytes: &[u8]) -> u64 {
     for header in &contents.records {
         assert!(header.expect_at(STORE, SEGMENT, header.offset).is_ok());
         assert!(header.offset >= end && sequence.is_none_or(|last| header.sequence > last));
-        (end, sequence) = (header.offset + header.extent(), Some(header.sequence));
+        (end, sequence) = (header.offset + header.record_len(), Some(header.sequence));
         assert!(end <= len);
         if !contents.sealed {
             let Ok(bytes) = file.read_at(header.offset..end) else { panic!("a disk without faults") };
             assert!(Record::decode(&bytes, STORE, SEGMENT, header.offset).is_ok());
         }
     }
-    assert!(contents.end <= len);
+    assert!(contents.data_end <= len);
     // This disk never fails, so only an unknown version can make a part unreadable.
     assert!(!contents.unreadable || holds_newer(bytes));
     for gap in &contents.gaps {

@@ -88,7 +88,7 @@ impl ClusterFiller {
                         complete: true,
                         scheme: (scheme.k() as u8, scheme.m() as u8),
                         vault: VaultTag::from(&header.vault),
-                        header_len: header.bytes().len() as u32,
+                        stripe_header_len: header.bytes().len() as u32,
                         tree_len: tree.as_bytes().len() as u32,
                         ..RecordHeader::bare(RecordKind::Shard, header.id().0, 0)
                     };

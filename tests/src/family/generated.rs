@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 use potluck_node::store::segments::format::{
-    BLOCK, RECORD_LEN, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId,
+    BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId,
 };
 use potluck_node::store::segments::log::{segment_name, segment_number};
 use potluck_node::store::segments::recovery::STORE_NAME;
@@ -46,7 +46,7 @@ impl Segment {
     }
 
     fn sequence(&self) -> u64 {
-        self.number << 32 | (self.footer.len() / RECORD_LEN) as u64
+        self.number << 32 | (self.footer.len() / RECORD_HEADER_LEN) as u64
     }
 
     pub(super) fn add(&mut self, header: RecordHeader, front: &[u8], payload: &[u8]) -> RecordHeader {
@@ -58,7 +58,7 @@ impl Segment {
             sequence,
             generation: if header.generation == 0 { sequence } else { header.generation },
             payload_len: payload.len() as u32,
-            payload: Digest::of(payload),
+            payload_hash: Digest::of(payload),
             ..header
         };
         let encoded = header.encode();
@@ -71,15 +71,18 @@ impl Segment {
     }
 
     pub(super) fn sealed(mut self) -> Vec<u8> {
-        let end = self.bytes.len() + RECORD_LEN;
+        let end = self.bytes.len() + RECORD_HEADER_LEN;
         self.add(RecordHeader::bare(RecordKind::Padding, [0; 32], 0), &[], &vec![0; end.next_multiple_of(BLOCK) - end]);
         let listed = self.footer.clone();
         let footer = self.add(RecordHeader::bare(RecordKind::Footer, [0; 32], 0), &[], &listed);
         self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
-        let count = (listed.len() / RECORD_LEN) as u32;
+        let record_count = (listed.len() / RECORD_HEADER_LEN) as u32;
         let len = (self.bytes.len() + BLOCK) as u64;
         let Self { store, number: segment, .. } = self;
-        self.bytes.extend(Seal { store, segment, footer: footer.offset, count, headers: footer.payload, len }.encode());
+        self.bytes.extend(
+            Seal { store, segment, footer_offset: footer.offset, record_count, footer_hash: footer.payload_hash, len }
+                .encode(),
+        );
         self.bytes
     }
 }
@@ -111,7 +114,7 @@ impl Shards {
         let record = RecordHeader {
             scheme: (scheme.k() as u8, scheme.m() as u8),
             vault: VaultTag::from(&vault),
-            header_len: header.bytes().len() as u32,
+            stripe_header_len: header.bytes().len() as u32,
             tree_len: tree.as_bytes().len() as u32,
             ..RecordHeader::bare(RecordKind::Shard, [0; 32], 0)
         };
@@ -120,7 +123,7 @@ impl Shards {
 
     fn put(&mut self, segment: &mut Segment) -> RecordHeader {
         self.front[self.time_at..][..8].copy_from_slice(&segment.sequence().to_le_bytes());
-        let key = *Digest::of(&self.front[..self.record.header_len as usize]).as_bytes();
+        let key = *Digest::of(&self.front[..self.record.stripe_header_len as usize]).as_bytes();
         segment.add(RecordHeader { key, ..self.record }, &self.front, &self.payload)
     }
 }
@@ -180,7 +183,7 @@ pub fn open(folder: &Path) -> Result<(SegmentStore, OpenCost)> {
         capacity: CAPACITY,
         segment_bytes: SEGMENT_BYTES,
         new_id: StoreId([0; 16]),
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock: Arc::new(|| 0),
         threaded: false,
         index: Some(folder.join(INDEX_FOLDER)),

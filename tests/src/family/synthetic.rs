@@ -152,7 +152,7 @@ impl SyntheticStripe {
         RecordHeader {
             scheme: (self.scheme().k() as u8, self.scheme().m() as u8),
             complete: true,
-            header_len: self.header.len() as u32,
+            stripe_header_len: self.header.len() as u32,
             tree_len: self.shape.zeros.0.as_bytes().len() as u32,
             payload_len: self.shape.shard_len as u32,
             ..RecordHeader::bare(RecordKind::Shard, self.id.0, index as u8)
@@ -175,7 +175,7 @@ impl SyntheticSegment {
         let place = |(stripe, index): &(Arc<SyntheticStripe>, usize)| {
             assert!(stripe.record(*index).is_aligned(), "the footer must begin at a block");
             let offset = footer;
-            footer += stripe.record(*index).extent();
+            footer += stripe.record(*index).record_len();
             (offset, stripe.clone(), *index)
         };
         Self { store, number, records: shards.iter().map(place).collect(), footer }
@@ -190,8 +190,8 @@ impl SyntheticSegment {
         let (offset, stripe, index) = &self.records[position];
         let header = SignedHeader::decode_known(stripe.header.clone(), &stripe.id).unwrap();
         let vault = VaultTag::from(&header.vault);
-        let payload = header.shards[*index];
-        self.placed(RecordHeader { vault, payload, ..stripe.record(*index) }, position, *offset)
+        let payload_hash = header.shards[*index];
+        self.placed(RecordHeader { vault, payload_hash, ..stripe.record(*index) }, position, *offset)
     }
 
     fn footer_record(&self) -> RecordHeader {
@@ -203,18 +203,25 @@ impl SyntheticSegment {
     }
 
     fn length(&self) -> u64 {
-        (self.footer + self.footer_record().extent()).next_multiple_of(BLOCK as u64) + BLOCK as u64
+        (self.footer + self.footer_record().record_len()).next_multiple_of(BLOCK as u64) + BLOCK as u64
     }
 
     fn overlay_end(&self, window: &mut [u8], start: u64) {
         let payload = encode_footer(&Vec::from_iter((0..self.records.len()).map(|position| self.record(position))));
-        let headers = Digest::of(&payload);
+        let footer_hash = Digest::of(&payload);
         let len = self.length();
-        let count = self.records.len() as u32;
-        let record = RecordHeader { payload: headers, ..self.footer_record() };
+        let record_count = self.records.len() as u32;
+        let record = RecordHeader { payload_hash: footer_hash, ..self.footer_record() };
         overlay(window, start, self.footer, &record.encode());
         overlay(window, start, self.footer + record.payload_at(), &payload);
-        let seal = Seal { store: self.store, segment: self.number, footer: self.footer, count, headers, len };
+        let seal = Seal {
+            store: self.store,
+            segment: self.number,
+            footer_offset: self.footer,
+            record_count,
+            footer_hash,
+            len,
+        };
         overlay(window, start, len - BLOCK as u64, &seal.encode());
     }
 }

@@ -8,7 +8,7 @@ use potluck_net::EndpointLimits;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
-use potluck_node::throttle::PAUSE;
+use potluck_node::throttle::PAUSE_FILE;
 use potluck_proto::human::ByteSize;
 use potluck_proto::member::MemberStatus;
 
@@ -172,7 +172,7 @@ impl Machines {
             MachineFailure::Pause => {
                 machine.is_paused = true;
                 let until_ms = node.context().now_ms() + potluck_node::throttle::LONGEST_PAUSE_MS;
-                std::fs::write(node.identity().folder.join(PAUSE), until_ms.to_string())?;
+                std::fs::write(node.identity().folder.join(PAUSE_FILE), until_ms.to_string())?;
             }
             MachineFailure::Fill => {
                 cluster.fill(number);
@@ -181,7 +181,7 @@ impl Machines {
             MachineFailure::Leave if node.leave().await.is_err() => return Ok(false),
             MachineFailure::Leave => machine.status = MachineStatus::Leaving,
             MachineFailure::Stay
-                if machine.status == MachineStatus::Leaving && node.stay().await.is_ok_and(|stays| stays) =>
+                if machine.status == MachineStatus::Leaving && node.cancel_leave().await.is_ok_and(|stays| stays) =>
             {
                 machine.status = MachineStatus::Member;
             }
@@ -215,7 +215,7 @@ impl Machines {
             (self.all[number].is_full, self.all[number].is_paused) = (false, false);
             self.start(number).await?;
         }
-        self.cluster.running().try_for_each(|node| std::fs::write(node.identity().folder.join(PAUSE), "0"))?;
+        self.cluster.running().try_for_each(|node| std::fs::write(node.identity().folder.join(PAUSE_FILE), "0"))?;
         for number in self.matching(|number, machine| machine.status == MachineStatus::Dead && number % 2 == 0) {
             self.replace(number).await?;
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use potluck_node::metrics::Metrics;
 use potluck_node::metrics::label::{AuditResult, Call, Loop, StripeState};
-use potluck_node::monitoring::http::{self, Page};
+use potluck_node::monitoring::http::{self, PageSource};
 use potluck_proto::wire::Code;
 use potluck_tests::dashboard::{alerts, dashboard, deploy, expand, rule_file};
 use potluck_tests::prometheus::{Prometheus, promtool};
@@ -79,7 +79,7 @@ fn the_dashboard_begins_with_the_verdict_and_shows_one_cluster_whatever_its_jobs
 /// A page whose counters grow whenever it is read, so that every rate is a number.
 struct Busy(Metrics);
 
-impl Page for Busy {
+impl PageSource for Busy {
     fn metrics(&self) -> String {
         let metrics = &self.0;
         let now = Duration::from_secs(100);

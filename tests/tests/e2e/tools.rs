@@ -53,7 +53,7 @@ fn open(data: &Path) -> SegmentStore {
         capacity: 1 << 40,
         segment_bytes: 8 << 20,
         new_id: STORE,
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock,
         threaded: true,
         index: None,

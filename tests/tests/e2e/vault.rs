@@ -278,7 +278,7 @@ fn each_shard(store: &Path, mut visit: impl FnMut(&fs::File, usize, &RecordHeade
             if header.kind == RecordKind::Shard {
                 visit(&file, at, &header)?;
             }
-            at += header.extent() as usize;
+            at += header.record_len() as usize;
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use foca::{Codec as _, PostcardCodec};
 use potluck_net::CallError;
 use potluck_node::context::StopReason;
-use potluck_node::membership::swim::Life;
+use potluck_node::membership::swim::GossipIdentity;
 use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::member::MemberStatus;
@@ -458,13 +458,13 @@ fn goodbyes(config: NetConfig) {
 }
 
 /// The incarnation of a node that is `later` steps after the first one of its record.
-fn life_of(host: &Node, node: NodeId, later: u64) -> Life {
-    let first = Life::new(node, host.membership().view().table.record(&node).unwrap().start_count);
-    Life { incarnation: first.incarnation + later, ..first }
+fn life_of(host: &Node, node: NodeId, later: u64) -> GossipIdentity {
+    let first = GossipIdentity::new(node, host.membership().view().table.record(&node).unwrap().start_count);
+    GossipIdentity { incarnation: first.incarnation + later, ..first }
 }
 
 /// Delivers gossip to a node as if `from` had sent it.
-fn tell(host: &Node, from: NodeId, said: &[foca::Member<Life>]) {
+fn tell(host: &Node, from: NodeId, said: &[foca::Member<GossipIdentity>]) {
     let src = life_of(host, from, 0);
     let dst = life_of(host, host.membership().view().me, 0);
     let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };

@@ -149,7 +149,8 @@ fn a_node_can_leave_with_an_ended_vault_that_another_has_deleted() {
         let vault = session.vault_id();
         store(&session, &BTreeMap::from([("left behind", noise(1, 100_000))])).await;
         cluster.end_vault(vault, true).await.unwrap();
-        let all_count = |cluster: &SimCluster| cluster.running().all(|node| node.vaults().endings.of(&vault).is_some());
+        let all_count =
+            |cluster: &SimCluster| cluster.running().all(|node| node.vaults().endings.countdown(&vault).is_some());
         cluster.until("the countdowns have begun", Duration::from_secs(300), all_count).await.unwrap();
         let late = (1..NODES).max_by_key(|number| owned(&cluster, vault)[*number]).unwrap();
         // No other node lacks a shard of the file's stripe.

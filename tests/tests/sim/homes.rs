@@ -173,7 +173,7 @@ fn machines_leave_wide_stripes_until_no_shard_would_be_spare() {
                 .await
                 .is_err()
         );
-        let _ = node(2).stay().await.unwrap() || node(3).stay().await.unwrap();
+        let _ = node(2).cancel_leave().await.unwrap() || node(3).cancel_leave().await.unwrap();
         homes
             .cluster
             .until("another has left", seconds(600), |_| node(2).has_left() || node(3).has_left())

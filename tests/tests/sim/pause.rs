@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use potluck_node::throttle::PAUSE;
+use potluck_node::throttle::PAUSE_FILE;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
@@ -21,7 +21,7 @@ fn paused_nodes_serve_reads_and_repair_only_afterwards() {
         store(&session, &files).await;
         let pause = |cluster: &SimCluster, until_ms: u64| {
             for node in cluster.running() {
-                std::fs::write(node.identity().folder.join(PAUSE), until_ms.to_string()).unwrap();
+                std::fs::write(node.identity().folder.join(PAUSE_FILE), until_ms.to_string()).unwrap();
             }
         };
         pause(&cluster, session.now_ms() + 7_200_000);

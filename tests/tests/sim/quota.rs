@@ -173,7 +173,7 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
             sim.give_share(vault, number).await.unwrap();
         }
         let all_know = |sim: &SimCluster| {
-            sim.running().all(|node| node.membership().view().table.admin_records().has_share(&vault))
+            sim.running().all(|node| node.membership().view().table.admin_records().is_limited_by_share(&vault))
         };
         sim.until("all know of the share", seconds(60), all_know).await.unwrap();
         sim.stop(0).await;

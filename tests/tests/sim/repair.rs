@@ -691,7 +691,7 @@ fn a_starting_node_asks_only_likely_holders() {
         tokio::time::sleep(seconds(60)).await;
         // The sleeper's stand-in, which depends on the zones, is a likely holder too.
         let view = cluster.node(homes[0]).unwrap().membership().view();
-        let likely = view.ring.stripe_preference_list(&stripe, scheme()).among(view.present()).take(scheme().n());
+        let likely = view.ring.stripe_preference_list(&stripe, scheme()).among(view.up_on_ring()).take(scheme().n());
         let strangers: Vec<usize> =
             (0..16).filter(|number| !homes.contains(number) && !likely.contains(&cluster.id(*number))).collect();
         assert_eq!(strangers.len(), 16 - scheme().n() - 1);

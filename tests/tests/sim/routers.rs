@@ -47,7 +47,7 @@ fn start(network: &Network, number: u8, router: Option<PortMapping>, limits: End
     let endpoint =
         Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(OpenGate(key(number).public())), limits)
             .unwrap();
-    endpoint.set_directions_source(|key| match RENDEZVOUS_NODES.map(peer) {
+    endpoint.set_route_hints_source(|key| match RENDEZVOUS_NODES.map(peer) {
         open if open.iter().any(|open| open.key == key) => RouteHints::default(),
         open => RouteHints {
             is_behind_nat: key != peer(MISTAKEN).key,

@@ -208,7 +208,7 @@ impl<'c> StripeWriter<'c> {
     /// has one shard less to send.
     fn offers(self, view: &ClusterView, remote_shards: &[(usize, NodeId)]) -> Vec<HelperOffer> {
         let offers_help =
-            |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
+            |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.is_helper);
         let offer = |node: &NodeId| {
             let shards = remote_shards.iter().filter(|(_, holder)| holder != node).count();
             let round_trip = self.cluster.calls.round_trip(node)?;

@@ -151,7 +151,7 @@ pub(crate) async fn cancel_token(endpoint: &Endpoint, token: &ShortToken) -> Res
 /// Returns the member table from the reply. The table is empty if the reply has none, or if the token has been used up
 /// already.
 pub(crate) async fn claim_replacement_node(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
-    match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::Return).await {
+    match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::Rejoin).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
         Ok(_) => Ok(wire::Table::default()),
         Err(error) if error.code() == Some(Code::InviteUsed) => Ok(wire::Table::default()),

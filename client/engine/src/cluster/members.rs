@@ -184,7 +184,7 @@ impl Members {
     /// Gives the endpoint a callback that finds the routes to members behind NAT.
     pub(super) fn install_routes(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
-        endpoint.set_directions_source(move |key| {
+        endpoint.set_route_hints_source(move |key| {
             let state = state.lock();
             let now = Instant::now();
             let mut hints = state.table.routes().route_hints(&key.into(), |node| state.is_up(node, now));
@@ -257,7 +257,7 @@ impl Members {
     pub fn planned_scheme(&self) -> Scheme {
         let plan = self.cluster_plan();
         let best = plan.scheme();
-        let Some(vetted_count) = plan.vetted_nodes() else { return best };
+        let Some(vetted_count) = plan.vetted_node_count() else { return best };
         Scheme::new(best.k().min(vetted_count - 1), best.m()).unwrap_or(best)
     }
 
@@ -279,7 +279,7 @@ impl Members {
     /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
     pub(crate) fn can_exclude_unvetted(&self) -> bool {
         let state = self.state.lock();
-        state.long_standing.vetted_nodes(&state.table).is_some()
+        state.long_standing.vetted_count_if_sufficient(&state.table).is_some()
     }
 
     /// Returns the members that are up, without the unvetted ones if the others are enough.
@@ -337,7 +337,7 @@ impl Members {
         }
         if merged.added > 0 {
             state.digest = member_table.digest();
-            state.ring = member_table.ring_after(&state.ring);
+            state.ring = member_table.ring_reusing(&state.ring);
             state.table = Arc::new(member_table);
             state.plan = None;
         }

@@ -44,7 +44,7 @@ fn apply_concerns(nodes_verdict: Verdict, problems: &[Problem]) -> Verdict {
     let advice = Some(concern.terminal_advice());
     if concern.effect == Effect::No {
         let text = format!("No: {}.", concern.text);
-        Verdict { answer: SafetyAnswer::No, text, advice, may_fail: None, counting: false }
+        Verdict { answer: SafetyAnswer::No, text, advice, tolerated_failures: None, is_count_pending: false }
     } else {
         let text = format!("Careful: {}.", concern.text);
         Verdict { answer: SafetyAnswer::Careful, text, advice, ..nodes_verdict }
@@ -99,7 +99,9 @@ impl HealthStatus {
             (SafetyAnswer::Unknown, Some(code)) => code,
             (SafetyAnswer::Unknown, None) if self.is_rolled_back => ExitCode::Damaged,
             // The nodes are still counting their stripes. That alone exits with 0, which must not hide a concern.
-            (SafetyAnswer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
+            (SafetyAnswer::Unknown, None) if verdict.is_count_pending && !self.concerns().is_empty() => {
+                ExitCode::Careful
+            }
             _ => ExitCode::of_verdict(&verdict),
         }
     }

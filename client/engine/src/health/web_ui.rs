@@ -66,7 +66,8 @@ impl HealthStatus {
         let free_bytes = self.free_space()?;
         let reports = self.reports.as_ref()?;
         let to_file_bytes = |shard_bytes: u64| file_bytes_of(shard_bytes, reports.scheme);
-        let used_shard_bytes = self.quota.map(|quota| quota.used).or(self.account().map(|account| account.taken_bytes));
+        let used_shard_bytes =
+            self.quota.map(|quota| quota.used).or(self.account().map(|account| account.stored_bytes));
         // Data that still lacks some parity uses less disk space now than it eventually will.
         let used = used_shard_bytes.map(|used_shard_bytes| to_file_bytes(used_shard_bytes).max(self.stored_bytes()));
         let share_bytes = self.account().and_then(|account| account.share_bytes);

@@ -101,9 +101,9 @@ impl Quota {
 /// Returns the quota in the newest known certificate, or else the current share of the vault's member. `None` if there
 /// is no limit, or if no node reports usage.
 async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
-    if cluster.members().view().table.admin_records().has_share(&vault) {
+    if cluster.members().view().table.admin_records().is_limited_by_share(&vault) {
         let account = cluster.reports().account(vault).await?;
-        return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
+        return Some(Quota { limit: account.allowed_bytes?, used: account.stored_bytes });
     }
     Some(Quota { limit: certificate_quota(cluster, vault)?, used: cluster.reports().used_bytes(vault).await? })
 }
@@ -129,7 +129,14 @@ impl Capacity<'_> {
     #[must_use]
     pub fn has_quota(self) -> bool {
         certificate_quota(self.session.cluster(), self.session.vault_id()).is_some()
-            || self.session.cluster().members().view().table.admin_records().has_share(&self.session.vault_id())
+            || self
+                .session
+                .cluster()
+                .members()
+                .view()
+                .table
+                .admin_records()
+                .is_limited_by_share(&self.session.vault_id())
     }
 
     /// The vault's quota, if the cluster has set one and can say how much of it is used.
@@ -176,9 +183,9 @@ impl Capacity<'_> {
 
         // The old stripes count against a share until they are finally deleted, about a month later. Borrowed space may
         // be gone by then, so use only the lasting share.
-        let has_share = table.admin_records().has_share(&self.session.vault_id());
+        let has_share = table.admin_records().is_limited_by_share(&self.session.vault_id());
         let lasting_share = if has_parity && has_share {
-            self.cluster_from_reports(&nodes).lasting_share(&self.session.vault_id())
+            self.cluster_from_reports(&nodes).long_term_share(&self.session.vault_id())
         } else {
             u64::MAX
         };
@@ -199,7 +206,10 @@ impl Capacity<'_> {
     fn expects_third_copy(self, table: &MemberTable, scheme: Scheme) -> bool {
         let has_unvetted_node =
             table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
-        has_unvetted_node && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares()
+        has_unvetted_node
+            && scheme.n() == 2
+            && table.members().count() > 2
+            && table.admin_records().are_shares_enforced()
     }
 
     /// Returns the cluster's capacity model, updated with these nodes' status replies.

@@ -35,7 +35,7 @@ impl Connection<'_> {
         if has_changed && let Err(error) = self.session.folder().replace(FILE, &arrivals.encode()) {
             tracing::warn!(%error, "cannot save the list of arrivals");
         }
-        let vetted_by_age = arrivals.aged_at(local_ms);
+        let vetted_by_age = arrivals.aged_by_wall_clock(local_ms);
         members.set_long_standing(vetted_by_age);
     }
 

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::Digest;
-use potluck_proto::records::vault_policy::DEFAULT_DELAY;
+use potluck_proto::records::vault_policy::DEFAULT_GRACE_PERIOD;
 use potluck_proto::time_units::DAY_MS;
 use serde::Serialize;
 
@@ -192,7 +192,7 @@ async fn load_samples(
     current_state: &State,
 ) -> Result<Vec<Sample>, SessionError> {
     let grace_period = session.access().lock_status().grace_period;
-    let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_DELAY).as_millis() as u64);
+    let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_GRACE_PERIOD).as_millis() as u64);
     // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner, with
     // the recovery phrase.
     let mut commits =

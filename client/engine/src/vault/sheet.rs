@@ -46,7 +46,7 @@ impl SheetNode {
 
 /// Returns the DNS name to print for a member.
 pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
-    let mut names = table.advertisement(node)?.content.names.iter();
+    let mut names = table.advertisement(node)?.content.host_names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
 

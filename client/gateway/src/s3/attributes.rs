@@ -14,7 +14,7 @@ pub(super) fn build_response(
     object: &Object,
     input: &dto::GetObjectAttributesInput,
 ) -> GatewayResult<dto::GetObjectAttributesOutput> {
-    let mut output = dto::GetObjectAttributesOutput { last_modified: object.time(), ..Default::default() };
+    let mut output = dto::GetObjectAttributesOutput { last_modified: object.last_modified(), ..Default::default() };
     for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {
         match name.trim() {
             "ETag" => output.e_tag = object.etag(),

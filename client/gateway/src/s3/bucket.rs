@@ -14,7 +14,7 @@ use s3s::S3ErrorCode;
 use s3s::dto::{ETag, Timestamp};
 
 use super::names;
-use crate::caller::{Caller, modified};
+use crate::caller::{Caller, modified_time};
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{AccessRights, RESERVED_FOLDER};
 
@@ -63,8 +63,8 @@ impl Object {
         self.note(ETAG).map(|tag| ETag::Strong(tag.into()))
     }
 
-    pub(super) fn time(&self) -> Option<Timestamp> {
-        Some(modified(&self.entry).into())
+    pub(super) fn last_modified(&self) -> Option<Timestamp> {
+        Some(modified_time(&self.entry).into())
     }
 
     pub(super) fn size(&self) -> Option<i64> {
@@ -110,7 +110,7 @@ impl Bucket {
 
     /// Interprets an entry as an object; `None` for a folder that was not created through S3. A file that was not
     /// written through S3 gets an ETag in the multipart form, so that no client takes it for an MD5.
-    pub(super) fn object(&self, entry: Entry) -> Option<Object> {
+    pub(super) fn object_from_entry(&self, entry: Entry) -> Option<Object> {
         let objects = self.caller.objects();
         let mut notes = objects.notes(&entry);
         if entry.kind == EntryKind::File {
@@ -124,7 +124,7 @@ impl Bucket {
         let plain = names::is_path(key).then(|| self.path_of(key));
         let escaped = self.path_of(names::escaped_path(key));
         for location in plain.into_iter().chain([escaped]) {
-            if let Some(object) = files.get(&location).await?.and_then(|entry| self.object(entry)) {
+            if let Some(object) = files.get(&location).await?.and_then(|entry| self.object_from_entry(entry)) {
                 return Ok(Some((location, object)));
             }
         }
@@ -177,7 +177,7 @@ impl Bucket {
         precondition: impl FnOnce(&Object) -> GatewayResult,
     ) -> GatewayResult {
         let mut precondition = Some(precondition);
-        self.caller.may_remove(key.as_bytes())?;
+        self.caller.require_may_remove(key.as_bytes())?;
         while let Some((location, object)) = self.find(FileSource::Pending(transaction), key).await? {
             if let Some(precondition) = precondition.take() {
                 precondition(&object)?;
@@ -200,7 +200,9 @@ impl Bucket {
                     break;
                 }
                 for (key, entry) in batch {
-                    if folder == self.folder && (entry.kind != EntryKind::Dir || self.object(entry).is_some()) {
+                    if folder == self.folder
+                        && (entry.kind != EntryKind::Dir || self.object_from_entry(entry).is_some())
+                    {
                         return Err(GatewayError::s3(
                             S3ErrorCode::BucketNotEmpty,
                             "the bucket's folder still has files",

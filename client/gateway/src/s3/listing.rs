@@ -150,7 +150,7 @@ impl ObjectCursor<'_> {
             if key.is_none() && !self.is_escaped && location.starts_with(names::escaped_prefix(b"").as_bytes()) {
                 self.scan.seek(after_prefix(&Self::location(bucket, true, b"")).unwrap_or_default());
             }
-            self.first = key.zip(bucket.object(entry));
+            self.first = key.zip(bucket.object_from_entry(entry));
         }
         Ok(())
     }

@@ -185,7 +185,7 @@ impl MultipartUpload<'_> {
         {
             if let Some(number) = str::from_utf8(path::name(&part_path)).ok().and_then(|name| name.parse::<i32>().ok())
                 && number > after_number
-                && let Some(part) = self.bucket.object(entry)
+                && let Some(part) = self.bucket.object_from_entry(entry)
             {
                 parts.push((number, part));
             }
@@ -228,7 +228,9 @@ impl MultipartUpload<'_> {
             return Err(GatewayError::bad_request(format!("the parts have {} bytes", entry.size)));
         }
         remove_folder(transaction, &self.folder_path()).await?;
-        self.bucket.put(transaction, self.key, Object { entry, notes }, |old| object::may_replace(headers, old)).await
+        self.bucket
+            .put(transaction, self.key, Object { entry, notes }, |old| object::check_write_preconditions(headers, old))
+            .await
     }
 
     /// Looks up the parts that the client lists, and checks their order, ETags, checksums and sizes.
@@ -247,7 +249,7 @@ impl MultipartUpload<'_> {
         for listed_part in listed_parts {
             let number = listed_part.part_number.unwrap_or(0);
             let entry = transaction.get(&self.part_path(&format!("{number:05}"))).await?;
-            match entry.and_then(|entry| self.bucket.object(entry)) {
+            match entry.and_then(|entry| self.bucket.object_from_entry(entry)) {
                 Some(part) if is_as_listed(&part, listed_part) => parts.push(part),
                 _ => {
                     let message = format!("part {number} is missing, or has other bytes");

@@ -16,7 +16,7 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 use super::bucket::{Bucket, ETAG, FileSource, Object};
 use super::checksums::CHECKSUM_PREFIX;
 use crate::body::{self, header_text};
-use crate::caller::modified;
+use crate::caller::modified_time;
 use crate::error::{GatewayError, GatewayResult};
 
 /// The notes with an object's tags, and with the sizes of its parts. The sizes are run-length encoded: `5242880x3 17x1`
@@ -83,7 +83,7 @@ pub(super) fn parse_tags(text: &str) -> GatewayResult<BTreeMap<String, String>> 
 }
 
 /// Converts those notes to headers whose names `is_wanted` accepts.
-pub(super) fn headers_of(notes: &ObjectNotes, is_wanted: impl Fn(&str) -> bool) -> HeaderMap {
+pub(super) fn notes_to_headers(notes: &ObjectNotes, is_wanted: impl Fn(&str) -> bool) -> HeaderMap {
     let header = |(name, value): (&String, &String)| {
         let value = if name == ETAG { format!("\"{value}\"") } else { value.clone() };
         Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
@@ -100,7 +100,7 @@ pub(super) fn etag_matches(object: &Object, etag_list: &str) -> bool {
 }
 
 /// Checks the preconditions of a write against the existing object.
-pub(super) fn may_replace(headers: &HeaderMap, existing: Option<&Object>) -> GatewayResult {
+pub(super) fn check_write_preconditions(headers: &HeaderMap, existing: Option<&Object>) -> GatewayResult {
     match existing {
         Some(object) => Conditions::on_target(headers).require_all(object),
         None if headers.contains_key("if-match") => Err(GatewayError::not_found()),
@@ -135,7 +135,7 @@ impl<'a> Conditions<'a> {
     fn require_match(&self, object: &Object) -> GatewayResult {
         let is_met = match self.header("if-match") {
             Some(etag_list) => etag_matches(object, etag_list),
-            None => self.date("if-unmodified-since").is_none_or(|date| modified(&object.entry) <= date),
+            None => self.date("if-unmodified-since").is_none_or(|date| modified_time(&object.entry) <= date),
         };
         if is_met { Ok(()) } else { Err(GatewayError::precondition_failed()) }
     }
@@ -144,7 +144,7 @@ impl<'a> Conditions<'a> {
     fn client_has_current_version(&self, object: &Object) -> bool {
         match self.header("if-none-match") {
             Some(etag_list) => etag_matches(object, etag_list),
-            None => self.date("if-modified-since").is_some_and(|date| modified(&object.entry) <= date),
+            None => self.date("if-modified-since").is_some_and(|date| modified_time(&object.entry) <= date),
         }
     }
 
@@ -218,7 +218,7 @@ pub(super) async fn open(
 
     // The stored checksums cover the whole object, so they are useless for a range.
     let sends_checksums = partial_range.is_none() && request_headers.contains_key("x-amz-checksum-mode");
-    let headers = headers_of(&response_headers, |name| sends_checksums || !name.starts_with(CHECKSUM_PREFIX));
+    let headers = notes_to_headers(&response_headers, |name| sends_checksums || !name.starts_with(CHECKSUM_PREFIX));
     let range = partial_range.unwrap_or(0..object.entry.size);
     Ok(OpenedObject { view, object, range, headers })
 }
@@ -244,14 +244,14 @@ fn select_range(object: &Object, part_number: Option<i32>, headers: &HeaderMap) 
 }
 
 fn last_modified(object: &Object) -> String {
-    httpdate::fmt_http_date(modified(&object.entry))
+    httpdate::fmt_http_date(modified_time(&object.entry))
 }
 
 /// Returns the response 304, which `s3s` treats as an error.
 fn not_modified(object: &Object) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     error.set_status_code(StatusCode::NOT_MODIFIED);
-    error.set_headers(headers_of(&stored_headers(object), |name| {
+    error.set_headers(notes_to_headers(&stored_headers(object), |name| {
         matches!(name, ETAG | "last-modified" | "cache-control")
     }));
     error

@@ -15,7 +15,7 @@ use super::bucket::{Bucket, FileSource, Object};
 use super::checksums::CHECKSUM_PREFIX;
 use super::listing::MAX_PAGE_LEN;
 use super::multipart::{MultipartUpload, part_name};
-use super::object::{TAGS_HEADER, headers_of};
+use super::object::{TAGS_HEADER, notes_to_headers};
 use super::{attributes, checksums, multipart, object};
 use crate::body::{FIRST_BYTE, buffer_start};
 use crate::caller::Caller;
@@ -194,7 +194,7 @@ impl S3 for Operations {
         let mut notes = object::metadata(&request.headers)?;
         if input.content_length.is_none_or(|length| length > EARLY_CHECK_MIN_LEN) {
             let old = bucket.find(FileSource::Committed(&bucket.view().await?), &input.key).await?;
-            object::may_replace(headers, old.as_ref().map(|(_, old)| old))?;
+            object::check_write_preconditions(headers, old.as_ref().map(|(_, old)| old))?;
         }
         let body = checksums::UploadBody {
             stream: input.body,
@@ -210,11 +210,13 @@ impl S3 for Operations {
                 entry: bucket.caller.store_upload(&mut transaction, input.key.as_bytes(), file).await?,
                 notes,
             };
-            bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
+            bucket
+                .put(&mut transaction, &input.key, object, |old| object::check_write_preconditions(headers, old))
+                .await
         }
         .await;
         transaction.end(result).await?;
-        Ok(S3Response::with_headers(Default::default(), headers_of(&checksum_notes, |_| true)))
+        Ok(S3Response::with_headers(Default::default(), notes_to_headers(&checksum_notes, |_| true)))
     }
 
     async fn copy_object(&self, request: S3Request<dto::CopyObjectInput>) -> OperationResult<dto::CopyObjectOutput> {
@@ -228,8 +230,9 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let mut transaction = bucket.caller.begin_transaction().await?;
-        let deleted =
-            bucket.delete(&mut transaction, &input.key, |old| object::may_replace(&request.headers, Some(old))).await;
+        let deleted = bucket
+            .delete(&mut transaction, &input.key, |old| object::check_write_preconditions(&request.headers, Some(old)))
+            .await;
         transaction.end(deleted).await?;
         empty()
     }
@@ -252,7 +255,7 @@ impl S3 for Operations {
                 let precondition = |old: &Object| {
                     let is_same = e_tag.is_none_or(|tag| object::etag_matches(old, tag.value()))
                         && (size.is_none() || size == old.size())
-                        && (time.is_none() || time == old.time());
+                        && (time.is_none() || time == old.last_modified());
                     let is_null_version = version_id.as_deref().is_none_or(|id| matches!(id, "" | "null"));
                     if is_same && is_null_version { Ok(()) } else { Err(GatewayError::precondition_failed()) }
                 };
@@ -328,7 +331,7 @@ impl S3 for Operations {
             upload_id: Some(id),
             ..Default::default()
         };
-        Ok(S3Response::with_headers(output, headers_of(&notes, |name| name.starts_with(CHECKSUM_PREFIX))))
+        Ok(S3Response::with_headers(output, notes_to_headers(&notes, |name| name.starts_with(CHECKSUM_PREFIX))))
     }
 
     async fn upload_part(&self, request: S3Request<dto::UploadPartInput>) -> OperationResult<dto::UploadPartOutput> {
@@ -351,7 +354,7 @@ impl S3 for Operations {
         }
         .await;
         transaction.end(result).await?;
-        Ok(S3Response::with_headers(Default::default(), headers_of(&checksum_notes, |_| true)))
+        Ok(S3Response::with_headers(Default::default(), notes_to_headers(&checksum_notes, |_| true)))
     }
 
     async fn upload_part_copy(

@@ -32,7 +32,7 @@ use self::open_file::{Download, FileState, OpenFile, Upload};
 use super::checksums::{self, Checksums};
 use super::plan::{ChangePlan, NoteEdit, PlanStep};
 use super::snapshots::{self, SnapshotFolders};
-use crate::caller::{Caller, modified};
+use crate::caller::{Caller, modified_time};
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::RESERVED_FOLDER;
 
@@ -59,7 +59,7 @@ pub(super) struct CachedQuota {
 /// `photos/2024`, without a trailing slash. The exception is `/`, which becomes `photos/`.
 pub(super) fn path_key_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
     let relative_path = path.as_bytes().get(1..).unwrap_or_default();
-    if relative_path.is_empty() { Ok(caller.access_key.root()) } else { caller.resolve_path(relative_path) }
+    if relative_path.is_empty() { Ok(caller.access_key.root_path_key()) } else { caller.resolve_path(relative_path) }
 }
 
 /// Returns a file's ETag, which depends only on its contents.
@@ -138,7 +138,7 @@ impl RequestFileSystem {
         if snapshots::is_snapshot_path(&self.0.caller, &path_key) {
             return self.record_error(Err(GatewayError::denied("backups cannot be changed")));
         }
-        if path_key == self.0.caller.access_key.root() {
+        if path_key == self.0.caller.access_key.root_path_key() {
             return self.record_error(Err(GatewayError::denied("the top folder stays")));
         }
         Ok(path_key)
@@ -208,7 +208,7 @@ impl RequestFileSystem {
         }
         let (files, key_in_tree) = self.locate(&path_key).ok_or(FsError::NotFound)?;
         let found = self.record_error(Box::pin(files.lookup(&key_in_tree)).await)?.map(|(_, entry)| entry);
-        let found = found.or_else(|| (path_key == self.0.caller.access_key.root()).then(Entry::dir));
+        let found = found.or_else(|| (path_key == self.0.caller.access_key.root_path_key()).then(Entry::dir));
         found.filter(|entry| matches!(entry.kind, EntryKind::File | EntryKind::Dir)).ok_or(FsError::NotFound)
     }
 
@@ -220,7 +220,7 @@ impl RequestFileSystem {
     fn file_info(&self, name: &[u8], entry: &Entry) -> FileInfo {
         // A folder has no ETag, since a client would take an unchanged one to mean that nothing below it has changed.
         let etag = (entry.kind == EntryKind::File).then(|| etag(&self.0.caller, entry));
-        FileInfo { name: name.into(), len: entry.size, modified: modified(entry), etag }
+        FileInfo { name: name.into(), len: entry.size, modified: modified_time(entry), etag }
     }
 
     /// Returns the next page of a folder's children, and advances the cursor. The page is empty at the end.

@@ -47,7 +47,7 @@ impl OverwriteTracker {
     }
 
     /// Fails if the access key is overwriting `file`, or has just failed to.
-    pub(super) fn may_delete(&self, access_key_id: &str, file: &Bytes) -> GatewayResult {
+    pub(super) fn check_deletion(&self, access_key_id: &str, file: &Bytes) -> GatewayResult {
         let why = "this file is whole, although its update has failed. To delete it all the same, wait a minute";
         if self.0.lock().get(&(access_key_id.to_owned(), file.clone())).is_some_and(OverwriteRecord::blocks_deletion) {
             return Err(GatewayError::new(StatusCode::CONFLICT, why));

@@ -37,7 +37,7 @@ pub(super) async fn revoke(context: &CommandContext<'_>, name: &str) -> anyhow::
 async fn open_as_owner(context: &CommandContext<'_>) -> anyhow::Result<Session> {
     let phrase = prompt::read_bounded(std::io::stdin().lock())?;
     let session =
-        Box::pin(Session::open(&context.environment, unattended_key_folder(&context.folder()?)?, None)).await?;
+        Box::pin(Session::open(&context.environment, unattended_key_folder(&context.vault_folder()?)?, None)).await?;
     if !session.is_owner() {
         let secret = VaultSecret::from_words(&phrase);
         session

@@ -23,7 +23,7 @@ const THEFT_SEARCH_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Collects the status, queues notifications about its problems in the outbox, and tries to send them.
 pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Result<()> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let now_ms = (context.environment.clock)();
     let mut notifications = NotificationState::read(&vault);
     // If the settings are unreadable, the previous check's targets receive the notification about that.
@@ -34,9 +34,11 @@ pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Re
     let is_survey_due = notifications.is_survey_due(&AgentJournal::read(&vault), now_ms);
     // A survey that times out falls back to the local state.
     let mut status = if is_survey_due
-        && let Ok(surveyed) =
-            tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(status::unattended(context, Some(THEFT_SEARCH_TIMEOUT))))
-                .await
+        && let Ok(surveyed) = tokio::time::timeout(
+            SURVEY_TIMEOUT,
+            Box::pin(status::unattended_status(context, Some(THEFT_SEARCH_TIMEOUT))),
+        )
+        .await
     {
         surveyed?
     } else {

@@ -23,7 +23,7 @@ use crate::cli::failure::UsageError;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::table::Table;
 use crate::system::agent::{require_right_to_prune, save_settings, settings};
-use crate::system::migrate::refuse_timer;
+use crate::system::migrate::ensure_no_legacy_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
 ///
@@ -105,9 +105,9 @@ pub(crate) struct Notify {
 /// Saves the settings, unless the agent could not use them, and warns if it is not running.
 fn save(context: &CommandContext<'_>, vault: &VaultFolder, settings: &AgentSettings) -> anyhow::Result<()> {
     // Earlier releases ran the nightly backup from a system timer, which would ignore these settings.
-    refuse_timer(vault)?;
+    ensure_no_legacy_timer(vault)?;
     // The agent cannot open a vault whose keys all need a passphrase.
-    crate::cli::open::refuse_passphrase(vault)?;
+    crate::cli::open::require_unattended_key(vault)?;
     save_settings(vault, settings, (context.environment.clock)())?;
     let is_agent_running = super::read_report(context)?.activity.is_some();
     if !is_agent_running {
@@ -124,7 +124,7 @@ pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()>
             UsageError("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
         );
     }
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let old = settings(&vault)?;
     let mut new = settings(&vault)?;
     new.every = args.every.unwrap_or(old.every);
@@ -221,7 +221,7 @@ fn describe_retention(vault: &VaultFolder, settings: &AgentSettings) -> anyhow::
 /// Runs `potluck notify`: saves where notifications go, and sends a test on each channel.
 pub(crate) async fn notify(context: &CommandContext<'_>, args: Notify) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let mut new = settings(&vault)?;
     new.notify = args.targets.apply_to(new.notify).map_err(|why| UsageError(format!("{why}. Nothing was changed")))?;
     new.notify.desktop = args.desktop.unwrap_or(new.notify.desktop);

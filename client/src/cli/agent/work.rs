@@ -34,7 +34,7 @@ const MAX_LISTED_LINKS: usize = 3;
 /// Runs the nightly profile, sends the ping, and then runs maintenance if it is due.
 pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let CommandContext { screen, environment: Environment { clock, .. }, .. } = context;
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     warn_if_disk_access_is_denied(screen);
     let _work_lock = AgentFolder::beside(&vault).lock_work(&vault).await.context("another run has not ended")?;
     // If the settings are unreadable, use the defaults, which delete nothing.
@@ -46,7 +46,7 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     journal.write(&vault)?;
 
     let profile_run =
-        ProfileRun { context, path: profile_path, is_agent_run: true, retry: Duration::ZERO, disk_gone: &[] };
+        ProfileRun { context, path: profile_path, is_agent_run: true, retry_timeout: Duration::ZERO, disk_gone: &[] };
     let mut report = profile_run.run().await;
     let is_maintenance_due = plan_maintenance(&vault, &mut report);
     report.record_outcome(&mut journal, clock());
@@ -144,7 +144,7 @@ async fn run_maintenance(
     journal: &mut AgentJournal,
     started_ms: u64,
 ) -> Result<ExitCode, SessionError> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =

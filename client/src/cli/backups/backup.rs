@@ -258,7 +258,7 @@ impl BackupArgs {
 /// Returns the error for a backup without paths. If a nightly backup is set up, it says how to start that.
 fn no_paths_error(context: &CommandContext<'_>) -> UsageError {
     const ERROR: &str = "name the files or folders to back up";
-    let Ok(vault) = context.folder() else { return UsageError(ERROR.into()) };
+    let Ok(vault) = context.vault_folder() else { return UsageError(ERROR.into()) };
     let profile = vault.nightly_profile();
     if !profile.exists() {
         return UsageError(ERROR.into());
@@ -363,7 +363,7 @@ async fn run_backup(
         }
         event => console.report(event),
     };
-    let result = backup.run(&started, context.writer(&session).await?, &reporter).await?;
+    let result = backup.run(&started, context.begin_transaction(&session).await?, &reporter).await?;
     drop(console);
     // Report the backup to the nodes, unless it has an explicit time, as an import does: that is no evidence that
     // regular backups are running.

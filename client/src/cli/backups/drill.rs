@@ -47,7 +47,7 @@ pub(crate) async fn drill(context: &CommandContext<'_>, args: DrillArgs) -> anyh
     let screen = context.screen;
     let context = &context.via_node(args.at);
     let sheet = args.sheet.map(|file| SheetInput::read(context, Some(&file))).transpose()?;
-    let passphrase = if sheet.is_none() { context.passphrase()? } else { None };
+    let passphrase = if sheet.is_none() { context.ask_passphrase()? } else { None };
     let start_time = Instant::now();
     let uses_sheet = sheet.is_some();
     let scratch = tempfile::Builder::new().prefix("potluck-drill-").tempdir().context("no temporary folder")?;

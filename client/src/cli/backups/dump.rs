@@ -104,7 +104,7 @@ struct DumpSource {
 /// Selects the snapshot that `args` names, and looks the path up in it.
 async fn find_source(context: &CommandContext<'_>, session: &Session, args: &DumpArgs) -> anyhow::Result<DumpSource> {
     let state = context.read_state(session).await?;
-    let snapshots = args.filter.filter().apply(&context.snapshots(session, &state).await?)?;
+    let snapshots = args.filter.filter().apply(&context.list_snapshots(session, &state).await?)?;
     let paths = std::slice::from_ref(&args.source);
     let selected = pick_for_paths(context.screen, session, &snapshots, &args.snapshot, paths)?;
     let reader = session.reader(&state.at(&selected.snapshot));
@@ -162,7 +162,7 @@ async fn stream(
 
     // An archive may lack entries that its format cannot hold, files whose data cannot be read, and parts of the folder
     // that cannot even be listed.
-    let DumpReport { unsupported_count: unsupported_count, lost_count: unreadable_count, unlisted, .. } = report;
+    let DumpReport { unsupported_count, lost_count: unreadable_count, unlisted, .. } = report;
     if unreadable_count > 0 {
         let files = human::count(unreadable_count, "file");
         context.screen.warn(format!("the archive is incomplete: {files} cannot be read"));

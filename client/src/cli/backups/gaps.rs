@@ -26,7 +26,7 @@ use crate::cli::context::CommandContext;
 use crate::cli::failure::{NotFoundError, UsageError};
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
-use crate::operations::selection::{add_link_targets, to_local_path};
+use crate::operations::selection::{include_missing_path, to_local_path};
 use crate::system::agent_folder::AgentFolder;
 
 const SAVE_FAILED: &str = "nothing has changed, as the choice cannot be saved";
@@ -77,7 +77,7 @@ pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result
 /// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
 pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     for folder in &args.rotates {
         mark_rotating(&vault, folder)?;
     }
@@ -89,7 +89,7 @@ pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow
         UserChoices::change(&vault, |it| it.restores_only = is_on).context(SAVE_FAILED)?;
     }
     for link in &args.keep {
-        for target in add_link_targets(&vault, stored_path(link).as_ref())? {
+        for target in include_missing_path(&vault, stored_path(link).as_ref())? {
             screen.remark(format!("From the next backup on, {} is kept too.", human::path(&target)))?;
         }
         AgentFolder::of(&context.home).request_backup(&vault)?;
@@ -163,7 +163,8 @@ async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyh
         nightly => Session::open(&context.environment, nightly, None).await?,
     };
     let state = context.read_state(&session).await?;
-    let computer = ComputerBackups::from_snapshots(&session, &state, &context.snapshots(&session, &state).await?).await;
+    let computer =
+        ComputerBackups::from_snapshots(&session, &state, &context.list_snapshots(&session, &state).await?).await;
     session.close().await;
     Ok(computer)
 }

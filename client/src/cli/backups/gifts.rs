@@ -129,7 +129,7 @@ async fn find_source(
         }
     }
     let name = source.unwrap_or("latest");
-    let all = context.snapshots(session, state).await?;
+    let all = context.list_snapshots(session, state).await?;
     ensure!(!all.is_empty(), missing("the vault"));
     let snapshot = &pick_for_paths(context.screen, session, &all, name, &[path.into()])?.snapshot;
     let origin =
@@ -178,7 +178,7 @@ pub(crate) async fn create_gift(
     to: &Recipient,
 ) -> anyhow::Result<(CreatedGift, Vec<String>)> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
-    let writer = context.writer(session).await?;
+    let writer = context.begin_transaction(session).await?;
     let GiftSource { reader, key, entry, origin } = find_source(context, session, writer.base(), source, path).await?;
     // Refuse an SQLite database whose journal is beside it, as it would be incomplete alone.
     ensure!(!has_sqlite_journal(&reader, &key, &entry).await?, GiftError::HasLog);

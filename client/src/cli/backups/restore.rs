@@ -218,8 +218,8 @@ async fn select_snapshot<'a>(
     args: &mut RestoreArgs,
 ) -> anyhow::Result<RestoreSource<'a>> {
     let must_be_newest = false;
-    let state = context.state_at(session, args.at, must_be_newest).await?;
-    let mut candidates = args.filter.filter().apply(&context.snapshots(session, &state).await?)?;
+    let state = context.read_state_at(session, args.at, must_be_newest).await?;
+    let mut candidates = args.filter.filter().apply(&context.list_snapshots(session, &state).await?)?;
     if let Some(until_ms) = args.take_date()? {
         retain_until(&mut candidates, until_ms)?;
     }

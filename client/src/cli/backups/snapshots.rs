@@ -91,10 +91,11 @@ pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
 pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: SnapshotsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
-    let (listed, empty_message) = match snapshots.filter.filter().apply(&context.snapshots(&session, &state).await?) {
-        Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
-        Err(why) => (Vec::new(), failure::text(&why.into())),
-    };
+    let (listed, empty_message) =
+        match snapshots.filter.filter().apply(&context.list_snapshots(&session, &state).await?) {
+            Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
+            Err(why) => (Vec::new(), failure::text(&why.into())),
+        };
     let screen = context.screen;
     if screen.json {
         for listed in &listed {
@@ -154,7 +155,7 @@ fn is_later_backup(candidate: &ListedSnapshot, old: &ListedSnapshot) -> bool {
 pub(crate) async fn diff(context: &CommandContext<'_>, diff: DiffArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
-    let all = context.snapshots(&session, &state).await?;
+    let all = context.list_snapshots(&session, &state).await?;
     let old = pick(context.screen, &session, &all, &diff.old)?;
     // Here 'latest' prefers the same computer: another computer's backup would show all of its files as changes.
     let mut candidates = all.clone();

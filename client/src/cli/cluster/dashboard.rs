@@ -44,8 +44,8 @@ pub(crate) struct DashboardArgs {
 /// its path.
 fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
     let node = LocalNode::find(host_context(context), data)?;
-    let Some(about) = node.about()? else {
-        let vault = context.folder().ok().context(UsageError(
+    let Some(about) = node.info()? else {
+        let vault = context.vault_folder().ok().context(UsageError(
             "no node is set up here: 'potluck join' does that, and --data names the folder of another".into(),
         ))?;
         return Ok((vault.settings()?.cluster.short(), None));

@@ -8,7 +8,7 @@ use owo_colors::Style;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::capacity::planner::SchemePlanner;
 use potluck_proto::coding::availability::{
-    ASSUMED_UPTIME, check_cluster_size, file_availability, schemes_for, stripes_of_file,
+    ASSUMED_UPTIME, cheapest_schemes_meeting_goal, check_cluster_size, file_availability, stripes_of_file,
 };
 use potluck_proto::human::{ByteSize, Percent};
 use potluck_proto::stripe::Scheme;
@@ -67,8 +67,8 @@ struct PlannedNodes {
 /// Returns the cluster's own nodes, or identical hypothetical ones if `--nodes` or `--online` is given.
 async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow::Result<PlannedNodes> {
     let identical_nodes = |nodes| {
-        let planner = SchemePlanner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
-        PlannedNodes { nodes, default: planner.goal(), planner }
+        let planner = SchemePlanner::for_identical_nodes(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+        PlannedNodes { nodes, default: planner.recommended_scheme(), planner }
     };
     if let Some(nodes) = plan.nodes {
         return Ok(identical_nodes(nodes));
@@ -95,7 +95,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         "On {} machines the default is {default}: it stores {:.2} x, and a file of 1 GB is readable {} of the time.",
         if is_real_cluster { "these" } else { "equal" },
         overhead(default),
-        human::percent(planner.estimate(default).readable)
+        human::percent(planner.estimate(default).availability)
     ))?;
     let stripes = stripes_of_file(plan.file.0);
     let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
@@ -106,7 +106,10 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
     let file = human::size(plan.file.0);
     let node_count = human::count(nodes as u64, "node");
     let candidates = match plan.scheme {
-        None => schemes_for(nodes, uptime, stripes, plan.goal).into_iter().map(with_availability).collect::<Vec<_>>(),
+        None => cheapest_schemes_meeting_goal(nodes, uptime, stripes, plan.goal)
+            .into_iter()
+            .map(with_availability)
+            .collect::<Vec<_>>(),
         Some(scheme) => {
             check_cluster_size(scheme, nodes).map_err(|error| UsageError(error.to_string()))?;
             let (_, readable) = with_availability(scheme);

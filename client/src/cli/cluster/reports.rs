@@ -43,7 +43,7 @@ impl StatusOptions {
                 Ok(Some(expanded(data.clone())))
             };
         }
-        let Err(no_vault @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
+        let Err(no_vault @ SessionError::Home(HomeError::NoVault(_))) = context.vault_folder() else { return Ok(None) };
         if has_vault_option || context.vault.is_some() {
             return Err(no_vault.into());
         }

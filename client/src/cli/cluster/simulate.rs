@@ -168,7 +168,7 @@ impl SimulateArgs {
         };
         // `founders` is the number of nodes at the start. With their uptime, it determines the default scheme.
         let (founders, uptime) = match &churn {
-            Churn::Trace(trace) => (trace.founders().min(nodes), 1.0 - trace.away()),
+            Churn::Trace(trace) => (trace.founders().min(nodes), 1.0 - trace.absent_fraction()),
             Churn::Random { .. } => (nodes, self.online),
         };
         let stripes = stripes_of_file(self.file.0);
@@ -183,7 +183,9 @@ impl SimulateArgs {
         Ok(ClusterModel {
             nodes,
             zones: self.zones,
-            scheme: self.scheme.unwrap_or_else(|| SchemePlanner::of_equals(founders, uptime).goal()),
+            scheme: self
+                .scheme
+                .unwrap_or_else(|| SchemePlanner::for_identical_nodes(founders, uptime).recommended_scheme()),
             files: self.files as usize,
             stripes: stripes as usize,
             time,

@@ -18,7 +18,7 @@ use crate::cli::terminal::table::{Cell, Table};
 const LIST_COLUMNS: usize = 400;
 
 /// Returns a table with a row for each node, sorted by zone.
-pub(super) fn nodes(reports: &NodeReports) -> Table {
+pub(super) fn node_table(reports: &NodeReports) -> Table {
     let is_listed = |node: &&NodeStatus| node.status == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
@@ -95,7 +95,7 @@ fn stripe_conditions(reports: &NodeReports) -> String {
 }
 
 /// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
-pub(super) fn facts(reports: &NodeReports) -> Table {
+pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     let stripes = &reports.overview.stripes;
     let mut facts = Table::new(0, &[]);
     facts.labelled_row("cluster", reports.cluster.to_string());

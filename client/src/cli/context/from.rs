@@ -41,7 +41,7 @@ pub(in crate::cli) struct SourceFolders {
     nodes: Vec<PathBuf>,
 }
 
-/// Finds a copy directly inside `folder`. Users often name the root of a disk instead of the copy on it.
+/// Finds a copy directly inside `vault_folder`. Users often name the root of a disk instead of the copy on it.
 pub(in crate::cli) fn find_copy_in(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten().take(MAX_SEARCHED_ENTRIES);
     entries.map(|entry| entry.path()).find(|path| CopyFolder::open(path).is_ok())
@@ -76,7 +76,7 @@ impl SourceFolders {
             return None;
         }
 
-        let mut candidates = Vec::from_iter(context.folder().ok().filter(VaultFolder::is_set_up));
+        let mut candidates = Vec::from_iter(context.vault_folder().ok().filter(VaultFolder::is_set_up));
         // A copy names its vault, so the other vaults can be tried too, unless the user has selected one.
         if !self.copies.is_empty() && context.vault.is_none() {
             let names = context.home.vaults().unwrap_or_default();

@@ -120,7 +120,7 @@ impl ShardCensus {
 
     /// Counts the stripes that have all their shards, each on a different live node.
     pub(super) fn whole_stripes(&self, nodes: &DemoCluster) -> usize {
-        let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
+        let alive: BTreeSet<NodeId> = nodes.running_ids().into_iter().collect();
         self.schemes.iter().filter(|(stripe, (scheme, _))| self.assignment(stripe, *scheme, &alive).is_some()).count()
     }
 
@@ -148,7 +148,7 @@ impl ShardCensus {
         original: &ShardCensus,
         nodes: &DemoCluster,
     ) -> Vec<StripeHolders> {
-        let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
+        let alive: BTreeSet<NodeId> = nodes.running_ids().into_iter().collect();
         let stripe_holders = self.schemes.iter().map(|(stripe, (scheme, _))| {
             let live = |census: &ShardCensus| -> BTreeMap<usize, BTreeSet<NodeId>> {
                 let holders_by_index = census.holders.get(stripe).into_iter().flatten();
@@ -198,7 +198,7 @@ fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
 
 /// Reads and hashes n different shards of every stripe, each from a live node of its own. Returns the bytes read.
 pub(super) async fn read_all(nodes: &DemoCluster, census: &ShardCensus) -> anyhow::Result<u64> {
-    let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
+    let alive: BTreeSet<NodeId> = nodes.running_ids().into_iter().collect();
     let mut wanted = Vec::new();
     for (stripe, (scheme, _)) in &census.schemes {
         let holders =
@@ -216,11 +216,7 @@ async fn read(nodes: &DemoCluster, stripe: StripeId, index: usize, node: NodeId)
     let reply::Kind::GetShard(reply) = reply else { bail!("a node gave another kind of answer") };
     let header = SignedHeader::decode_known(reply.header, &stripe)?;
     ensure!(reply.index as usize == index && shard.len() == header.shard_len as usize, "a node sent the wrong shard");
-    ensure!(
-        header.shards.get(index) == Some(&Digest::of(&shard)),
-        "shard {index} of {} is damaged",
-        stripe.short()
-    );
+    ensure!(header.shards.get(index) == Some(&Digest::of(&shard)), "shard {index} of {} is damaged", stripe.short());
     Ok(shard.len() as u64)
 }
 

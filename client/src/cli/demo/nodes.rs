@@ -14,7 +14,7 @@ use potluck_node::identity;
 use potluck_node::membership::invites::{Invite, InviteHash};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
-use potluck_node::parts::{Bind, Parts, TRACES, bind_udp, system_clock};
+use potluck_node::parts::{Bind, FILES_OF_A_PAST_RUN, Parts, bind_udp, system_clock};
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
@@ -119,7 +119,7 @@ async fn wipe_disk(data: &Path) -> anyhow::Result<()> {
         }
         tokio::time::sleep(WIPE_RETRY_INTERVAL).await;
     }
-    for trace in TRACES.iter() {
+    for trace in FILES_OF_A_PAST_RUN.iter() {
         let _ = std::fs::remove_file(data.join(trace));
     }
     Ok(())
@@ -260,7 +260,7 @@ impl DemoCluster {
     ///
     /// Holders learn of rebuilt shards with a delay, so this also waits until the verdict tolerates `awaited_tolerance`
     /// failures.
-    pub(super) async fn verdict(&self, awaited_tolerance: usize) -> anyhow::Result<Verdict> {
+    pub(super) async fn await_verdict(&self, awaited_tolerance: usize) -> anyhow::Result<Verdict> {
         let start_time = Instant::now();
         let any = self.running().next().context("no node runs")?;
         loop {
@@ -269,7 +269,8 @@ impl DemoCluster {
             let verdict = ClusterOverview::of(&any.membership().view().table, statuses, None).verdict;
             let is_new =
                 replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
-            if (is_new && verdict.may_fail >= Some(awaited_tolerance as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT
+            if (is_new && verdict.tolerated_failures >= Some(awaited_tolerance as u64))
+                || start_time.elapsed() >= SURVEY_TIMEOUT
             {
                 return Ok(verdict);
             }
@@ -286,7 +287,7 @@ impl DemoCluster {
         self.members.iter().filter_map(|member| member.node.as_ref())
     }
 
-    pub(super) fn alive(&self) -> Vec<NodeId> {
+    pub(super) fn running_ids(&self) -> Vec<NodeId> {
         self.running().map(Node::id).collect()
     }
 
@@ -324,7 +325,7 @@ impl DemoCluster {
     }
 
     /// Restarts each node with settings that make repair slow enough to watch.
-    pub(super) async fn slow_down(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn slow_down_repair(&mut self) -> anyhow::Result<()> {
         for index in 0..self.members.len() {
             let member = &mut self.members[index];
             member.config.background_budget = WATCHED_BUDGET;
@@ -374,7 +375,7 @@ mod tests {
         let other_program = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         nodes.members[0].config.listen = other_program.local_addr().unwrap();
         nodes.revive().await.unwrap();
-        assert_eq!(nodes.alive().len(), 3);
+        assert_eq!(nodes.running_ids().len(), 3);
         assert_ne!(nodes.members[0].config.listen, other_program.local_addr().unwrap());
         nodes.end().await;
     }

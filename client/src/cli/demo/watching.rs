@@ -38,11 +38,11 @@ pub(super) async fn prepare(nodes: &mut DemoCluster, home: &Home, screen: &Scree
     let vault = home.vault(VAULT)?.settings()?.vault.short();
     run_potluck(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
     // Slow repair down, so that the user can watch it.
-    nodes.slow_down().await?;
+    nodes.slow_down_repair().await?;
     run_potluck(&["backup", "--home"], &[home.path(), &letters]).await?;
     // Wait until the nodes report that the data tolerates as many failures as the scheme allows.
     let (_, parity_count) = SCHEME;
-    nodes.verdict(parity_count).await.map(drop)
+    nodes.await_verdict(parity_count).await.map(drop)
 }
 
 /// Runs `potluck` as a child process, without the user's `POTLUCK_` variables.
@@ -90,7 +90,7 @@ pub(super) async fn watch(nodes: &mut DemoCluster, screen: &Screen) -> anyhow::R
     }
     while let Some(button) = pressed.recv().await {
         // Never kill the founder: Prometheus scrapes it.
-        let last = nodes.alive().into_iter().rfind(|node| *node != nodes.founder());
+        let last = nodes.running_ids().into_iter().rfind(|node| *node != nodes.founder());
         let message = match (button, last) {
             (DemoButton::Kill, None) => "The last node stays, as the dashboard watches through it.".into(),
             (DemoButton::Kill, Some(node)) => {
@@ -103,7 +103,7 @@ pub(super) async fn watch(nodes: &mut DemoCluster, screen: &Screen) -> anyhow::R
             }
         };
         let awaited_tolerance = 0;
-        let verdict = nodes.verdict(awaited_tolerance).await?;
+        let verdict = nodes.await_verdict(awaited_tolerance).await?;
         screen.line(format!("{message} Is the data safe? {}", painted(screen, &verdict)))?;
     }
     Ok(())

@@ -71,7 +71,7 @@ async fn destination(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>,
 async fn open_for_change(context: &CommandContext<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
     let session = context.open().await?;
     session.may_change()?;
-    let writer = context.writer(&session).await?;
+    let writer = context.begin_transaction(&session).await?;
     let reader = session.reader(writer.base());
     Ok((session, writer, reader))
 }

@@ -55,7 +55,7 @@ pub(crate) type CatArgs = super::list::StatArgs;
 /// Runs `potluck cat`. With several paths, a file whose data cannot be read is skipped with a warning.
 pub(crate) async fn cat(context: &CommandContext<'_>, cat: CatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.selected_state(&session, &cat.which, &cat.paths).await?;
+    let state = context.read_selected_state(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
     let mut code = ExitCode::Success;
     for path in &cat.paths {
@@ -90,7 +90,7 @@ async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
 /// Runs `potluck get`: copies one file or folder from the vault to the local disk.
 pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.selected_state(&session, &get.which, std::slice::from_ref(&get.source)).await?;
+    let state = context.read_selected_state(&session, &get.which, std::slice::from_ref(&get.source)).await?;
     context.hint_at_snapshots(&session, &state, &get.which).await?;
     let reader = session.reader(&state);
     if get.target == Path::new("-") {

@@ -58,7 +58,7 @@ pub(crate) struct StatArgs {
 
 pub(crate) async fn ls(context: &CommandContext<'_>, ls: LsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.selected_state(&session, &ls.which, &ls.paths).await?;
+    let state = context.read_selected_state(&session, &ls.which, &ls.paths).await?;
     context.hint_at_snapshots(&session, &state, &ls.which).await?;
     let mut rows = ListingPrinter {
         context,
@@ -192,7 +192,7 @@ impl ListingPrinter<'_> {
 
 pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.selected_state(&session, &stat.which, &stat.paths).await?;
+    let state = context.read_selected_state(&session, &stat.which, &stat.paths).await?;
     let reader = session.reader(&state);
     let screen = context.screen;
     let mut unlisted = UnreadableParts::default();

@@ -88,7 +88,7 @@ pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::R
     let session = context.open().await?;
     session.may_change()?;
     session.connection().retry_outages_for(OUTAGE_TIMEOUT);
-    let writer = context.writer(&session).await?;
+    let writer = context.begin_transaction(&session).await?;
     let reader = session.reader(writer.base());
     let open = || put.piped.open();
     let inputs = inputs(&put, &reader, &open).await?;

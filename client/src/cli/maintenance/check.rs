@@ -106,7 +106,7 @@ pub(crate) async fn check(context: &CommandContext<'_>, args: CheckArgs) -> anyh
     let screen = context.screen;
     let session = if context.has_source_folders() {
         let with_cluster = false;
-        Box::pin(SourceFolders::of(context)?.open(context, context.passphrase()?, with_cluster)).await?
+        Box::pin(SourceFolders::of(context)?.open(context, context.ask_passphrase()?, with_cluster)).await?
     } else {
         context.open().await?
     };

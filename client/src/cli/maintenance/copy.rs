@@ -92,7 +92,7 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
 /// Runs `copy --forget`, after which the agent no longer updates the copy.
 fn unregister(context: &CommandContext<'_>, path: &Path) -> anyhow::Result<ExitCode> {
     let name = human::path(path);
-    let was_registered = RegisteredCopies::forget(&context.folder()?, path)?;
+    let was_registered = RegisteredCopies::forget(&context.vault_folder()?, path)?;
     anyhow::ensure!(
         was_registered,
         NotFoundError(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
@@ -106,7 +106,7 @@ fn open_and_register(screen: &Screen, session: &Session, path: &Path) -> anyhow:
     let vault = session.folder();
     // First update the paths of registered copies whose disks are now mounted elsewhere.
     RegisteredCopies::follow_disks(vault)?;
-    let copy = copies::choose((vault, session.vault_id()), path, session.now_ms())?;
+    let copy = copies::open_and_register((vault, session.vault_id()), path, session.now_ms())?;
     let reads_from_cluster = !session.copies().has_only_folders();
     if reads_from_cluster && copies::is_beside_originals(vault, path) {
         let name = human::path(path);
@@ -213,12 +213,12 @@ pub(crate) async fn update(
 
 /// Runs `agent copy`: updates the registered copies that are due and whose disks are connected.
 pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::Result<()> {
-    let vault = context.folder()?;
+    let vault = context.vault_folder()?;
     let clock = &context.environment.clock;
     let download = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default().download;
     let speed = potluck_engine::session::RateLimits { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
-    for path in copies::due(&vault, clock()) {
+    for path in copies::due_copies(&vault, clock()) {
         match Session::open(&environment, unattended_key_folder(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::open_for(&path, session.vault_id()).map_err(Into::into);

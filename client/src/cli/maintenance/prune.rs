@@ -5,7 +5,7 @@
 //! delete data that only that part refers to, until the user *accepts* the loss. `--accept-loss` says what to give up:
 //!
 //! - no value, which is stored as `COMMITS`: commits that only lost nodes may have;
-//! - a snapshot's id, `files` or `snapshots`: the unreadable parts of that tree;
+//! - a snapshot's id, `files` or `list_snapshots`: the unreadable parts of that tree;
 //! - `state`: a newest state that cannot be read.
 //!
 //! In the output, the vault's "delay" is its deletion grace period, which a *locked* vault has.
@@ -102,7 +102,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
     let session = context.open().await?;
     let screen = context.screen;
     let state = context.read_state(&session).await?;
-    let snapshots = context.snapshots(&session, &state).await?;
+    let snapshots = context.list_snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     warn_of_losses(screen, &plan.losses);
     let leftover = unneeded_bytes(&session, &plan).await;
@@ -157,14 +157,14 @@ pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyh
         let plan = options.plan(&session, &context.read_state(&session).await?, context.screen).await?;
         print_dry_run(context.screen, &session, &plan).await?
     } else {
-        run(context, &session, &options).await?
+        prune_vault(context, &session, &options).await?
     };
     session.close().await;
     Ok(code)
 }
 
 /// Prunes the vault. `forget --prune`, `vault recode` and `vault delete` call this too.
-pub(crate) async fn run(
+pub(crate) async fn prune_vault(
     context: &CommandContext<'_>,
     session: &Session,
     options: &PruneOptions,

@@ -82,7 +82,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
         return Ok(code);
     }
     if recode.prune && code == ExitCode::Success {
-        code = Box::pin(prune::run(context, &session, &PruneOptions::default())).await?;
+        code = Box::pin(prune::prune_vault(context, &session, &PruneOptions::default())).await?;
     }
     if code == ExitCode::Success {
         planned.finish()?;
@@ -119,7 +119,7 @@ async fn run_plan(
     planned: &mut task::Recode<'_>,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let writer = context.writer(session).await?;
+    let writer = context.begin_transaction(session).await?;
     let size = human::size(planned.weak().bytes);
     let progress = Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "coding", 0);

@@ -61,7 +61,7 @@ pub(super) fn start(
     let secret = if needs_phrase(context)? {
         Some(Zeroizing::new(context.recovery_phrase()?.words().join(" ")))
     } else {
-        context.passphrase()?
+        context.ask_passphrase()?
     };
     let mut command = Command::new(std::env::current_exe().context("cannot find the path of this program")?);
     command.args(std::env::args_os().skip(1)).env(VARIABLE, "1").env_remove(passphrase::VARIABLE);
@@ -97,7 +97,7 @@ pub(super) async fn open_in_daemon<'a>(
         .iter()
         .map(|source| crate::system::copies::real_path(source))
         .collect::<io::Result<_>>()?;
-    let path = Mountpoint::named(path)?.path().into();
+    let path = Mountpoint::resolve(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut secret = Zeroizing::new(String::with_capacity(passphrase::MAX_BYTES));
     // `Stdin` would keep a copy in its buffer.

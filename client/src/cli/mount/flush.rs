@@ -25,7 +25,7 @@ use crate::cli::failure::{NotFoundError, exit_code};
 use crate::cli::options::CommonOptions;
 use crate::mount;
 use crate::mount::{
-    Claim, ControlRequest, ExistingMount, MountError, MountEvent, Mountpoint, StagingFolder, describe_amount,
+    ControlRequest, ExistingMount, MountError, MountEvent, Mountpoint, RequestOutcome, StagingFolder, describe_amount,
 };
 
 /// How long `umount` waits for the mount's process to exit, and how often it checks.
@@ -72,7 +72,7 @@ pub(super) async fn flush(
     request: ControlRequest,
 ) -> anyhow::Result<ExitCode> {
     let folders = match path {
-        Some(path) => staged::staging_folders_at(context, &Mountpoint::named(path)?).await?,
+        Some(path) => staged::staging_folders_at(context, &Mountpoint::resolve(path)?).await?,
         None => staged::staging_folders(context)?,
     };
     let UploadSummary { code, open_files } = upload_each(context, &folders, request).await;
@@ -98,7 +98,7 @@ pub(super) async fn flush(
 
 /// Runs `potluck umount`: unmounts, and waits until the mount's changes are uploaded.
 pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow::Result<ExitCode> {
-    let mountpoint = Mountpoint::named(&args.mountpoint)?;
+    let mountpoint = Mountpoint::resolve(&args.mountpoint)?;
     let path = human::path(&args.mountpoint);
     let folders = staged::staging_folders_at(context, &mountpoint).await?;
     match mountpoint.existing_mount().await {
@@ -129,7 +129,7 @@ pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow
 
 /// Fails if files were copied into a mountpoint while nothing was mounted. A script might delete the originals next.
 async fn check_no_local_files(path: &Path) -> anyhow::Result<()> {
-    let is_unmounted = Mountpoint::named(path)?.existing_mount().await.is_none();
+    let is_unmounted = Mountpoint::resolve(path)?.existing_mount().await.is_none();
     if is_unmounted && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
         let path = human::path(path);
         Err(NotFoundError(format!(
@@ -188,14 +188,14 @@ pub(super) async fn upload(
 
     loop {
         // Take the folder's lock, or else have its holder carry out the request.
-        let staging = match folder.claim(request, |report| reporter.progress(&report.waiting)).await? {
-            Claim::Held(staging) => staging,
-            Claim::Answered(report) => return Ok(report.waiting.open_files),
+        let staging = match folder.request_or_lock(request, |report| reporter.progress(&report.waiting)).await? {
+            RequestOutcome::Locked(staging) => staging,
+            RequestOutcome::Answered(report) => return Ok(report.waiting.open_files),
         };
         let pending = staging.pending_changes();
         // Warn if a crash has cut off the journal's last write, unless the upload follows at once under this lock.
         if session.is_none() || pending.changes == 0 {
-            reporter.report(MountEvent::Torn(folder.clone(), staging.torn_bytes()));
+            reporter.report(MountEvent::StagingOpened(folder.clone(), staging.torn_bytes()));
         }
         if pending.changes == 0 {
             return Ok(Vec::new());
@@ -221,7 +221,7 @@ pub(super) async fn upload(
         let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
         match mount::upload(open_session, folder, *staging, scope, |event| reporter.report(event)).await {
             // A new mount wants the folder. Give it time to take the lock, and then send it the request.
-            Err(MountError::Yielded) => tokio::time::sleep(HANDOVER_DELAY).await,
+            Err(MountError::Superseded) => tokio::time::sleep(HANDOVER_DELAY).await,
             result => return Ok(result.map(|()| Vec::new())?),
         }
     }
@@ -230,11 +230,11 @@ pub(super) async fn upload(
 /// Asks the process that holds the folder to unmount and upload, and waits for it to exit. Returns `false` if no
 /// process has answered.
 async fn ask_mount_to_unmount(folder: &StagingFolder, reporter: &mut MountReporter<'_>) -> anyhow::Result<bool> {
-    let status = folder.ask(ControlRequest::Status, |_| {}).await?;
-    let mount_pid = status.filter(|report| report.mounted.is_some()).and_then(|report| report.pid);
+    let status = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
+    let mount_pid = status.filter(|report| report.mountpoint.is_some()).and_then(|report| report.pid);
     let mut is_still_mounted = false;
-    let unmount = folder.ask(ControlRequest::Unmount, |report| {
-        is_still_mounted = report.mounted.is_some();
+    let unmount = folder.request_if_held(ControlRequest::Unmount, |report| {
+        is_still_mounted = report.mountpoint.is_some();
         reporter.progress(&report.waiting);
     });
     let answer = unmount.await;

@@ -18,7 +18,7 @@ use crate::operations::leave::{MountOutcome, StagedChanges};
 ///
 /// Fails if a writable mount is running, if an upload fails, or if a staging folder has preserved parts of a corrupt
 /// journal, which only the user may remove.
-pub(crate) async fn settle(
+pub(crate) async fn upload_before_leaving(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
     policy: StagedChanges,
@@ -35,7 +35,7 @@ pub(crate) async fn settle(
                 let result = upload(context, vault, &mut session, folder, ControlRequest::Flush).await;
                 result.with_context(|| upload_failed_message(folder))?;
             }
-            if let Some(corruption_warning) = folder.remains_warning() {
+            if let Some(corruption_warning) = folder.corrupt_journal_warning() {
                 anyhow::bail!(Message::plain(format!("this computer cannot leave yet, because {corruption_warning}")));
             }
         }
@@ -50,8 +50,8 @@ pub(crate) async fn settle(
 
 /// Fails if the folder's mount is running, because programs could continue to write to it after the upload.
 async fn require_unmounted(folder: &StagingFolder) -> anyhow::Result<()> {
-    let report = folder.ask(ControlRequest::Status, |_| {}).await?;
-    let Some(mountpoint) = report.and_then(|report| report.mounted) else { return Ok(()) };
+    let report = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
+    let Some(mountpoint) = report.and_then(|report| report.mountpoint) else { return Ok(()) };
     let path = human::path(mountpoint.as_ref());
     anyhow::bail!(Message::new(
         format!("Your files are still mounted at {path}. Unmount that folder, and try again."),
@@ -64,7 +64,7 @@ async fn require_unmounted(folder: &StagingFolder) -> anyhow::Result<()> {
 
 fn upload_failed_message(staging_folder: &StagingFolder) -> Message {
     let path = human::path(staging_folder.mountpoint());
-    let folder = human::path(staging_folder.folder());
+    let folder = human::path(staging_folder.path());
     Message::new(
         format!(
             "Changes made in {path} are only on this computer, and cannot be uploaded now. So it cannot leave yet."

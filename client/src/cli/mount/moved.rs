@@ -57,7 +57,7 @@ pub(super) async fn take_over(
     staging_folder: &StagingFolder,
     request: ControlRequest,
 ) -> anyhow::Result<()> {
-    let locked_staging = staging_folder.take().await?;
+    let locked_staging = staging_folder.lock().await?;
     let pending = locked_staging.pending_changes();
     if pending.changes == 0 {
         return Ok(());

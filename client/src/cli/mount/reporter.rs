@@ -40,7 +40,7 @@ impl<'a> MountReporter<'a> {
                     human::path(&at)
                 ));
             }
-            MountEvent::Torn(staging_folder, bytes) => match staging_folder.remains_warning() {
+            MountEvent::StagingOpened(staging_folder, bytes) => match staging_folder.corrupt_journal_warning() {
                 // A crash has damaged the journal of staged changes. Corrupt parts that were set aside take priority.
                 Some(remains) => self.warn(&remains),
                 None if bytes == 0 => {}
@@ -50,10 +50,12 @@ impl<'a> MountReporter<'a> {
                     human::size(bytes)
                 )),
             },
-            MountEvent::Uncached(why) => {
+            MountEvent::CacheUnavailable(why) => {
                 self.warn(&format!("reads are not cached, as 'cache' in the vault's folder cannot be used: {why}"))
             }
-            MountEvent::Stuck(why) => self.warn(&format!("the changes of an earlier mount still wait: {why}")),
+            MountEvent::LeftoverUploadFailed(why) => {
+                self.warn(&format!("the changes of an earlier mount still wait: {why}"))
+            }
             MountEvent::Event(VolumeEvent::Failed(why)) => {
                 self.warn(&format!("a program could not read from {path} or write to it: {why}"))
             }

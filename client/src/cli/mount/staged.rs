@@ -36,7 +36,7 @@ pub(super) struct VaultStagingFolder {
 pub(super) fn staging_folders(context: &CommandContext<'_>) -> anyhow::Result<Vec<VaultStagingFolder>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
     if context.vault.is_some() || names.is_empty() {
-        names = vec![context.folder()?.name().into()];
+        names = vec![context.vault_folder()?.name().into()];
     }
     let mut folders = Vec::new();
     for name in names {
@@ -75,10 +75,10 @@ pub(super) async fn staging_folders_at(
     Ok(folders)
 }
 
-/// Returns whether a running mount uses `folder` and is now at `path`.
+/// Returns whether a running mount uses `vault_folder` and is now at `path`.
 async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, MountError> {
-    let report = folder.ask(ControlRequest::Status, |_| {}).await?;
-    Ok(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
+    let report = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
+    Ok(report.and_then(|report| report.mountpoint).is_some_and(|mounted| mounted == path))
 }
 
 /// Checks a mountpoint for which no running mount has answered. Fails if a mount there may have changes outside
@@ -111,7 +111,7 @@ async fn check_unclaimed_mountpoint(
 /// Runs `potluck mount --status` for the mount at `path`, or else for all mounts.
 pub(super) async fn status(context: &CommandContext<'_>, path: Option<&Path>) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let mountpoint = path.map(Mountpoint::named).transpose()?;
+    let mountpoint = path.map(Mountpoint::resolve).transpose()?;
     let folders = match &mountpoint {
         Some(mountpoint) => staging_folders_at(context, mountpoint).await?,
         None => staging_folders(context)?,
@@ -137,7 +137,7 @@ pub(super) async fn status(context: &CommandContext<'_>, path: Option<&Path>) ->
         // A read-only mount has no staging folder.
         let is_mounted = mountpoint.existing_mount().await == Some(ExistingMount::ReadOnly);
         let report =
-            StagingReport { mounted: is_mounted.then(|| mountpoint.path().into()), ..StagingReport::default() };
+            StagingReport { mountpoint: is_mounted.then(|| mountpoint.path().into()), ..StagingReport::default() };
         print_mount(screen, mountpoint.path(), None, &report)?;
     } else {
         screen.remark("no vault is mounted for writing, and nothing waits")?;
@@ -156,26 +156,26 @@ fn print_mount(
     staging: Option<&VaultStagingFolder>,
     report: &StagingReport,
 ) -> std::io::Result<()> {
-    let StagingReport { pid, mounted, waiting, offline, .. } = report;
-    let path = mounted.as_ref().map_or(path, Path::new);
+    let StagingReport { pid, mountpoint, waiting, offline_reason, .. } = report;
+    let path = mountpoint.as_ref().map_or(path, Path::new);
     if screen.json {
         let mut object = json!(waiting);
         object["mountpoint"] = path.to_string_lossy().into();
-        object["mounted"] = mounted.is_some().into();
-        object["offline"] = json!(offline);
+        object["mounted"] = mountpoint.is_some().into();
+        object["offline"] = json!(offline_reason);
         object["pid"] = json!(pid);
         object["vault"] = staging.map(|staging| staging.vault.name()).into();
-        object["staging"] = staging.map(|staging| staging.folder.folder().to_string_lossy()).into();
+        object["staging"] = staging.map(|staging| staging.folder.path().to_string_lossy()).into();
         return screen.object(&object);
     }
-    let state = match (mounted, pid) {
+    let state = match (mountpoint, pid) {
         (Some(_), Some(pid)) => format!("mounted by process {pid}"),
         (Some(_), None) => "mounted read-only".into(),
         (None, _) => "not mounted".into(),
     };
-    let state = if offline.is_some() { format!("{state}, offline") } else { state };
+    let state = if offline_reason.is_some() { format!("{state}, offline") } else { state };
     if waiting.changes == 0 {
-        let why = offline.as_ref().map(|why| format!(". It has no cluster: {}", human::name(why.as_bytes())));
+        let why = offline_reason.as_ref().map(|why| format!(". It has no cluster: {}", human::name(why.as_bytes())));
         return screen.line(format!("{}: {state}; nothing waits{}", human::path(path), why.unwrap_or_default()));
     }
     screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), describe_pending(report)))?;
@@ -210,7 +210,7 @@ fn describe_pending(StagingReport { pid, waiting, .. }: &StagingReport) -> Strin
 
 /// Returns a line for each mount that has or may have pending changes, and whether they are stuck: their upload has
 /// failed, their mount has ended, or they cannot be listed.
-pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
+pub(crate) async fn pending_upload_lines(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
     let describe_folder = async |folder: StagingFolder| {
         let (description, is_stuck) = match tokio::time::timeout(REPORT_TIMEOUT, read_report(screen, &folder)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
@@ -230,7 +230,7 @@ pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, 
 }
 
 /// Whether a mount that has ended has left changes, or may have.
-pub(crate) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
+pub(crate) async fn has_abandoned_changes(screen: &Screen, vault: &VaultFolder) -> bool {
     let Ok(folders) = StagingFolder::all(vault) else { return true };
     join_all(folders.iter().map(|folder| may_have_abandoned_changes(screen, folder))).await.contains(&true)
 }
@@ -246,12 +246,13 @@ async fn may_have_abandoned_changes(screen: &Screen, folder: &StagingFolder) -> 
 /// detects that.
 async fn read_report(screen: &Screen, folder: &StagingFolder) -> Result<StagingReport, MountError> {
     let report = folder.report().await?;
-    MountReporter::new(screen, folder.mountpoint()).report(MountEvent::Torn(folder.clone(), report.torn));
+    MountReporter::new(screen, folder.mountpoint())
+        .report(MountEvent::StagingOpened(folder.clone(), report.torn_bytes));
     Ok(report)
 }
 
 /// Warns about running mounts and staged changes after the device in this local folder has got a new key.
-pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
+pub(crate) async fn warn_after_key_change(screen: &Screen, vault: &VaultFolder) {
     for staging_folder in StagingFolder::all(vault).unwrap_or_default() {
         let path = human::path(staging_folder.mountpoint());
         match read_report(screen, &staging_folder).await {
@@ -272,7 +273,7 @@ pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
 ///
 /// It uploads the changes of any vault that was moved into this one. It only warns about changes in an older local
 /// folder of this same vault, because the user may soon delete that folder.
-pub(crate) async fn rescue_stranded(context: &CommandContext<'_>, session: &Session) {
+pub(crate) async fn rescue_stranded_changes(context: &CommandContext<'_>, session: &Session) {
     Box::pin(super::moved::take_over_all(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
@@ -285,19 +286,19 @@ pub(crate) async fn rescue_stranded(context: &CommandContext<'_>, session: &Sess
             context.screen.warn(format!(
 "the cluster lacks changes made in {}. Move them here, then run 'potluck mount --flush':\n  mkdir -p {target:?} && mv {:?} {target:?}",
                 human::path(staging_folder.mountpoint()),
-                staging_folder.folder()
+                staging_folder.path()
             ));
         }
     }
 }
 
 /// The staging folders of a vault that is about to be deleted. They are locked, so that no mount adds changes.
-pub(crate) struct Doomed(Vec<(StagingFolder, Staging)>);
+pub(crate) struct ChangesToDiscard(Vec<(StagingFolder, Staging)>);
 
-impl Doomed {
+impl ChangesToDiscard {
     /// Locks the staging folders, and warns of the changes in them.
-    pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
-        let staged = StagingFolder::take_all(session).await?;
+    pub(crate) async fn lock(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
+        let staged = StagingFolder::lock_all(session).await?;
         for (staging_folder, staging) in &staged {
             let waiting = staging.pending_changes();
             let path = human::path(staging_folder.mountpoint());

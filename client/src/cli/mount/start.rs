@@ -45,7 +45,8 @@ pub(super) async fn open(
         return Ok(OpenedVault { session: context.open_with(passphrase).await?, offline_reason: None });
     }
     let passphrase = passphrase.as_ref().map(|text| text.as_str());
-    let open = Session::open_allowing_offline(&context.environment, context.folder()?.tolerate_full_disk(), passphrase);
+    let open =
+        Session::open_allowing_offline(&context.environment, context.vault_folder()?.tolerate_full_disk(), passphrase);
     let (session, offline_reason) = waiting(context.screen, "any node of the cluster to answer", open).await?;
     context.warn_if_ended(&session);
     context.warn_of_clock_skew(&session);
@@ -56,7 +57,7 @@ pub(super) async fn open(
 pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<OpenedVault> {
     let options = CommonOptions { vault: Some(vault.name().into()), ..context.options.clone() };
     let context = CommandContext::new(options, context.screen)?;
-    open(&context, context.passphrase()?).await
+    open(&context, context.ask_passphrase()?).await
 }
 
 /// Returns whether the error says that the nodes refuse this device, because it was revoked.
@@ -92,9 +93,9 @@ pub(super) async fn choose_state(
     }
 
     // Without a cached state, a mount of the live files can still show the changes that were never uploaded.
-    let staging_folder = StagingFolder::of(session.folder(), Mountpoint::named(mountpoint)?.path());
+    let staging_folder = StagingFolder::of(session.folder(), Mountpoint::resolve(mountpoint)?.path());
     let has_changes_to_show = settings.content == VolumeContent::Files
-        && staging_folder.folder().exists()
+        && staging_folder.path().exists()
         && staging_folder.report().await?.waiting.changes > 0;
     if !has_changes_to_show {
         return Err(offline_reason.into());
@@ -125,7 +126,7 @@ async fn use_cached_state(
         human::date(state.committed_ms)
     ));
     if let Some(name) = &selector.snapshot {
-        let snapshots = context.snapshots(session, &state).await?;
+        let snapshots = context.list_snapshots(session, &state).await?;
         state = state.at(&pick(context.screen, session, &snapshots, name)?.snapshot);
     }
     let read_only_reason = is_revocation(&offline_reason).then_some("this device may not use the vault any more");
@@ -140,11 +141,11 @@ async fn read_from_cluster(
     selector: &StateSelector,
 ) -> anyhow::Result<State> {
     if settings.content != VolumeContent::Files {
-        return context.selected_state(session, selector, &[]).await;
+        return context.read_selected_state(session, selector, &[]).await;
     }
     // Read the cached state first, because reading the new one replaces it.
     let cached_state = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
-    let state = context.selected_state(session, selector, &[]).await?;
+    let state = context.read_selected_state(session, selector, &[]).await?;
     if let Ok(Some(cached_state)) = cached_state {
         record_new_conflicts(context, session, &cached_state, &state).await;
     }

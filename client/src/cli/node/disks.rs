@@ -59,7 +59,7 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
     for folder in listed.iter().chain([&store]).filter(|folder| data_dirs::is_draining(folder)) {
         say!("{}: {} still have to move", folder.display(), format_size(segment_bytes_in(folder)?));
     }
-    for dir in data_dirs::in_use(&store)? {
+    for dir in data_dirs::writable(&store)? {
         match data_dirs::file_names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
             Ok((count, free)) => {
                 say!("{}: {}, {} free", dir.display(), pluralize(count, "segment", "segments"), format_size(free))

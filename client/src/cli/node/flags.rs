@@ -20,10 +20,10 @@ use potluck_proto::text::{bare, expand_home};
 #[derive(Debug, Args)]
 pub(crate) struct ConfigFlags {
     /// Folder in which the node keeps everything
-    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
+    #[arg(long, env = env_unless_empty("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: Option<PathBuf>,
     /// Configuration file. Default: node.toml in the data folder, if there is one
-    #[arg(long, env = variable("POTLUCK_CONFIG"), value_name = "FILE", value_parser = path())]
+    #[arg(long, env = env_unless_empty("POTLUCK_CONFIG"), value_name = "FILE", value_parser = path())]
     config: Option<PathBuf>,
     #[command(flatten)]
     settings: SettingFlags,
@@ -33,75 +33,75 @@ pub(crate) struct ConfigFlags {
 #[derive(Debug, Args)]
 struct SettingFlags {
     /// What all members and vaults see this node called, in at most 32 characters. Default: the host's name
-    #[arg(long, env = variable("POTLUCK_NAME"), value_name = "NAME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_NAME"), value_name = "NAME")]
     name: Option<NodeName>,
     /// UDP address to listen on; `0.0.0.0:4701` serves IPv4 alone. Default: [::]:4701
-    #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = parse_listen_address)]
+    #[arg(long, env = env_unless_empty("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = parse_listen_address)]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     listen: Option<SocketAddr>,
     /// Comma-separated addresses or names at which others reach this node. Default: found by the node
-    #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
+    #[arg(long, env = env_unless_empty("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
     #[arg(value_parser = parse_advertised_address)]
     advertise: Option<Vec<Address>>,
     /// Ask the router to open a port for this node, by UPnP, NAT-PMP or PCP: "on" or "off". Default: off
-    #[arg(long, env = variable("POTLUCK_PORT_MAPPING"), value_name = "SWITCH")]
+    #[arg(long, env = env_unless_empty("POTLUCK_PORT_MAPPING"), value_name = "SWITCH")]
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     port_mapping: Option<Switch>,
     /// Announce this node and discover members on the local network by mDNS: "on" or "off". Default: off
-    #[arg(long, env = variable("POTLUCK_BEACON"), value_name = "SWITCH")]
+    #[arg(long, env = env_unless_empty("POTLUCK_BEACON"), value_name = "SWITCH")]
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     beacon: Option<Switch>,
     /// Publish this machine's address on BitTorrent's DHT: "on" or "off". Default: off, but look there
-    #[arg(long, env = variable("POTLUCK_DHT"), value_name = "SWITCH")]
+    #[arg(long, env = env_unless_empty("POTLUCK_DHT"), value_name = "SWITCH")]
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     dht: Option<Switch>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
-    #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
+    #[arg(long, env = env_unless_empty("POTLUCK_HTTP"), value_name = "ADDR")]
     http: Option<HttpAddress>,
     /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of the free space
-    #[arg(long, env = variable("POTLUCK_CAPACITY"), value_name = "SIZE")]
+    #[arg(long, env = env_unless_empty("POTLUCK_CAPACITY"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::space)]
     capacity: Option<ByteSize>,
     /// Failure domain: nodes that may fail together share one. Default: as in the member certificate
-    #[arg(long, env = variable("POTLUCK_ZONE"), value_name = "NAME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_ZONE"), value_name = "NAME")]
     zone: Option<String>,
     /// Bytes per second for all background work; a shard counts as at least 64 KiB. While the node serves clients, this
     /// work gets a tenth of it, or a quarter if it is urgent. Default: 20MB
-    #[arg(long, env = variable("POTLUCK_BACKGROUND_BUDGET"), value_name = "SIZE")]
+    #[arg(long, env = env_unless_empty("POTLUCK_BACKGROUND_BUDGET"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::speed)]
     background_budget: Option<ByteSize>,
     /// Upload limit in bytes per second, not counting relayed traffic. Default: no limit
-    #[arg(long, env = variable("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
+    #[arg(long, env = env_unless_empty("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::speed)]
     limit_upload: Option<ByteSize>,
     /// Extra bytes per second for relaying between members with no direct path; 0 disables it. With
     /// an upload limit, the default is 1MB. Default: 125MB
-    #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
+    #[arg(long, env = env_unless_empty("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
     relay_budget: Option<ByteSize>,
     /// Bytes per day that this node uploads to spread other homes' backups; 0 disables it. Default: 100GB
-    #[arg(long, env = variable("POTLUCK_HELPER_BUDGET"), value_name = "SIZE")]
+    #[arg(long, env = env_unless_empty("POTLUCK_HELPER_BUDGET"), value_name = "SIZE")]
     helper_budget: Option<ByteSize>,
     /// How long to wait before rebuilding an absent node's shards, while enough others are reachable. Default: 3d
-    #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
     repair_lazy_after: Option<Span>,
     /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 30d
-    #[arg(long, env = variable("POTLUCK_LOST_AFTER"), value_name = "TIME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_LOST_AFTER"), value_name = "TIME")]
     lost_after: Option<Span>,
     /// Running time for which unwanted shards are kept before deletion; one day if their space is needed. Default: 7d
-    #[arg(long, env = variable("POTLUCK_TRASH_TIME"), value_name = "TIME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_TRASH_TIME"), value_name = "TIME")]
     trash_time: Option<Span>,
     /// Time between two surveys of the stripes that this node looks after. Default: 1m
-    #[arg(long, env = variable("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
     survey_interval: Option<Span>,
     /// Time in which all data on this node is read and verified once. With 14d or more, a terabyte takes at least
     /// a week, which spares the disk. Default: 14d
-    #[arg(long, env = variable("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
+    #[arg(long, env = env_unless_empty("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
     scrub_time: Option<Span>,
     /// Log format. Default: text
-    #[arg(long, env = variable("POTLUCK_LOG_FORMAT"), value_name = "FORM", value_parser = log_format(), ignore_case = true)]
+    #[arg(long, env = env_unless_empty("POTLUCK_LOG_FORMAT"), value_name = "FORM", value_parser = log_format(), ignore_case = true)]
     log_format: Option<LogFormat>,
     /// What to log, e.g. debug or "info,quinn=warn". Default: info
-    #[arg(long, env = variable("POTLUCK_LOG"), value_name = "FILTER")]
+    #[arg(long, env = env_unless_empty("POTLUCK_LOG"), value_name = "FILTER")]
     log: Option<String>,
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn parse_settings(words: &[String]) -> Result<ConfigSources, String> 
 }
 
 /// Returns `name` for clap's `env`, or `None` if that variable is empty, so that `POTLUCK_ZONE=` counts as unset.
-pub(super) fn variable(name: &'static str) -> Option<&'static str> {
+pub(super) fn env_unless_empty(name: &'static str) -> Option<&'static str> {
     let is_empty = std::env::var(name).is_ok_and(|value| bare(&value).is_empty());
     if is_empty { None } else { Some(name) }
 }

@@ -55,7 +55,7 @@ pub(crate) struct FsckArgs {
 
 /// Checks a store and returns the exit code.
 pub(super) fn fsck(args: &FsckArgs) -> u8 {
-    let done = if args.new_store { new_store::begin(&args.path).map(|()| true) } else { check_and_repair(args) };
+    let done = if args.new_store { new_store::create(&args.path).map(|()| true) } else { check_and_repair(args) };
     match done {
         Ok(true) => EXIT_OK,
         Ok(false) => EXIT_DAMAGED,

@@ -34,7 +34,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         print_preview(&admin_client, "Without this machine", ClusterChange::Leave(admin_client.peer.key.into())).await;
     }
     if args.dry_run {
-        if let Some(obstacle) = leave::obstacle(&admin_client).await? {
+        if let Some(obstacle) = leave::find_blocker(&admin_client).await? {
             anyhow::bail!(obstacle);
         }
         say!("Enough other nodes remain for the shards of this one, and they have room.");

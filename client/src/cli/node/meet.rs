@@ -9,7 +9,7 @@ use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 
 use super::{DataDirArgs, EXIT_OK};
 
-/// Options of `meet`.
+/// Options of `contact_member`.
 #[derive(Debug, Args)]
 pub(crate) struct MeetArgs {
     #[command(flatten)]
@@ -25,6 +25,9 @@ pub(super) fn parse_address(text: &str) -> Result<Address, ParseValueError> {
 }
 
 pub(super) async fn meet(data: &Path, addresses: &[Address]) -> anyhow::Result<u8> {
-    say!("This node has reached {}, and tells the other members where that is.", setup::meet(data, addresses).await?);
+    say!(
+        "This node has reached {}, and tells the other members where that is.",
+        setup::contact_member(data, addresses).await?
+    );
     Ok(EXIT_OK)
 }

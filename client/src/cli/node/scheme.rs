@@ -71,7 +71,7 @@ fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
     if model.signed_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
-    for scheme in model.choices() {
+    for scheme in model.schemes_to_offer() {
         say!("\nWith 'potluck node scheme {scheme}':\n{}", model.preview(&[ClusterChange::Choose(scheme)]));
     }
     if let Some(disks) = model.disks_for_more_parity() {

@@ -1,4 +1,4 @@
-//! `potluck node init`, `join` and `set`: create a node, and save its settings in `node.toml`.
+//! `potluck node init`, `join` and `save_settings`: create a node, and save its settings in `node.toml`.
 
 use std::io;
 
@@ -44,7 +44,7 @@ pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
     let mut sources = ConfigSources::from(setup_args.config);
     let config = consent::load(&mut sources).await?;
     let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
-    let (cluster_key, cert) = setup::found(&config)?;
+    let (cluster_key, cert) = setup::found_cluster(&config)?;
 
     // Report a failure to save the settings only after the recovery phrase has been shown.
     let saved = edit.map_or(Ok(()), config_file::ConfigFileEdit::write);
@@ -83,7 +83,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let needs_only_addresses = is_member && !args.setup_args.run && edit.is_none();
     let cert = match setup::join(&config, token).await {
         // The data folder is locked because the node is running, so pass the addresses to that process.
-        Err(AdminError::Join(JoinError::Identity(IdentityError::Locked(_)))) if needs_only_addresses => {
+        Err(AdminError::Join(JoinError::Identity(IdentityError::FolderInUse(_)))) if needs_only_addresses => {
             eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
             return meet::meet(&config.data, &inviter_addresses).await;
         }
@@ -118,7 +118,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
 
 /// Saves the settings that were given as flags in `node.toml`.
 pub(super) fn set(sources: &ConfigSources) -> anyhow::Result<u8> {
-    if setup::set(sources, is_on_command_line)? {
+    if setup::save_settings(sources, is_on_command_line)? {
         say!("The settings are kept. Restart the node to use them.");
     } else {
         say!("Nothing has changed.");

@@ -23,7 +23,7 @@ pub(super) async fn run(args: SharesArgs) -> anyhow::Result<u8> {
     }
     let table = admin_client.members().await?;
     admin_client.close().await;
-    if !table.admin_records().has_shares() {
+    if !table.admin_records().are_shares_enforced() {
         say!("Shares are off: only quotas limit the vaults.");
         return Ok(EXIT_OK);
     }

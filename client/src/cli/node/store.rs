@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use potluck_node::store::segments::check;
-use potluck_node::store::segments::check::{CheckDepth, SegmentState, StoreCheckReport, reserve};
+use potluck_node::store::segments::check::{CheckDepth, SegmentState, StoreCheckReport, disk_reserve};
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, StoreSpace};
 use potluck_node::store::segments::format::RecordKind;
 use potluck_node::store::segments::log::segment_number;
@@ -251,7 +251,7 @@ impl Stats {
         let index_size = self.index_bytes.map_or_else(|| "none: it is made at the next start".into(), format_size);
         let free = format_size(self.space.free);
         let total = format_size(self.space.total);
-        let reserved = format_size(reserve(self.space));
+        let reserved = format_size(disk_reserve(self.space));
         [
             row("index", &index_size),
             row("disk", &format!("{free} free of {total}; {reserved} are left free")),
@@ -289,7 +289,7 @@ impl Stats {
             "index_bytes": self.index_bytes,
             "free_bytes": self.space.free,
             "disk_bytes": self.space.total,
-            "reserve_bytes": reserve(self.space),
+            "reserve_bytes": disk_reserve(self.space),
             "written": self.write_mode,
         })
     }

@@ -20,7 +20,7 @@ use potluck_proto::text::bare;
 use potluck_proto::wire;
 use potluck_proto::wire::{admin, reply, request};
 
-use super::flags::{path, variable};
+use super::flags::{env_unless_empty, path};
 use super::scheme::print_preview;
 use super::{DataDirArgs, EXIT_OK, NodeSelector};
 
@@ -31,7 +31,7 @@ pub(crate) struct VaultsArgs {
     #[command(subcommand)]
     change: Option<VaultsCommand>,
     /// The node's data folder
-    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path(), required = true)]
+    #[arg(long, env = env_unless_empty("POTLUCK_DATA"), value_name = "DIR", value_parser = path(), required = true)]
     data: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
@@ -105,7 +105,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
         // A vault that was just ended has no countdown yet (it starts within a minute), so the full time is left.
-        let left = || endings.of(vault).map_or(ENDED_VAULT_RETENTION, |count| count.remaining(running_ms));
+        let left = || endings.countdown(vault).map_or(ENDED_VAULT_RETENTION, |count| count.remaining(running_ms));
         table.vault_states().has_ended(vault).then(|| left().as_secs().div_ceil(86_400))
     };
 
@@ -147,7 +147,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     say!("{:<16}  {:>10}  {:>10}  member", "vault", "quota", "on this node");
     for Row { vault, quota, local_bytes, days_left } in rows {
         let member = table.admin_records().owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
-        let no_quota_text = if table.admin_records().has_share(&vault) { "its share" } else { "none" };
+        let no_quota_text = if table.admin_records().is_limited_by_share(&vault) { "its share" } else { "none" };
         let quota = if quota == 0 { no_quota_text.into() } else { format_size(quota) };
         let ends = match days_left {
             None => String::new(),
@@ -170,7 +170,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = admin_client.admin(admin::Kind::Quota(call)).await?;
     match bytes {
-        0 if admin_client.members().await?.admin_records().has_share(&vault) => {
+        0 if admin_client.members().await?.admin_records().is_limited_by_share(&vault) => {
             say!("Vault {} may store its member's share.", vault.short())
         }
         0 => say!("Vault {} may store as much as it wants.", vault.short()),
@@ -181,7 +181,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
         ),
     }
     if bytes > 0
-        && before.admin_records().has_share(&vault)
+        && before.admin_records().is_limited_by_share(&vault)
         && let Some(member) = before.admin_records().owner_name(&vault)
     {
         say!(

@@ -27,11 +27,11 @@ use super::step::{ProfileStep, StepCommand, backup_vaults, failure_summary};
 use crate::cli::backups::undelete::resume_backup_of_unerased_paths;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::Interrupted;
-use crate::cli::mount::staged::has_leftovers;
+use crate::cli::mount::staged::has_abandoned_changes;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
-use crate::system::scheduled::had_nightly;
+use crate::system::scheduled::has_nightly_setup;
 
 const CANNOT_START: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
 
@@ -42,7 +42,7 @@ pub(in crate::cli) struct ProfileRun<'a> {
     /// Whether the agent has started this run. The agent resumes after an interruption, so that is no failure.
     pub(in crate::cli) is_agent_run: bool,
     /// How long steps are retried while too few nodes answer.
-    pub(in crate::cli) retry: Duration,
+    pub(in crate::cli) retry_timeout: Duration,
     /// The mountpoints of disks that are gone for good (`--disk-gone`), whose files the backups stop keeping.
     pub(in crate::cli) disk_gone: &'a [PathBuf],
 }
@@ -50,7 +50,7 @@ pub(in crate::cli) struct ProfileRun<'a> {
 impl ProfileRun<'_> {
     /// Runs all steps except the agent's maintenance, and prints their errors.
     pub(in crate::cli) async fn run(&self) -> RunReport {
-        let mut report = RunReport::new(self.retry);
+        let mut report = RunReport::new(self.retry_timeout);
         // This comes first, as it adds folders to the profile.
         Box::pin(recovering::continue_recovery(self.context, self.path, self.is_agent_run, &mut report)).await;
         if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
@@ -100,7 +100,7 @@ impl ProfileRun<'_> {
             }
         }
         // A profile that has vanished is a failure. If none was ever set up, the agent uses one without folders.
-        let may_be_missing = self.is_agent_run && !had_nightly(vault);
+        let may_be_missing = self.is_agent_run && !has_nightly_setup(vault);
         let mut profile = if may_be_missing { Profile::nightly(vault)? } else { Profile::load(self.path)? };
         self.update_moved_disks(&mut profile, vault);
         self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
@@ -143,7 +143,7 @@ impl ProfileRun<'_> {
             return;
         }
         // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
-        let is_scheduled = !self.retry.is_zero() || nightly.is_some();
+        let is_scheduled = !self.retry_timeout.is_zero() || nightly.is_some();
         let failures = report.write_metrics_and_records(
             profile,
             &backup_vaults(steps, screen),
@@ -244,7 +244,7 @@ impl ProfileRun<'_> {
             let has_changes = tokio::select! {
                 biased;
                 () = signalled() => false,
-                has_changes = has_leftovers(screen, &vault) => has_changes,
+                has_changes = has_abandoned_changes(screen, &vault) => has_changes,
             };
             if has_changes {
                 let options = CommonOptions { vault: Some(vault.name().into()), ..section.options.clone() };
@@ -284,7 +284,7 @@ impl ProfileRun<'_> {
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
             let result = self.run_with_retries(&step, id, report).await;
-            report.end(FinishedStep { step: id, result: result, took: start_time.elapsed() });
+            report.end(FinishedStep { step: id, result, took: start_time.elapsed() });
         }
     }
 

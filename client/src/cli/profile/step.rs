@@ -66,7 +66,7 @@ impl ProfileStep {
 
     /// Returns the step's vault, if it can be found. Otherwise the step reports the error when it runs.
     pub(super) fn vault(&self, screen: &Screen) -> Option<VaultFolder> {
-        CommandContext::new(self.options.clone(), screen).ok()?.folder().ok()
+        CommandContext::new(self.options.clone(), screen).ok()?.vault_folder().ok()
     }
 
     /// Runs the step once, without retries.

@@ -50,7 +50,7 @@ pub(in crate::cli) async fn mount(context: &CommandContext<'_>, place: Option<&P
     let listeners = Listeners::open(session.folder(), &settings, session.host()).await?;
     let (_, url) = listeners.urls().pop().context("the gateway has no address")?;
     let authority = listeners.certificate.as_ref().context("the gateway has no certificate")?.file.clone();
-    let keys = AccessKeyStore::of(session.folder());
+    let keys = AccessKeyStore::for_vault(session.folder());
     keys.remove(KEY_NAME)?;
     let key = keys.add_with_snapshots(KEY_NAME, AccessRights::ReadWrite)?;
     let connected = async {

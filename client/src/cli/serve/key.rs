@@ -72,7 +72,7 @@ fn object(key: &AccessKey) -> Value {
 }
 
 pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> anyhow::Result<()> {
-    let keys = AccessKeyStore::of(vault);
+    let keys = AccessKeyStore::for_vault(vault);
     match command {
         KeyCommand::Add { name, read_only, append_only, folder, rotates, snapshots, .. } => {
             let rights = if append_only { AccessRights::AppendOnly } else { AccessRights::ReadWrite };

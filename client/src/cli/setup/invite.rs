@@ -71,7 +71,7 @@ pub(crate) fn invite(context: &CommandContext<'_>, args: &Invite) -> anyhow::Res
         replaces: replaces.map(AsText),
         ..InviteTerms::defaults(InviteScope::Both)
     };
-    let CreatedInvite { token, name, warnings, .. } = &inviter.apply(&terms)?;
+    let CreatedInvite { token, name, warnings, .. } = &inviter.create(&terms)?;
     // A token changes nothing until it is used, so the forecast can be shown after creating it.
     terms.name.clone_from(name);
     match inviter.preview(&terms) {

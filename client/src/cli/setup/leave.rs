@@ -65,7 +65,8 @@ pub(crate) async fn leave(context: &CommandContext<'_>, args: Leave) -> anyhow::
     let is_confirmed = true;
     let delete_vault = async |session| Box::pin(delete_all(context, session, is_confirmed)).await;
     // A mount may hold changes that are not uploaded yet. They are uploaded or discarded, as `changes` says.
-    let flush_mounts = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
+    let flush_mounts =
+        async |vault: &VaultFolder, changes| leaving::upload_before_leaving(context, vault, changes).await;
     let ask_passphrase = |vault: &VaultFolder| passphrase_if_any(context, vault);
     let outcome =
         Box::pin(checked.run(vault_to_delete, delete_vault, flush_mounts, ask_passphrase, Stdio::inherit())).await?;
@@ -89,8 +90,8 @@ fn ask_whether_to_end_vault(operation: &LeaveOperation<'_>) -> anyhow::Result<bo
 /// Says what will happen to the node and to the backups. Fails unless the user agrees.
 fn confirm(operation: &LeaveOperation<'_>, checked: &CheckedLeave<'_>, ends_vault: bool) -> anyhow::Result<()> {
     let folder = human::path(operation.node.data());
-    let has_node = operation.about.is_some();
-    let hands_over_shards = checked.empties();
+    let has_node = operation.node_info.is_some();
+    let hands_over_shards = checked.drains();
     let effect_on_node = if !has_node {
         String::new()
     } else if hands_over_shards {
@@ -109,7 +110,7 @@ fn report_outcome(screen: &Screen, operation: &LeaveOperation<'_>, outcome: &Lea
     }
     let folder = human::path(operation.node.data());
     let LeaveOutcome { erased: is_folder_removed, emptied: are_shards_handed_over, .. } = *outcome;
-    screen.remark(match &operation.about {
+    screen.remark(match &operation.node_info {
         None => "The nightly backup has ended. No node was touched.".into(),
         Some(_) if is_folder_removed => "This machine has left the cluster.".into(),
         Some(_) if are_shards_handed_over => {

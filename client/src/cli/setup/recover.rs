@@ -137,7 +137,7 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
         if is_unfinished {
             // Make sure that the agent runs. Its next run continues the recovery before it backs up.
             AgentFolder::of(&context.home).request_backup(&vault)?;
-            open::start(context)?;
+            open::start_agent(context)?;
         }
         return follow_progress(context, &vault, began_ms).await;
     }

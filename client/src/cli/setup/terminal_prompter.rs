@@ -170,13 +170,14 @@ fn offers_text(offers: &SpaceOffers) -> String {
         );
     }
     for estimate in estimates {
-        let offer = if estimate.given == 0 { "nothing".into() } else { human::size(estimate.given) };
-        let tolerated_failures = human::count(estimate.losses as u64, "machine");
-        let capacity = match estimate.files {
+        let offer = if estimate.offered_bytes == 0 { "nothing".into() } else { human::size(estimate.offered_bytes) };
+        let tolerated_failures = human::count(estimate.tolerated_failures as u64, "machine");
+        let capacity = match estimate.file_bytes {
             0 => "only what the others lend you".into(),
             usable_bytes => format!("about {}, safe from the loss of {tolerated_failures}", human::size(usable_bytes)),
         };
-        let bottleneck = estimate.limit.as_ref().map(|cause| format!("; {} limit that", human::name(cause.as_bytes())));
+        let bottleneck =
+            estimate.limiting_disk.as_ref().map(|cause| format!("; {} limit that", human::name(cause.as_bytes())));
         text += &format!("  Give {offer}, and you can keep {capacity}{}.\n", bottleneck.unwrap_or_default());
     }
     if assumptions.is_empty() { text } else { format!("{text}{assumptions}\n") }

@@ -126,12 +126,12 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
     let prompter = WebPrompter { screen: context.screen };
     let outcome = Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::Ask, &options)).await?;
     // If the setup has revoked a stolen computer, say what the user must still do about the theft.
-    let theft_warnings = outcome.locked_out.iter().flat_map(|report| theft_advice(&outcome.join.vault, report));
+    let theft_warnings = outcome.lockout_report.iter().flat_map(|report| theft_advice(&outcome.join.vault, report));
     for advice in theft_warnings.chain(crate::os::lacks_disk_access().map(Message::plain)) {
         context.screen.warn_message(advice);
     }
     // A recovery ends with a backup of its own.
-    if !outcome.recovers {
+    if !outcome.is_recovery {
         AgentFolder::of(&context.home).request_backup(&outcome.join.vault)?;
     }
     Ok(())
@@ -139,7 +139,10 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
 
 /// Runs `potluck agent reach`, which prints whether the node is reachable. If `delegate_id` names a node, first gives
 /// that node the right to invite. Standard input holds the cluster key, if that is needed.
-pub(crate) fn reach(context: &CommandContext<'_>, delegate_id: Option<&str>) -> anyhow::Result<()> {
+pub(crate) fn delegate_and_print_reachability(
+    context: &CommandContext<'_>,
+    delegate_id: Option<&str>,
+) -> anyhow::Result<()> {
     let cluster_key = prompt::read_bounded(std::io::stdin().lock())?;
     let admin = ClusterAdmin::find(host_context(context))?;
     if let Some(node_id) = delegate_id {

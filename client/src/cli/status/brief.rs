@@ -24,7 +24,7 @@ pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table
         }
     }
     let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
-    for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
+    for line in status.vault.iter().flat_map(|vault| copies::status_lines(vault, backup_ms, status.now_ms)) {
         table.labelled_row("copy", line);
     }
     // These rows name the folders into which a restore has moved local files.

@@ -114,9 +114,9 @@ impl TransferStats {
             read: progress.bytes_read.load(Ordering::Relaxed),
             new: progress.bytes_new.load(Ordering::Relaxed),
             shards: UploadSample {
-                sent: progress.bytes_sent.load(Ordering::Relaxed),
-                waiting: progress.bytes_waiting.load(Ordering::Relaxed),
-                putting: session.cluster().writer().is_putting(),
+                acknowledged: progress.bytes_sent.load(Ordering::Relaxed),
+                unacknowledged: progress.bytes_waiting.load(Ordering::Relaxed),
+                is_uploading: session.cluster().writer().is_putting(),
             },
             traffic: session.connection().traffic(),
         }
@@ -129,7 +129,7 @@ impl TransferStats {
         // Keep `done` from falling with the estimate. It falls only with `read`, when the job starts a new pass.
         let done = sample.read.saturating_sub(unsent).max(self.done).min(sample.read);
         self.read = sample.read;
-        let sent = (sample.shards.sent + self.backlog.in_flight()).max(self.sent);
+        let sent = (sample.shards.acknowledged + self.backlog.in_flight()).max(self.sent);
         self.step(done, sent, time);
         self.record_traffic(sample.traffic, time);
     }
@@ -398,7 +398,7 @@ mod tests {
         transfer.step(0, 0, TICK);
         assert_eq!(transfer.line(total, WIDTH), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
         for tick in 1..=600 {
-            let shards = UploadSample { sent: tick * 23_000_000, ..UploadSample::default() };
+            let shards = UploadSample { acknowledged: tick * 23_000_000, ..UploadSample::default() };
             transfer.record(Sample { read: tick * 12_000_000, shards, ..Sample::default() }, TICK);
             let line = transfer.line(total, WIDTH);
             assert!(line.len() <= WIDTH && line.contains("sent"), "{line}");
@@ -437,7 +437,7 @@ mod tests {
         let mut transfer = TransferStats::default();
         let total = 40_000_000;
         // All is read at once, and twice as much leaves in 20 seconds.
-        let shards = UploadSample { sent: 0, waiting: 2 * total, putting: true };
+        let shards = UploadSample { acknowledged: 0, unacknowledged: 2 * total, is_uploading: true };
         let mut sample = Sample { read: total, new: total, shards, traffic: 0 };
         for tick in 1..200 {
             sample.traffic += 420_000;
@@ -452,7 +452,10 @@ mod tests {
         sample.traffic += total;
         transfer.record(sample, TICK);
         assert!(transfer.line(total, DEFAULT_COLUMNS).starts_with("39.2 MB of 40"), "nothing is acknowledged yet");
-        transfer.record(Sample { shards: UploadSample { sent: 2 * total, ..UploadSample::default() }, ..sample }, TICK);
+        transfer.record(
+            Sample { shards: UploadSample { acknowledged: 2 * total, ..UploadSample::default() }, ..sample },
+            TICK,
+        );
         assert_eq!(transfer.done, total);
         assert_eq!(transfer.left(total), None, "nobody knows how long the commit takes");
     }

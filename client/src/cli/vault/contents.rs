@@ -21,7 +21,7 @@ impl<'s> VaultContents<'s> {
         session: &Session,
         state: &'s State,
     ) -> Result<Self, SessionError> {
-        let listed = context.snapshots(session, state).await?;
+        let listed = context.list_snapshots(session, state).await?;
         let latest = latest(&listed, |listed| session.snapshot_list().counts_as_own(listed), session.now_ms()).cloned();
         Ok(Self { state, listed, latest })
     }
@@ -52,7 +52,7 @@ impl<'s> VaultContents<'s> {
     }
 
     /// Returns the commands that fetch the contents, or `None` if the vault is empty.
-    pub(super) fn advice(&self) -> Option<&'static str> {
+    pub(super) fn fetch_command(&self) -> Option<&'static str> {
         match (self.listed.len(), self.state.file_count) {
             (0, 0) => None,
             (0, _) => Some("potluck get -r / FOLDER"),
@@ -62,7 +62,7 @@ impl<'s> VaultContents<'s> {
     }
 
     /// Returns the summary as JSON, together with the state's own fields.
-    pub(super) fn object(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         let mut value = super::state_object(self.state);
         value["snapshots"] = self.listed.len().into();
         value["newest_snapshot"] = serde_json::json!(self.latest);

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::context::CommandContext;
 use crate::cli::maintenance::prune;
-use crate::cli::mount::staged::Doomed;
+use crate::cli::mount::staged::ChangesToDiscard;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt::confirm;
 
@@ -40,9 +40,9 @@ pub(crate) async fn delete_all(
     VaultDeletion::check_is_owner(&session)?;
     // Lock the changes that mounts have not uploaded before counting, because a mount that has ended may still be
     // uploading. They are discarded after the deletion.
-    let staged = Doomed::take(screen, &session).await?;
+    let staged = ChangesToDiscard::lock(screen, &session).await?;
     let must_be_newest = false;
-    let deletion = VaultDeletion::plan(&session, &context.state(&session, must_be_newest).await?).await?;
+    let deletion = VaultDeletion::plan(&session, &context.read_state_checked(&session, must_be_newest).await?).await?;
     let VaultDeletion { name, devices, .. } = &deletion;
     let what = format!(
         "{} with {} and {}",
@@ -67,7 +67,7 @@ pub(crate) async fn delete_all(
     } else {
         screen.remark(format!("deleted {what}"))?;
     }
-    let code = prune::run(context, &session, &pruning).await?;
+    let code = prune::prune_vault(context, &session, &pruning).await?;
     screen.remark(format!(
         "Vault {name} is empty. Its keys stay in {}: with them it can be used again, and until the nodes have emptied \
          their trash 'potluck undelete' brings snapshots back",

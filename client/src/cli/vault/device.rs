@@ -169,7 +169,7 @@ async fn state_for_device_list(context: &CommandContext<'_>, session: &Session) 
         return Ok(session.offline().blank_state().await?);
     }
     let must_be_newest = false;
-    context.state(session, must_be_newest).await
+    context.read_state_checked(session, must_be_newest).await
 }
 
 /// Prints the devices, and warns of those whose entries cannot be read.

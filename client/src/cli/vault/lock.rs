@@ -60,7 +60,7 @@ fn parse_delay(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let passphrase = context.passphrase()?;
+    let passphrase = context.ask_passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
     session.access().provide_phrase(require_phrase(context)?)?;
     // Drop the passphrase if the nightly backup has had a separate key without one, because it will now share this key.
@@ -82,7 +82,7 @@ pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow
 
 /// Runs `vault sheet --check`: tests the user's recovery phrase against the vault.
 pub(super) fn check_phrase(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
-    let folder = context.folder()?;
+    let folder = context.vault_folder()?;
     let words = context.recovery_phrase()?;
     phrase_check::check_phrase(&folder, &words, (context.environment.clock)())?;
     if context.screen.json {

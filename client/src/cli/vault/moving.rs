@@ -67,7 +67,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow:
     let old_vault = if deletes_old { context.open_as_owner().await? } else { context.open().await? };
     // Before a deletion, a state that may be stale is an error, since newer files would be lost.
     let must_be_newest = deletes_old;
-    let mut state = context.state_at(&old_vault, args.at, must_be_newest).await?;
+    let mut state = context.read_state_at(&old_vault, args.at, must_be_newest).await?;
     let mut plan = VaultMove::plan(&old_vault, &state, &new_vault).await?;
     if deletes_old && !args.yes {
         let old_name = old_vault.folder().name();
@@ -78,7 +78,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow:
     // Files that a mount is still writing are not live files yet, and would be deleted without being copied.
     if deletes_old && unpublished::publish_unfinished_files(&old_vault, &state).await? {
         screen.warn("files that a mount has not finished writing are moved as conflict copies");
-        state = context.state(&old_vault, must_be_newest).await?;
+        state = context.read_state_checked(&old_vault, must_be_newest).await?;
         plan = VaultMove::plan(&old_vault, &state, &new_vault).await?;
     }
 
@@ -163,13 +163,13 @@ async fn require_unchanged(
     old_vault: &Session,
     copied_state: &State,
 ) -> anyhow::Result<()> {
-    let pending_mount_changes = staged::waits(context.screen, old_vault.folder()).await;
+    let pending_mount_changes = staged::pending_upload_lines(context.screen, old_vault.folder()).await;
     if !pending_mount_changes.is_empty() {
         let why = "the old vault stays, as changes of a mount wait: 'potluck mount --flush', then run this again";
         return Err(UsageError(why.into()).into());
     }
     let must_be_newest = true;
-    let current_state = context.state(old_vault, must_be_newest).await?;
+    let current_state = context.read_state_checked(old_vault, must_be_newest).await?;
     let tree_ids = |state: &State| [&state.root, &state.snapshots].map(|root| root.as_ref().map(|root| root.id));
     if tree_ids(&current_state) != tree_ids(copied_state) {
         let why = "the old vault stays, as a device has changed it meanwhile: run this again";

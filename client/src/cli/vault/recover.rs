@@ -99,7 +99,7 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
     let must_be_newest = false;
     let state = match state {
         Some(state) if !is_stolen => state,
-        _ => context.state(&session, must_be_newest).await?,
+        _ => context.read_state_checked(&session, must_be_newest).await?,
     };
     print_vault_summary(context, &session, &state).await?;
     if !lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed) {
@@ -123,7 +123,7 @@ async fn open_existing_vault(
 ) -> anyhow::Result<RecoveredVault> {
     // Without an address, `via_node` only copies the context.
     let vault_context = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
-    let passphrase = vault_context.passphrase()?;
+    let passphrase = vault_context.ask_passphrase()?;
     let session = vault_context.open_with(passphrase.clone()).await?;
     session.access().provide_phrase(read_secret(phrase_file)?)?;
     Ok(RecoveredVault { session, passphrase, state: None })
@@ -151,7 +151,7 @@ async fn set_up_from_sheet(
     }
     let (session, recovered) = result?;
     // Upload, or warn about, the changes that mounts have left in the folders of other vaults on this computer.
-    staged::rescue_stranded(context, &session).await;
+    staged::rescue_stranded_changes(context, &session).await;
     Ok(RecoveredVault { session, passphrase, state: Some(recovered.state) })
 }
 

@@ -18,7 +18,7 @@ pub(super) fn planner_for(session: &Session) -> SchemePlanner {
     SchemePlanner::of(&session.cluster().members().view().table)
 }
 
-pub(super) fn scheme_object(scheme: Scheme, planner: &SchemePlanner) -> serde_json::Value {
+pub(super) fn scheme_json(scheme: Scheme, planner: &SchemePlanner) -> serde_json::Value {
     json!({
         "scheme": scheme.to_string(),
         "losses_survived": scheme.m(),
@@ -39,7 +39,7 @@ pub(super) fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
 }
 
 /// Returns labelled rows with a scheme's failure tolerance, overhead and availability.
-pub(super) fn readability_facts(scheme: Scheme, planner: &SchemePlanner) -> [(&'static str, String); 3] {
+pub(super) fn scheme_rows(scheme: Scheme, planner: &SchemePlanner) -> [(&'static str, String); 3] {
     let stripe = human::percent(planner.availability(scheme, 1));
     let file = human::percent(planner.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)));
     [
@@ -61,7 +61,7 @@ pub(super) fn readability_facts(scheme: Scheme, planner: &SchemePlanner) -> [(&'
 
 /// Describes a scheme in two sentences.
 pub(super) fn scheme_text(scheme: Scheme, planner: &SchemePlanner) -> String {
-    let [(_, tolerance), (_, stores), (_, readable)] = readability_facts(scheme, planner);
+    let [(_, tolerance), (_, stores), (_, readable)] = scheme_rows(scheme, planner);
     let tolerance = if scheme.m() == 0 { "has no spare copy".into() } else { format!("survives {tolerance}") };
     format!("New data is coded {scheme}: it {tolerance} and stores {stores}.\nReadable: {readable}.")
 }
@@ -72,12 +72,12 @@ mod tests {
 
     #[test]
     fn scheme_text_states_tolerance_overhead_and_availability() {
-        let text = scheme_text("5+3".parse().unwrap(), &SchemePlanner::of_equals(8, 0.8));
+        let text = scheme_text("5+3".parse().unwrap(), &SchemePlanner::for_identical_nodes(8, 0.8));
         assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
         assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1.1 GB 94.3 %"), "{text}");
-        let alone = scheme_text("1+0".parse().unwrap(), &SchemePlanner::of_equals(1, 0.8));
+        let alone = scheme_text("1+0".parse().unwrap(), &SchemePlanner::for_identical_nodes(1, 0.8));
         assert!(alone.contains("it has no spare copy and stores"), "{alone}");
-        let object = scheme_object("4+4".parse().unwrap(), &SchemePlanner::of_equals(8, 0.8));
+        let object = scheme_json("4+4".parse().unwrap(), &SchemePlanner::for_identical_nodes(8, 0.8));
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
     }
 }

@@ -9,7 +9,7 @@ use potluck_engine::session::Session;
 use potluck_engine::tasks::waiting;
 use potluck_proto::stripe::Scheme;
 
-use super::redundancy::{planner_for, scheme_object, scheme_text, warn_of_no_parity};
+use super::redundancy::{planner_for, scheme_json, scheme_text, warn_of_no_parity};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
 use crate::cli::options::CommonOptions;
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: SchemeArgs) -> anyho
 
     let scheme = session.scheme();
     if screen.json {
-        screen.object(&scheme_object(scheme, &planner_for(&session)))?;
+        screen.object(&scheme_json(scheme, &planner_for(&session)))?;
     } else {
         screen.line(scheme_text(scheme, &planner_for(&session)))?;
     }

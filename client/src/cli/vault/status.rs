@@ -13,7 +13,7 @@ use serde_json::json;
 use super::committed_text;
 use super::contents::VaultContents;
 use super::device::role_name;
-use super::redundancy::{planner_for, readability_facts, scheme_object};
+use super::redundancy::{planner_for, scheme_json, scheme_rows};
 use crate::cli::context::CommandContext;
 use crate::cli::terminal::table::{Cell, Table};
 
@@ -32,12 +32,12 @@ pub(super) async fn run(context: &CommandContext<'_>) -> anyhow::Result<ExitCode
     let contents = VaultContents::of(context, &session, &state).await?;
 
     if screen.json {
-        let mut object = contents.object();
+        let mut object = contents.to_json();
         object["name"] = session.folder().name().into();
         object["vault"] = session.vault_id().to_string().into();
         object["cluster"] = session.cluster_id().to_string().into();
         object["folder"] = session.folder().path().to_string_lossy().into();
-        object["scheme"] = scheme_object(scheme, &planner_for(&session));
+        object["scheme"] = scheme_json(scheme, &planner_for(&session));
         object["nodes"] = json!({ "up": up_count, "admitted": node_count });
         object["may"] = role_name(session.rights()).into();
         object["quota"] = quota.map(|quota| json!({ "limit": quota.limit, "used": quota.used })).into();
@@ -78,7 +78,7 @@ fn add_contents(table: &mut Table, contents: &VaultContents<'_>) {
     if let Some(newest) = contents.newest() {
         table.labelled_row("last snapshot", newest);
     }
-    if let Some(advice) = contents.advice() {
+    if let Some(advice) = contents.fetch_command() {
         table.labelled_row("to fetch it", advice);
     }
 }
@@ -104,11 +104,11 @@ fn add_scheme(
 ) -> anyhow::Result<()> {
     let origin = if session.scheme_choice().chosen().is_some() { "chosen" } else { "by the cluster's size" };
     table.labelled_row("scheme", format!("{scheme}, {origin}"));
-    for (label, text) in readability_facts(scheme, &planner_for(session)) {
+    for (label, text) in scheme_rows(scheme, &planner_for(session)) {
         table.labelled_row(label, text);
     }
     // Only a vault with data has advice on fetching it. The profile has the data's weakest scheme, if that is known.
-    let has_data = contents.advice().is_some();
+    let has_data = contents.fetch_command().is_some();
     if has_data && session.folder().settings()?.weakest_scheme_in_use.is_none() {
         table.labelled_row("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }

@@ -38,7 +38,7 @@ pub(super) async fn execute<'a, P: Prompter>(
         warn_about_second_vault(host, node_info.as_ref(), cluster);
     }
     // A vault that was not set up by a join may have other computers, whose notification targets suit this one too.
-    if join.has_older_vault() && !join_options.folders.is_empty() {
+    if join.has_vault_without_join() && !join_options.folders.is_empty() {
         Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
     }
 
@@ -49,16 +49,16 @@ pub(super) async fn execute<'a, P: Prompter>(
     UserChoices::change(&join.vault, |choices| choices.restores_only = restores_only)
         .map_err(step("the choices are not saved"))?;
     // An agent that was already running may have finished the recovery before the setup got here.
-    let recovers = is_recovery_requested || has_recovery_ended_since(&join, began_ms);
+    let is_recovery = is_recovery_requested || has_recovery_ended_since(&join, began_ms);
 
     if let Some(opened_vault) = &opened_vault {
         // The user has just been asked about the earlier backups, and needs no warning on how to restore them.
         outcome.former_latest = None;
         if opened_vault.has_reported_node && !join.may_have_node() {
-            outcome.about = replace_lost_node(wizard, options, &join, &mut join_options).await?;
+            outcome.node_info = replace_lost_node(wizard, options, &join, &mut join_options).await?;
         }
     }
-    if outcome.about.is_some()
+    if outcome.node_info.is_some()
         && let Some(warning) = potluck_sys::os::sleep_warning()
     {
         host.listener.report(SetupEvent::Sleeps(warning));
@@ -67,8 +67,8 @@ pub(super) async fn execute<'a, P: Prompter>(
     if is_first_setup && outcome.settings.notify.desktop && !test_notifications(wizard).await? {
         host.listener.report(SetupEvent::NotificationUnseen);
     }
-    let locked_out = opened_vault.and_then(|vault| vault.locked_out);
-    Ok(SetupOutcome { join, join_options, joined: outcome, recovers, began_ms, locked_out })
+    let lockout_report = opened_vault.and_then(|vault| vault.locked_out);
+    Ok(SetupOutcome { join, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
 }
 
 /// Warns if the invited member already has a vault, according to the new node or else the invite's `preview`.
@@ -106,7 +106,7 @@ fn deliver_secrets<P: Prompter>(
     secrets: SetupSecrets,
 ) -> Result<bool, P::Error> {
     let is_phrase_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
-    if secrets.governs
+    if secrets.has_cluster_key
         && let Some(key_words) = wizard.prompter.deliver_cluster_key(&join.node)?
         && options.lock != Some(false)
         && let Err(why) = join.node.lock_key(&key_words)

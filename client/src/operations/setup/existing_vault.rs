@@ -161,7 +161,7 @@ pub(super) async fn open<P: Prompter>(
         }
     };
     // Keep the phrase for the later steps of the setup, and record that the user has shown to have it.
-    host.words.get_or_init(|| entered.secret.clone());
+    host.recovery_phrase.get_or_init(|| entered.secret.clone());
     phrase_check::check_phrase(&vault, &entered.secret, session.now_ms()).map_err(SystemError::from)?;
     Ok((session, state, passphrase))
 }

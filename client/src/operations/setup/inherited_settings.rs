@@ -317,7 +317,7 @@ impl InheritedSettings {
     }
 
     /// Returns the settings that need the member's consent, as they would appear in the files.
-    pub(super) fn commands(&self) -> String {
+    pub(super) fn settings_needing_consent(&self) -> String {
         let metrics =
             self.settings.iter().map(|settings| &settings.metrics).filter(|path| !path.as_os_str().is_empty());
         let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
@@ -327,8 +327,8 @@ impl InheritedSettings {
 
     /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
     ///
-    /// `has_consent` is the user's consent to the settings that `commands` returns. Without it, they are only saved
-    /// in `FORMER_PROFILE`.
+    /// `has_consent` is the user's consent to the settings that `settings_needing_consent` returns. Without it, they
+    /// are only saved in `FORMER_PROFILE`.
     pub(super) fn apply(
         mut self,
         host: HostContext<'_>,
@@ -336,7 +336,7 @@ impl InheritedSettings {
         has_consent: bool,
     ) -> Result<Vec<PathBuf>, SystemError> {
         let nightly = NightlyBackup::of(vault)?;
-        let needs_any_consent = !self.commands().is_empty();
+        let needs_any_consent = !self.settings_needing_consent().is_empty();
         let mut current_folders = nightly.changeable_folders()?.unwrap_or_default();
         // Drop the folders of a recovery that was started with another target, as they have no files yet.
         current_folders.retain(|folder| !self.folders.contains(folder) && nightly.has_run());

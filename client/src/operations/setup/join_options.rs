@@ -30,9 +30,9 @@ pub(super) fn complete_options<P: Prompter>(
     let excluded_paths = [&options.secret_files[..], &excluded].concat();
     let folders = review_folders(wizard, options, join, folders, &excluded_paths)?;
 
-    let awaits_friend = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
+    let awaits_second_node = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
     let space = match options.space {
-        Some(ByteSize(0)) if join.founds() => return Err(SystemError::FounderGivesNothing.into()),
+        Some(ByteSize(0)) if join.is_founding() => return Err(SystemError::FounderGivesNothing.into()),
         Some(ByteSize(1..)) if !join.may_have_node() => return Err(SystemError::SpaceWithoutInvitation.into()),
         Some(space) => space::accept_from_flag(join, &disks, space)?,
         None if !join.may_have_node() => ByteSize(0),
@@ -45,7 +45,7 @@ pub(super) fn complete_options<P: Prompter>(
     let locking = match options.lock {
         Some(true) => Locking::Yes,
         // Locking a vault that no join has set up could shut out other programs that use it.
-        None if shows_phrase && !join.has_older_vault() => Locking::IfNew,
+        None if shows_phrase && !join.has_vault_without_join() => Locking::IfPhraseSaved,
         _ => Locking::No,
     };
     let may_choose_passphrase = wizard.is_interactive && locking == Locking::No;
@@ -70,7 +70,7 @@ pub(super) fn complete_options<P: Prompter>(
         passphrase,
         locking,
         excluded_paths,
-        awaits_friend,
+        awaits_second_node,
     })
 }
 
@@ -84,7 +84,7 @@ fn choose_name_and_folders<P: Prompter>(
 ) -> Result<FolderChoice, P::Error> {
     let is_invite_anonymous = answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
     let has_name_flag = options.settings.iter().any(|(setting, _)| *setting == Setting::Name);
-    let asks_name = (join.founds() || is_invite_anonymous) && !has_name_flag;
+    let asks_name = (join.is_founding() || is_invite_anonymous) && !has_name_flag;
     let preset_folders = match &options.folders {
         Some(paths) => Some(paths.iter().map(|path| folders::resolve_folder(path)).collect::<Result<Vec<_>, _>>()?),
         None => answers.opened_vault.as_mut().and_then(|vault| vault.folders.take()),
@@ -122,7 +122,7 @@ fn obtain_recovery_phrase<P: Prompter>(
     let is_needed_for_locking = options.lock == Some(true)
         && !shows_phrase
         && !join.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
-    let entered_phrase = join.host().words;
+    let entered_phrase = join.host().recovery_phrase;
     if entered_phrase.get().is_some() {
         return Ok(());
     }

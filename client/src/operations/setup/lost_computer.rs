@@ -116,7 +116,7 @@ pub(super) async fn renew_key<P: Prompter>(
         record_sheet_shown(vault)
     });
     waiting(host.observer, "the machines to list this computer's new key", renewal).await?;
-    host.words.get_or_init(|| words);
+    host.recovery_phrase.get_or_init(|| words);
     Ok(OpenedVault {
         passphrase,
         folders: NightlyBackup::of(vault)?.folders()?,

@@ -51,7 +51,7 @@ pub(super) fn ask_port_mapping<P: Prompter>(
     join: &Join<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
-    let should_ask = join.founds()
+    let should_ask = join.is_founding()
         && !has_setting(options, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
         && is_behind_router();
     let agrees = should_ask && wizard.is_interactive && wizard.confirm(YesNoQuestion::MapPort)?;
@@ -88,7 +88,7 @@ pub(super) fn offer_dht_to_joiner<P: Prompter>(
 ) -> Result<NodeInfo, P::Error> {
     let cluster_uses_dht = !node_info.is_founding_node()
         && node_info.member_table().is_some_and(|table| table.routes().has_founder_chosen_dht());
-    let is_new_node = join.about().is_none();
+    let is_new_node = join.existing_node().is_none();
     if cluster_uses_dht && is_new_node && agrees_to_dht(wizard, options)? {
         Ok(join.change_setting(Setting::Dht, "on")?)
     } else {
@@ -102,7 +102,7 @@ pub(super) fn ask_founder_about_dht<P: Prompter>(
     join: &Join<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
-    let agrees = join.founds() && agrees_to_dht(wizard, options)?;
+    let agrees = join.is_founding() && agrees_to_dht(wizard, options)?;
     Ok(agrees.then(|| (Setting::Dht, "on".into())))
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn has_external_address(node_info: &NodeInfo) -> bool {
 }
 
 /// Returns whether the cluster depends on one publicly reachable node, and this node could become a second one.
-pub(crate) fn could_add_second_entry(node_info: &NodeInfo) -> bool {
+pub(crate) fn could_become_second_public_node(node_info: &NodeInfo) -> bool {
     let Some((table, local_node)) = node_info.member_table().zip(node_info.node.parse().ok()) else { return false };
     let is_on_home_network = is_behind_router() && node_info.listen.ip().is_unspecified();
     // A cluster within one LAN or private network needs no forwarded port.

@@ -288,7 +288,7 @@ impl RecoveryPlanner<'_> {
             bytes: plan.total_bytes,
             free: free_in(&plan.locations.home)?.saturating_add(restored_bytes),
             settings,
-            commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
+            commands: inherited.map(InheritedSettings::settings_needing_consent).unwrap_or_default(),
         })
     }
 

@@ -28,7 +28,7 @@ const GB: u64 = 1_000_000_000;
 /// A default offer is raised if that lets the cluster tolerate this many node failures.
 const WANTED_FAILURE_TOLERANCE: usize = 2;
 
-/// The powers of ten of the round sizes that are suggested: from gigabytes to hundreds of terabytes.
+/// The powers of ten of the round sizes that are suggested: from gigabytes to petabytes.
 const ROUND_SIZE_POWERS: std::ops::Range<u32> = 9..16;
 /// How long the folders are measured. After that, their size is reported as a lower bound.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ fn default_offer(estimate: impl Fn(u64) -> OfferEstimate, base_offer: u64, free:
     let max_offer = quarters(3, free);
     let larger_offers = round_sizes(max_offer).chain([max_offer]).filter(|offer| *offer > base_offer);
     let mut offers = [base_offer].into_iter().chain(larger_offers);
-    offers.find(|offer| estimate(*offer).losses >= WANTED_FAILURE_TOLERANCE).unwrap_or(base_offer)
+    offers.find(|offer| estimate(*offer).tolerated_failures >= WANTED_FAILURE_TOLERANCE).unwrap_or(base_offer)
 }
 
 /// Returns the offers to suggest, from zero up to `max_offer` bytes. They include the `default`, and the smallest that
@@ -88,17 +88,18 @@ fn suggested_offers(
     needed_bytes: u64,
 ) -> Vec<OfferEstimate> {
     let mut offers = BTreeSet::from([0, default, quarters(2, max_offer), quarters(3, max_offer)]);
-    offers.extend(round_sizes(max_offer).find(|offer| estimate(*offer).files >= needed_bytes));
+    offers.extend(round_sizes(max_offer).find(|offer| estimate(*offer).file_bytes >= needed_bytes));
     offers.retain(|offer| *offer == 0 || *offer >= MIN_OFFER || *offer == default);
     let mut suggestions = Vec::from_iter(offers.into_iter().map(estimate));
     // Drop a larger offer that does not let the member store more. The default and the first real offer always stay.
     suggestions.dedup_by(|larger, smaller| {
-        let must_stay = larger.given == default || smaller.given == 0;
-        !must_stay && larger.files <= smaller.files
+        let must_stay = larger.offered_bytes == default || smaller.offered_bytes == 0;
+        !must_stay && larger.file_bytes <= smaller.file_bytes
     });
     // Also drop a larger offer with which the cluster would tolerate fewer failures than with the default.
-    let default_tolerance = suggestions.iter().find(|offer| offer.given == default).map_or(0, |offer| offer.losses);
-    suggestions.retain(|offer| offer.given <= default || offer.losses >= default_tolerance);
+    let default_tolerance =
+        suggestions.iter().find(|offer| offer.offered_bytes == default).map_or(0, |offer| offer.tolerated_failures);
+    suggestions.retain(|offer| offer.offered_bytes <= default || offer.tolerated_failures >= default_tolerance);
     suggestions
 }
 
@@ -112,7 +113,7 @@ fn base_offer(join: &Join<'_>, free: u64) -> u64 {
 fn estimate_premise(join: &Join<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
     match cluster {
         Some(cluster) if cluster.table.members().count() == 1 => "These figures change as more friends join.",
-        None if join.founds() => {
+        None if join.is_founding() => {
             "These figures assume two friends who give as much as you. They change as friends join."
         }
         _ => "",
@@ -140,13 +141,13 @@ pub(super) fn choose<P: Prompter>(
 ) -> Result<ByteSize, P::Error> {
     let free = join.free_space(disks)?;
     let mut default = base_offer(join, free);
-    let max_offer = space::limit(join, disks)?;
+    let max_offer = space::largest_offer(join, disks)?;
     if !wizard.is_interactive {
         return Ok(ByteSize(default));
     }
 
     // Measure only in a first setup. A later run just changes the amount, and recovered files are already stored.
-    let has_node = join.about().is_some();
+    let has_node = join.existing_node().is_some();
     let is_first_setup = !has_node && answers.opened_vault.is_none();
     let size =
         if is_first_setup { measure_folders(folders, excluded) } else { FolderSize { bytes: 0, is_complete: true } };
@@ -159,7 +160,7 @@ pub(super) fn choose<P: Prompter>(
             suggested_offers(estimate, default, max_offer, size.bytes)
         }
         // A founder must offer space, so the first suggestion, which is zero, is dropped.
-        None if join.founds() => {
+        None if join.is_founding() => {
             suggested_offers(OfferEstimate::of_founder, default, max_offer, size.bytes).split_off(1)
         }
         None => Vec::new(),
@@ -170,11 +171,11 @@ pub(super) fn choose<P: Prompter>(
         seconds: TYPICAL_UPLINKS.map(|speed| size.bytes / speed),
         free: max_offer,
         default,
-        may_give_nothing: !has_node && !join.founds(),
+        may_give_nothing: !has_node && !join.is_founding(),
         prospects: suggestions,
         premise: estimate_premise(join, cluster),
     };
-    let validate = |typed: Zeroizing<String>| space::check(join, parse_offer(&typed, default)?, max_offer);
+    let validate = |typed: Zeroizing<String>| space::check_offer(join, parse_offer(&typed, default)?, max_offer);
     wizard.ask_text(TextQuestion::Space(&offers), validate)
 }
 
@@ -182,7 +183,7 @@ pub(super) fn choose<P: Prompter>(
 pub(super) fn accept_from_flag(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, SystemError> {
     space::check_minimum(join, space)?;
     // An unreadable disk is reported when the node starts.
-    if let Some(max_offer) = space::limit(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
+    if let Some(max_offer) = space::largest_offer(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
         join.host().listener.report(SetupEvent::OfferBeyondDisks(max_offer));
     }
     Ok(space)
@@ -208,7 +209,7 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
         let resolved_folders = Vec::from_iter(backed_up_folders.iter().map(|folder| resolve(folder)));
         MountedDisks::now().shares_drive(&resolve(path), &resolved_folders)
     };
-    let has_disks = !disks.is_empty() || join.about().is_some_and(|node_info| !node_info.disks.is_empty());
+    let has_disks = !disks.is_empty() || join.existing_node().is_some_and(|node_info| !node_info.disks.is_empty());
     // The answer is saved with the vault, so a run that failed before creating the vault asks again.
     if !wizard.is_interactive
         || !join.is_founding_unfinished()
@@ -262,10 +263,10 @@ mod tests {
     fn no_larger_offer_is_suggested_that_lowers_fault_tolerance() {
         let of = |given| {
             let mut prospect = OfferEstimate::of_founder(given);
-            prospect.losses = if given > 500 * GB { 1 } else { 2 };
+            prospect.tolerated_failures = if given > 500 * GB { 1 } else { 2 };
             prospect
         };
-        let suggested = suggested_offers(of, 250 * GB, 1000 * GB, 0).into_iter().map(|offer| offer.given / GB);
+        let suggested = suggested_offers(of, 250 * GB, 1000 * GB, 0).into_iter().map(|offer| offer.offered_bytes / GB);
         assert_eq!(suggested.max(), Some(500));
     }
 
@@ -274,7 +275,7 @@ mod tests {
         let with_two_losses_from = |least: u64| {
             let of = |given| {
                 let mut prospect = OfferEstimate::of_founder(given);
-                prospect.losses = if given >= least * GB { 2 } else { 1 };
+                prospect.tolerated_failures = if given >= least * GB { 2 } else { 1 };
                 prospect
             };
             default_offer(of, 250 * GB, 1000 * GB) / GB

@@ -46,8 +46,8 @@ impl Join<'_> {
         let mut node_info = self.node.start(needs_restart, &peer_addresses)?;
         if let Admission::ByClusterKey(readmission) = &self.admission {
             // The cluster key also gives the node the founder's role, so that it can invite others.
-            self.node.call(&Request::TakeOver { key: readmission.key })?;
-            node_info = self.node.running()?;
+            self.node.call(&Request::RestoreClusterKey { key: readmission.key })?;
+            node_info = self.node.require_running()?;
         }
         if !is_new_node && !disks.is_empty() {
             self.host.listener.report(SetupEvent::DiskAdded { moves: *moves_shards });
@@ -62,7 +62,7 @@ impl Join<'_> {
         // A member that has lost contact with the others can use the addresses in a new invite.
         if let Some(node_info) = &self.node_before
             && let Admission::Invited(token) = &self.admission
-            && node_info.members.is_none_or(|(reachable_count, member_count)| reachable_count < member_count)
+            && node_info.member_counts.is_none_or(|(reachable_count, member_count)| reachable_count < member_count)
         {
             addresses.extend(token.addresses.iter().cloned());
         }
@@ -72,12 +72,12 @@ impl Join<'_> {
     /// Saves the settings of the existing node. Returns whether it must restart to apply them.
     fn update_settings(&self, node_info: &NodeInfo, options: &JoinOptions) -> Result<bool, SystemError> {
         let changes_only_space = options.settings.is_empty() && options.disks.is_empty();
-        let is_running = node_info.members.is_some();
+        let is_running = node_info.member_counts.is_some();
         if changes_only_space && is_running {
             let is_applied = node_info.capacity == Some(options.space.0) || self.node.resize(options.space.0)?;
             return Ok(!is_applied);
         }
-        self.node.call(&Request::Set { settings: settings_with_capacity(options) })?;
+        self.node.call(&Request::SaveSettings { settings: settings_with_capacity(options) })?;
         Ok(true)
     }
 
@@ -90,8 +90,8 @@ impl Join<'_> {
                 let addresses = peer_addresses.iter().map(Address::to_string).collect();
                 Request::Join { token: token.to_string(), doors: addresses, settings }
             }
-            Admission::ByClusterKey(readmission) => Request::Rejoin { readmission: readmission.clone(), settings },
-            Admission::Founding | Admission::Known => Request::Found { settings },
+            Admission::ByClusterKey(readmission) => Request::Readmit { readmission: readmission.clone(), settings },
+            Admission::Founding | Admission::AlreadyMember => Request::CreateCluster { settings },
         };
         self.node.call(&request)?;
         Ok(())
@@ -100,12 +100,13 @@ impl Join<'_> {
     /// Warns if the node reaches no other member, or too few of them to create the vault.
     fn warn_about_unreachable_members(&self, node_info: &NodeInfo) {
         // Both counts include this node.
-        let Some((reachable_count, member_count)) = node_info.members else { return };
+        let Some((reachable_count, member_count)) = node_info.member_counts else { return };
         if reachable_count == 1 && member_count > 1 {
             self.host.listener.report(SetupEvent::NodeIsolated { data: self.node.data() });
         } else if !self.vault.is_set_up() && 2 * reachable_count <= member_count {
             let labels = node_info.member_table().map(|table| table.names().labels()).unwrap_or_default();
-            let offline_nodes = labels.into_iter().filter(|(node, _)| node_info.absent.contains(&node.to_string()));
+            let offline_nodes =
+                labels.into_iter().filter(|(node, _)| node_info.absent_nodes.contains(&node.to_string()));
             self.host.listener.report(SetupEvent::NoQuorum(offline_nodes.map(|(_, label)| label).collect()));
         }
     }
@@ -114,7 +115,7 @@ impl Join<'_> {
     pub(crate) async fn add_node(&self, options: &JoinOptions) -> Result<Option<NodeInfo>, SystemError> {
         let started = self.start_node(options);
         // An empty data directory would later be mistaken for a node whose disk is missing.
-        if started.is_err() && self.node.data().exists() && matches!(self.node.about(), Ok(None)) {
+        if started.is_err() && self.node.data().exists() && matches!(self.node.info(), Ok(None)) {
             let erase_data = true;
             self.node.remove(erase_data)?;
         }
@@ -143,7 +144,7 @@ impl Join<'_> {
 
     /// Saves one setting of the node, and restarts it.
     pub(crate) fn change_setting(&self, setting: Setting, value: &str) -> Result<NodeInfo, SystemError> {
-        self.node.call(&Request::Set { settings: vec![(setting, value.into())] })?;
+        self.node.call(&Request::SaveSettings { settings: vec![(setting, value.into())] })?;
         let needs_restart = true;
         self.node.start(needs_restart, &[])
     }

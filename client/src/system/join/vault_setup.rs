@@ -68,13 +68,18 @@ impl Join<'_> {
             session.close().await;
         }
         if backs_up && self.vault.backs_up_itself().map_err(SystemError::from)? {
-            self.nightly.use_own_key(self.host)?;
+            self.nightly.use_computer_key(self.host)?;
         }
         // Repeat this, because the devices may have been created since the first call.
         self.save_loopback_address(&node_now)?;
 
         let settings = self.update_schedule(options).await?;
-        Ok(JoinOutcome { about: node_now, profile: backs_up.then(|| self.nightly.profile()), settings, former_latest })
+        Ok(JoinOutcome {
+            node_info: node_now,
+            profile: backs_up.then(|| self.nightly.profile()),
+            settings,
+            former_latest,
+        })
     }
 
     /// Opens or creates the vault, if any later step needs it.
@@ -133,14 +138,14 @@ impl Join<'_> {
 
     /// Returns whether scheduled backups already have a key on this computer.
     fn has_nightly_key(&self) -> bool {
-        self.nightly.has_device() || self.nightly.has_own_key()
+        self.nightly.has_device() || self.nightly.uses_computer_key()
     }
 
     /// Saves the nightly profile, and the choice to wait for a second node. Adding a disk ends that wait.
     fn save_answers(&self, options: &JoinOptions) -> Result<(), SystemError> {
         UserChoices::change(&self.vault, |choices| {
             choices.awaits_second_node =
-                (choices.awaits_second_node || options.awaits_friend) && options.disks.is_empty()
+                (choices.awaits_second_node || options.awaits_second_node) && options.disks.is_empty()
         })
         .map_err(step("cannot save a choice"))?;
         let potluck_folders: [PathBuf; 2] = [self.host.home.path().into(), self.node.data().into()];
@@ -161,7 +166,7 @@ impl Join<'_> {
             return Ok(None);
         }
         let sheet = session.access().recovery_sheet()?;
-        Ok(Some(SetupSecrets { sheet, is_new: is_new_vault, governs: has_cluster_key }))
+        Ok(Some(SetupSecrets { sheet, is_new: is_new_vault, has_cluster_key }))
     }
 
     /// Locks the computer if the recovery phrase is safe elsewhere, and gives the nightly backup a key.
@@ -172,7 +177,7 @@ impl Join<'_> {
         options: &JoinOptions,
         is_phrase_delivered: bool,
     ) -> Result<(), SystemError> {
-        let has_entered_phrase = options.locking == Locking::Yes && self.host.words.get().is_some();
+        let has_entered_phrase = options.locking == Locking::Yes && self.host.recovery_phrase.get().is_some();
         if (is_phrase_delivered || has_entered_phrase) && has_recovery_phrase(session) {
             self.lock(session, options).await?;
         }
@@ -180,7 +185,7 @@ impl Join<'_> {
 
         let backs_up = !options.folders.is_empty();
         // A scheme without parity shards means that the cluster has only one node.
-        if session.scheme().m() == 0 && !options.awaits_friend {
+        if session.scheme().m() == 0 && !options.awaits_second_node {
             let agent_adds_parity_later = options.passphrase.is_none() && backs_up;
             self.host.listener.report(SetupEvent::NoRedundancy { spreads: agent_adds_parity_later });
         }
@@ -211,7 +216,7 @@ impl Join<'_> {
         // A computer that the agent is about to lock needs no nightly device.
         if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|revocation| revocation.lock_afterwards)
         {
-            return nightly.use_own_key(*host);
+            return nightly.use_computer_key(*host);
         }
         if vault.is_locked_without_passphrase()? {
             return Ok(());
@@ -221,7 +226,7 @@ impl Join<'_> {
             // it uses the computer's own key.
             Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
                 host.listener.report(SetupEvent::OwnKeyAtNight(why));
-                nightly.use_own_key(*host)
+                nightly.use_computer_key(*host)
             }
             added => added,
         }
@@ -242,7 +247,7 @@ impl Join<'_> {
         }
         // The agent starts at login if the node is a service, or would be one if this system supported that.
         let starts_at_login = node.is_service() || (!self.no_service && !service::is_available());
-        let install_error = agent.login.install(&program, starts_at_login, node.is_service()).err();
+        let install_error = agent.autostart.install(&program, starts_at_login, node.is_service()).err();
         let (_, start_error) = agent.start(&program)?;
         let service_error = install_error.or(start_error);
         if service_error.is_some() || !node.is_service() {
@@ -264,7 +269,7 @@ impl Join<'_> {
         }
         let locking_done = session.access().lock(protection(passphrase));
         match waiting(self.host.observer, "nodes to list this machine", locking_done).await {
-            Err(why) if *locking == Locking::IfNew => self.host.listener.report(SetupEvent::NotLocked(why)),
+            Err(why) if *locking == Locking::IfPhraseSaved => self.host.listener.report(SetupEvent::NotLocked(why)),
             locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
         }
         Ok(())
@@ -275,11 +280,12 @@ impl Join<'_> {
         let vault = self.vault.settings()?.vault;
         let needs_owner = node_info.has_cluster_key
             && node_info.member_table().is_some_and(|table| {
-                table.admin_records().has_shares() && table.admin_records().owner(&vault).is_none()
+                table.admin_records().are_shares_enforced() && table.admin_records().owner(&vault).is_none()
             });
         if needs_owner {
             let node = node_info.node.parse().map_err(step("the node's answer cannot be read"))?;
-            self.node.call(&Request::Decide { decisions: vec![ClusterDecision::Assign(vault, node)], key: None })?;
+            self.node
+                .call(&Request::ApplyDecisions { decisions: vec![ClusterDecision::Assign(vault, node)], key: None })?;
         }
         Ok(())
     }

@@ -197,7 +197,7 @@ fn share_pause_file(user: u32) -> std::io::Result<()> {
     if !Path::new(PAUSE_FILE).exists() {
         durable::replace_public(Path::new(PAUSE_FILE), b"0")?;
     }
-    let link = Path::new(SERVICE_DATA).join(potluck_node::throttle::PAUSE);
+    let link = Path::new(SERVICE_DATA).join(potluck_node::throttle::PAUSE_FILE);
     let data = fs::metadata(SERVICE_DATA)?;
     if link.symlink_metadata().is_err() {
         symlink(PAUSE_FILE, &link)?;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{CHECK_INTERVAL, InventorySync};
 use crate::context::Subsystem;
-use crate::inventory::EnrolledStripe;
+use crate::inventory::ListedStripe;
 use crate::inventory::holdings::HeldShards;
 use crate::inventory::local_source::Candidates;
 use crate::inventory::stripes::ListState;
@@ -35,7 +35,7 @@ const PAUSE_PER_STRIPE: Duration = Duration::from_micros(100);
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let inventory = &sync.inventory;
     let untagged = sync.blocking(find_untagged).await.unwrap_or_default();
-    let _ = inventory.own.untagged.set(untagged);
+    let _ = inventory.local_source.vaults_of_untagged_stripes.set(untagged);
     if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
@@ -44,8 +44,8 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let mut holders_saved_at = Instant::now();
     let mut next_adoption_at = Instant::now();
     loop {
-        for vault in inventory.take_unrevised() {
-            if let Err(error) = sync.blocking(move |sync| sync.inventory.revise(vault)).await.flatten() {
+        for vault in inventory.take_vaults_to_prune() {
+            if let Err(error) = sync.blocking(move |sync| sync.inventory.prune_vault(vault)).await.flatten() {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
             }
         }
@@ -53,13 +53,13 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
             next_adoption_at = Instant::now() + adopt_candidates(sync).await;
         }
         if inventory.has_unwritten() {
-            let _ = sync.blocking(|sync| sync.inventory.flush()).await;
+            let _ = sync.blocking(|sync| sync.inventory.flush_list()).await;
         }
         if holders_saved_at.elapsed() >= SAVE_INTERVAL
             && disk_hours::is_time_to_save(sync.ctx.now_ms(), holders_saved_at.elapsed())
         {
             holders_saved_at = Instant::now();
-            if let Err(error) = sync.blocking(|sync| sync.inventory.save()).await.flatten() {
+            if let Err(error) = sync.blocking(|sync| sync.inventory.save_holders()).await.flatten() {
                 tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
             }
         }
@@ -80,19 +80,19 @@ fn load(sync: &InventorySync) {
 /// Finds the vaults of the stripes whose log records are too old to name one, by reading their headers. Blocks on the
 /// disk.
 fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
-    let untagged = sync.store.with_table(|table| table.untagged());
+    let untagged = sync.store.with_table(|table| table.stripes_without_vault());
     let vault = |stripe| Some((stripe, VaultTag::from(&sync.store.header(&stripe).ok()?.vault)));
     untagged.into_iter().filter_map(vault).collect()
 }
 
 /// Adopts the candidates that qualify. Returns the pause before the next call.
 async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
-    let local = &sync.inventory.own;
-    let tracked_vaults = Arc::new(sync.inventory.counted());
+    let local = &sync.inventory.local_source;
+    let tracked_vaults = Arc::new(sync.inventory.tracked_vaults());
     let adopt_page = async |page: Vec<(StripeId, Vec<ShardInfo>)>| {
         let tracked_vaults = tracked_vaults.clone();
         let undecided = sync.blocking(move |sync| adopt(sync, &tracked_vaults, &page)).await;
-        local.nominate(undecided.unwrap_or_default());
+        local.propose_for_listing(undecided.unwrap_or_default());
     };
     if let Candidates::Only(stripes) = local.take_candidates() {
         if !stripes.is_empty() {
@@ -107,11 +107,11 @@ async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
     let mut after = None;
     let mut pause = Duration::ZERO;
     loop {
-        let page = sync.store.page(after, PAGE_SIZE);
+        let page = sync.store.stripe_page(after, PAGE_SIZE);
         let Some((last, _)) = page.last() else { return pause };
         after = Some(*last);
         pause += PAUSE_PER_STRIPE * page.len() as u32;
-        let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.lists(held[0].vault, stripe));
+        let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.is_listed(held[0].vault, stripe));
         adopt_page(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
     }
 }
@@ -119,22 +119,22 @@ async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
 /// Lists those of `stripes` that have enough holders or were proved by an audit. Returns the undecided ones, which may
 /// yet qualify. It ignores the stripes of other than the sorted `tracked_vaults`. Blocks on the disk.
 fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
-    let mut adopted = BTreeMap::<VaultTag, Vec<EnrolledStripe>>::new();
+    let mut adopted = BTreeMap::<VaultTag, Vec<ListedStripe>>::new();
     let mut undecided = Vec::new();
     for (stripe, held) in stripes {
-        let Some(HeldShards { bytes, live_set, .. }) = HeldShards::among(held) else { continue };
-        let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
+        let Some(HeldShards { bytes, live_set_number, .. }) = HeldShards::from_live_shards(held) else { continue };
+        let vault = sync.inventory.local_source.vault_of(stripe, held[0].vault);
         if tracked_vaults.binary_search(&vault).is_err() {
             continue;
         }
         let is_proved_by_audit = held.iter().any(|shard| shard.complete);
         match sync.inventory.entry(vault, stripe) {
             // The stripe is already listed, or has been pruned.
-            Some(entry) if entry.need != ListState::Unlisted => {}
-            Some(entry) if entry.is_placed || is_proved_by_audit => {
-                adopted.entry(vault).or_default().push(EnrolledStripe {
+            Some(entry) if entry.list_state != ListState::Unlisted => {}
+            Some(entry) if entry.has_enough_holders || is_proved_by_audit => {
+                adopted.entry(vault).or_default().push(ListedStripe {
                     stripe: *stripe,
-                    live_set: live_set.into(),
+                    live_set: live_set_number.into(),
                     bytes,
                 });
             }
@@ -142,7 +142,7 @@ fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId
         }
     }
     for (vault, stripes) in &adopted {
-        sync.inventory.list(*vault, stripes);
+        sync.inventory.add_to_list(*vault, stripes);
     }
     undecided
 }

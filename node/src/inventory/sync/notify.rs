@@ -37,7 +37,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         pending_nodes.iter().copied().filter(|node| view.is_up(node)).collect()
     };
     let start_notification = |node| notify_after_delay(sync, node, pending_nodes).boxed();
-    for_each_due(&sync.inventory.own.changed, &mut nodes_to_notify, &start_notification).await;
+    for_each_due(&sync.inventory.local_source.changed, &mut nodes_to_notify, &start_notification).await;
 }
 
 /// Waits for further changes, and then notifies a node. If that fails, the node stays pending.
@@ -55,7 +55,7 @@ async fn notify_after_delay(sync: &InventorySync, node: NodeId, pending_nodes: &
 /// It also records the removed shards, which this node's status reports. Stripes that have gained a shard are proposed
 /// for the inventory's list of acknowledged stripes, in case it lacks them.
 fn process_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BTreeSet<VaultTag> {
-    let local = &sync.inventory.own;
+    let local = &sync.inventory.local_source;
     let now = Instant::now();
     let first_number = *next_change_number;
     let changes = sync.store.with_table(|table| {
@@ -72,17 +72,17 @@ fn process_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BT
                 *last_removal = Some(number);
             }
         }
-        local.nominate(changes.iter().filter(|change| !change.is_loss).map(|change| change.stripe));
+        local.propose_for_listing(changes.iter().filter(|change| !change.is_loss).map(|change| change.stripe));
     } else {
         // The store no longer remembers all the changes, so assume that every vault has lost a shard.
         let view = sync.membership.view();
         let last_number = next_change_number.checked_sub(1);
         last_removals.extend(view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), last_number)));
-        local.nominate_all();
+        local.propose_all_for_listing();
     }
     for (vault, last_removal) in &last_removals {
         if let Some(number) = last_removal {
-            local.note_loss(*vault, *number, now);
+            local.record_loss(*vault, *number, now);
         }
     }
     last_removals.into_keys().collect()

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CALL_TIMEOUT, InventorySync, backoff, for_each_due, serve};
 use crate::context::Subsystem;
 use crate::inventory::holdings;
-use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, bounds};
+use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, range_bounds};
 use crate::inventory::sources::{Cursor, Poll, PollResult};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
@@ -47,7 +47,7 @@ const CALLS_WITHOUT_PAUSE: u32 = 4;
 /// Polls each node whenever it is due. It never returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let period = MAX_POLL_INTERVAL.min(sync.max_holdings_age);
-    let mut due_nodes = || sync.inventory.due(&sync.membership.view(), period);
+    let mut due_nodes = || sync.inventory.nodes_due_for_poll(&sync.membership.view(), period);
     let start_poll = |node| poll_and_record(sync, node).boxed();
     for_each_due(&sync.inventory.poll_due, &mut due_nodes, &start_poll).await;
 }
@@ -56,13 +56,13 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
 async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
     let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
-    let poller = Poller { sync, view: &view, node, vaults: sync.inventory.counted() };
+    let poller = Poller { sync, view: &view, node, vaults: sync.inventory.tracked_vaults() };
     let mut views = sync.membership.watch();
     let result = tokio::select! {
         biased;
         result = timeout(POLL_TIMEOUT, poller.fetch_changes(&poll)) => result.ok().flatten(),
         // A node that has gone down or restarted will not answer.
-        _ = views.wait_for(|view| !poll.is_current(view, &node)) => None,
+        _ = views.wait_for(|view| !poll.is_same_session(view, &node)) => None,
     };
     let failure_count = sync.inventory.end_poll(&node, &poll, result);
     if failure_count > 0 {
@@ -82,9 +82,9 @@ impl Poller<'_> {
     /// Fetches changes until none are left. Returns `None` if a call fails.
     async fn fetch_changes(&self, poll: &Poll) -> Option<PollResult> {
         let covers_same_vaults = |result: &PollResult| result.live_sets.keys().eq(&self.vaults);
-        let (mut cursor, mut compared) = match &poll.last {
-            Some(last) if covers_same_vaults(last) && last.compared.elapsed() < COMPARE_INTERVAL => {
-                (last.cursor, last.compared)
+        let (mut cursor, mut compared_at) = match &poll.last_result {
+            Some(last) if covers_same_vaults(last) && last.compared_at.elapsed() < COMPARE_INTERVAL => {
+                (last.cursor, last.compared_at)
             }
             // The node does not recognize the default cursor, which causes a comparison.
             _ => (Cursor::default(), Instant::now()),
@@ -98,7 +98,7 @@ impl Poller<'_> {
             if !has_valid_run_id {
                 return None;
             }
-            cursor = Cursor { run: reply.run, next: reply.next };
+            cursor = Cursor { run_id: reply.run, next_change: reply.next };
             if reply.has_forgotten {
                 // The node lacks the changes since the old cursor, so compare everything. What changes meanwhile comes
                 // after the new cursor.
@@ -110,7 +110,7 @@ impl Poller<'_> {
             if !reply.has_more {
                 let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
                 self.catch_up_on_live_sets(&live_sets);
-                return Some(PollResult { cursor, live_sets, compared });
+                return Some(PollResult { cursor, live_sets, compared_at });
             }
         }
         None
@@ -124,9 +124,12 @@ impl Poller<'_> {
         while let Some(page_start) = next_page {
             let node = self.node;
             let vaults = self.vaults.clone();
-            let ranges =
-                self.sync.blocking(move |sync| sync.inventory.ranges(&node, &vaults, page_start)).await.ok()?;
-            let page_ranges: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
+            let ranges = self
+                .sync
+                .blocking(move |sync| sync.inventory.range_checksums(&node, &vaults, page_start))
+                .await
+                .ok()?;
+            let page_ranges: Vec<(Prefix, Prefix)> = range_bounds(&ranges).collect();
             let reply = self.request_holdings(Cursor::default(), Some(ranges)).await?;
             // A full reply may cover only the beginning of the page.
             let covered_through = reply.last;
@@ -186,7 +189,7 @@ impl Poller<'_> {
     async fn request_holdings(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
         let deadline = if compare.is_some() { COMPARE_TIMEOUT } else { CALL_TIMEOUT };
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
-        let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
+        let call = wire::Holdings { vaults, run: cursor.run_id, since: cursor.next_change, compare };
         if self.node == self.view.me {
             return serve::holdings(self.sync, call).await.ok();
         }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use super::{CALL_TIMEOUT, InventorySync};
 use crate::context::Subsystem;
 use crate::inventory::file::pages;
-use crate::inventory::{EnrolledStripe, replicated};
+use crate::inventory::{ListedStripe, replicated_vaults};
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -51,24 +51,24 @@ type ComparisonKey = (NodeId, VaultId);
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
-    mut stripes: Vec<EnrolledStripe>,
+    mut stripes: Vec<ListedStripe>,
 ) -> Result<bool, wire::Error> {
     stripes.retain(|entry| !sync.vaults.live_sets.has_dropped(&vault, &entry.stripe, entry.live_set));
     if stripes.is_empty() {
         return Ok(true);
     }
-    let listed = sync.blocking(move |sync| sync.inventory.list(VaultTag::from(&vault), &stripes));
+    let listed = sync.blocking(move |sync| sync.inventory.add_to_list(VaultTag::from(&vault), &stripes));
     listed.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
 /// Answers an `Enroll` call. `replica` is the calling node, or `None` for a device.
-pub(crate) async fn answer(
+pub(crate) async fn answer_enroll(
     sync: &Arc<InventorySync>,
     replica: Option<NodeId>,
     call: wire::Enroll,
 ) -> Result<wire::EnrollReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
-    let stripes = EnrolledStripe::read(&call.stripes)?;
+    let stripes = ListedStripe::decode_all(&call.stripes)?;
     if sync.membership.view().table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
     }
@@ -86,13 +86,13 @@ pub(crate) async fn answer(
     if !has_listed_all {
         return Err(still_filling());
     }
-    let own_sums = sync.inventory.sums(tag).ok_or_else(still_filling)?;
+    let own_sums = sync.inventory.list_checksums(tag).ok_or_else(still_filling)?;
     let differing = differing_positions(&own_sums, &call.sums);
     if let Some(replica) = replica {
         if own_sums == call.sums {
             // The call does not say whether the caller's list is whole.
             let is_known_whole = false;
-            sync.inventory.agree(tag, replica, is_known_whole);
+            sync.inventory.record_agreement(tag, replica, is_known_whole);
         }
         // A new node needs each list only once, so it accepts it from one replica at a time.
         let lacks_entire_list = differing.len() == own_sums.len();
@@ -106,8 +106,8 @@ pub(crate) async fn answer(
 
 /// Handles a caller's report that `stripes` lack shards: repair checks the local ones, and the inventory asks all nodes
 /// again what they hold.
-fn alert_repair(sync: &InventorySync, tag: VaultTag, stripes: &[EnrolledStripe]) {
-    for EnrolledStripe { stripe, .. } in stripes {
+fn alert_repair(sync: &InventorySync, tag: VaultTag, stripes: &[ListedStripe]) {
+    for ListedStripe { stripe, .. } in stripes {
         if sync.store.shards_of(stripe).iter().any(|shard| shard.vault == tag) {
             sync.alerts.add_loss(*stripe);
         }
@@ -169,13 +169,13 @@ fn due_comparisons(
     view: &View,
     compared: &BTreeMap<ComparisonKey, ComparedState>,
 ) -> Vec<(ComparisonKey, ComparedState)> {
-    let interruption_count = sync.inventory.epoch();
+    let interruption_count = sync.inventory.interruption_count();
     // Include the leaving nodes: a departure can last for days, and they may be the only ones that are up.
     let leaving: Vec<NodeId> =
         view.table.members().filter(|record| record.leaving).map(|record| record.node()).collect();
     let mut due = Vec::new();
-    for vault in replicated(view) {
-        let Some(sums) = sync.inventory.sums(VaultTag::from(&vault)) else { break };
+    for vault in replicated_vaults(view) {
+        let Some(sums) = sync.inventory.list_checksums(VaultTag::from(&vault)) else { break };
         let list_checksum = sums.iter().fold(0, |combined, sum| combined ^ sum);
         for node in view.head_replicas(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
             let Some((up_since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
@@ -200,7 +200,7 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
     let peer = view.peer(&node)?;
     let tag = VaultTag::from(&vault);
     let send = async |stripes| {
-        let sums = sync.inventory.sums(tag)?;
+        let sums = sync.inventory.list_checksums(tag)?;
         let call = wire::Enroll { vault: Bytes::copy_from_slice(vault.as_bytes()), stripes, sums, lacking: false };
         match sync.ctx.endpoint.call(&peer, request::Kind::Enroll(call), Vec::new(), CALL_TIMEOUT).await {
             Ok((reply::Kind::Enroll(reply), _)) => Some(reply),
@@ -219,7 +219,7 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
             break;
         }
         let entries =
-            sync.blocking(move |sync| sync.inventory.read(page, &|vault| vault == tag)).await.flatten().ok()?;
+            sync.blocking(move |sync| sync.inventory.read_entries(page, &|vault| vault == tag)).await.flatten().ok()?;
         let differing_entries = entries.iter().filter(|(_, entry)| differs[usize::from(entry.stripe.0[0])]);
         let stripes: Vec<_> = differing_entries.map(|(_, entry)| entry.to_wire()).collect();
         if !stripes.is_empty() {
@@ -227,7 +227,7 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
         }
     }
     if reply.differing.is_empty() {
-        sync.inventory.agree(tag, node, reply.is_whole);
+        sync.inventory.record_agreement(tag, node, reply.is_whole);
     }
     Some(())
 }

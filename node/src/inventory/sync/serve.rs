@@ -15,7 +15,7 @@ use crate::context::Subsystem;
 use crate::inventory::holdings::{
     self, HeldShards, Holding, MAX_RANGES_PER_CALL, MAX_STRIPES_PER_REPLY, MAX_VAULTS_PER_CALL, shard_checksum,
 };
-use crate::inventory::stripes::{Prefix, lowest, prefix};
+use crate::inventory::stripes::{Prefix, lowest_id_with_prefix, prefix};
 use crate::store::{ShardInfo, VaultTag};
 
 /// Shards that are read from the store's table at once.
@@ -30,7 +30,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
         return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
     }
     // Old log records have no tag. Their vaults are looked up once after the start, for `vault_of`.
-    let are_vaults_known = sync.inventory.own.untagged.get().is_some();
+    let are_vaults_known = sync.inventory.local_source.vaults_of_untagged_stripes.get().is_some();
     if !are_vaults_known {
         return Err(wire::Error::new(Code::Overloaded, "this node is still reading its store"));
     }
@@ -42,7 +42,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
         // Read the live sets last, so that the caller learns of each one that has removed one of these shards.
         let live_sets = live_set_numbers(sync, &vaults);
         let encoded_holdings = holdings::encode(&vaults, &reported);
-        HoldingsReply { lines: encoded_holdings.into(), live_sets, run: sync.inventory.own.run, ..reply }
+        HoldingsReply { lines: encoded_holdings.into(), live_sets, run: sync.inventory.local_source.run_id, ..reply }
     });
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
@@ -59,8 +59,8 @@ fn live_set_numbers(sync: &InventorySync, tags: &[VaultTag]) -> Vec<u64> {
 /// Returns the holdings of the stripes that have changed since the change number `call.since`. The reply says
 /// `has_forgotten` if that number is from another run of this node, or is too old.
 fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
-    let local = &sync.inventory.own;
-    let is_same_run = call.run == local.run;
+    let local = &sync.inventory.local_source;
+    let is_same_run = call.run == local.run_id;
     let (changes, end) = sync.store.with_table(|table| {
         let changes = if is_same_run { table.changes().since(call.since) } else { None };
         (changes.map(|changes| Vec::from_iter(changes.take(MAX_STRIPES_PER_REPLY).copied())), table.changes().next())
@@ -74,7 +74,7 @@ fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> 
     let holding = |(stripe, vault)| Holding {
         vault,
         prefix: prefix(&stripe),
-        shards: HeldShards::among(&sync.store.shards_of(&stripe)),
+        shards: HeldShards::from_live_shards(&sync.store.shards_of(&stripe)),
     };
     let next = call.since + changes.len() as u64;
     (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
@@ -86,7 +86,7 @@ fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> 
     let mut reported = Vec::<Holding>::new();
     let mut reply = HoldingsReply::default();
     let mut local_holdings = holdings_from(sync, vaults, ranges.first).peekable();
-    for (((_, last_prefix), caller_checksum), position) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
+    for (((_, last_prefix), caller_checksum), position) in holdings::range_bounds(ranges).zip(&ranges.sums).zip(0..) {
         let len_before_range = reported.len();
         let mut checksum = 0_u64;
         while let Some(holding) = local_holdings.next_if(|holding| holding.prefix <= last_prefix) {
@@ -124,14 +124,14 @@ fn holding_checksum(holding: &Holding) -> u64 {
 /// Returns the stripes of these vaults that have live shards here, in order, from the prefix `first` on.
 fn holdings_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
     // A page begins after this id. That skips no real stripe, since all but eight bytes of the id are zero.
-    let mut after = (first > 0).then(|| lowest(first));
+    let mut after = (first > 0).then(|| lowest_id_with_prefix(first));
     let pages = std::iter::from_fn(move || {
-        let page = sync.store.page(after, PAGE_SIZE);
+        let page = sync.store.stripe_page(after, PAGE_SIZE);
         after = Some(page.last()?.0);
         let holding = |(stripe, held): &(_, smallvec::SmallVec<[ShardInfo; 1]>)| {
-            let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
+            let vault = sync.inventory.local_source.vault_of(stripe, held[0].vault);
             vaults.binary_search(&vault).ok()?;
-            Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::among(held)?) })
+            Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::from_live_shards(held)?) })
         };
         Some(Vec::from_iter(page.iter().filter_map(holding)))
     });

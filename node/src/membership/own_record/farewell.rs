@@ -43,7 +43,7 @@ pub(crate) async fn run(record: Arc<OwnRecord>, swim: SwimHandle, mut stop: watc
             if notified.len() >= required {
                 break;
             }
-            match exchange::with_node(membership, &swim, &record.ctx.endpoint, node, None).await {
+            match exchange::exchange_with(membership, &swim, &record.ctx.endpoint, node, None).await {
                 Ok(()) => _ = notified.insert(node),
                 Err(error) => {
                     tracing::debug!(with = %node.short(), %error, "cannot tell a peer that this node has left")

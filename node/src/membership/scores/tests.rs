@@ -29,7 +29,7 @@ fn typical_downtime_costs_nothing() {
         scores.sample_uptime(laptops.map(|node| (node, window % 5 < 2)), window * WINDOW.as_millis() as u64);
         scores.record_audit(laptops[0], true);
     }
-    assert!(scores.credited_fraction(&laptops[0], true, scores.usual_uptime(Some(0.4))) > 0.99);
+    assert!(scores.credited_fraction(&laptops[0], true, scores.mean_uptime(Some(0.4))) > 0.99);
 }
 
 const PEER: NodeId = NodeId([7; 32]);

@@ -17,13 +17,13 @@ use foca::{Notification, Runtime, Timer};
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
-use super::identity::Life;
+use super::identity::GossipIdentity;
 
 /// The actions that foca has requested and that are still to be carried out.
 #[derive(Default)]
 pub(super) struct Effects {
     /// The datagrams to send, each with its recipient.
-    pub(super) outgoing: Vec<(Life, Bytes)>,
+    pub(super) outgoing: Vec<(GossipIdentity, Bytes)>,
     /// The nodes that foca has found to be up, and down.
     pub(super) up: Vec<NodeId>,
     pub(super) down: Vec<NodeId>,
@@ -40,7 +40,7 @@ pub(super) struct Effects {
 #[derive(Clone, Copy)]
 pub(super) struct Removal {
     due: Instant,
-    identity: Life,
+    identity: GossipIdentity,
 }
 
 /// A timer that foca has set. Timers are ordered by their due time.
@@ -48,7 +48,7 @@ pub(super) struct PendingTimer {
     due: Instant,
     /// Breaks ties, so that the order is deterministic.
     sequence: u64,
-    timer: Timer<Life>,
+    timer: Timer<GossipIdentity>,
 }
 
 impl PartialEq for PendingTimer {
@@ -71,8 +71,8 @@ impl Ord for PendingTimer {
     }
 }
 
-impl Runtime<Life> for &mut Effects {
-    fn notify(&mut self, notification: Notification<'_, Life>) {
+impl Runtime<GossipIdentity> for &mut Effects {
+    fn notify(&mut self, notification: Notification<'_, GossipIdentity>) {
         match notification {
             Notification::MemberUp(identity) => self.up.push(NodeId(identity.node)),
             Notification::MemberDown(identity) => self.down.push(NodeId(identity.node)),
@@ -81,11 +81,11 @@ impl Runtime<Life> for &mut Effects {
         }
     }
 
-    fn send_to(&mut self, to: Life, data: &[u8]) {
+    fn send_to(&mut self, to: GossipIdentity, data: &[u8]) {
         self.outgoing.push((to, Bytes::copy_from_slice(data)));
     }
 
-    fn submit_after(&mut self, timer: Timer<Life>, after: Duration) {
+    fn submit_after(&mut self, timer: Timer<GossipIdentity>, after: Duration) {
         let due = Instant::now() + after;
         if let Timer::RemoveDown(identity) = timer {
             let has_timer_already = self.removals.insert(identity.node, Removal { due, identity }).is_some();
@@ -98,7 +98,7 @@ impl Runtime<Life> for &mut Effects {
 }
 
 impl Effects {
-    fn schedule(&mut self, due: Instant, timer: Timer<Life>) {
+    fn schedule(&mut self, due: Instant, timer: Timer<GossipIdentity>) {
         self.sequence += 1;
         self.timers.push(Reverse(PendingTimer { due, sequence: self.sequence, timer }));
     }
@@ -109,7 +109,7 @@ impl Effects {
     }
 
     /// Removes and returns the next timer that is due.
-    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Timer<Life>> {
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Timer<GossipIdentity>> {
         while self.next_due()? <= now {
             let Reverse(PendingTimer { timer, .. }) = self.timers.pop()?;
             let Timer::RemoveDown(identity) = timer else { return Some(timer) };

@@ -18,14 +18,14 @@ const MAX_STARTS_AHEAD: u64 = 1024;
 
 /// A node's identity in gossip: its id and its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct GossipIdentity {
     /// The node's id.
     pub node: [u8; 32],
     /// A higher number supersedes a lower one.
     pub incarnation: u64,
 }
 
-impl Life {
+impl GossipIdentity {
     /// Returns the first incarnation of a node whose record has this `start_count`. Refutations count up from there.
     #[must_use]
     pub fn new(node: NodeId, start_count: u64) -> Self {
@@ -33,7 +33,7 @@ impl Life {
     }
 }
 
-impl Identity for Life {
+impl Identity for GossipIdentity {
     type Addr = [u8; 32];
 
     /// Never renews automatically: foca would answer each "down" message with several that provoke more of them.
@@ -51,6 +51,6 @@ impl Identity for Life {
 }
 
 /// Returns whether an incarnation is plausible, given the `start_count` in the node's record. foca would accept any.
-pub(super) fn is_plausible_incarnation(identity: &Life, recorded_start_count: u64) -> bool {
+pub(super) fn is_plausible_incarnation(identity: &GossipIdentity, recorded_start_count: u64) -> bool {
     identity.incarnation >> REFUTATION_BITS <= recorded_start_count.saturating_add(MAX_STARTS_AHEAD)
 }

@@ -77,7 +77,7 @@ impl ProbeTask {
             return false;
         }
         suspects.being_probed.remove(&node);
-        let was_up = self.membership.set_up(node, false);
+        let was_up = self.membership.set_liveness(node, false);
         drop(suspects);
         if was_up {
             tracing::info!(node = %node.short(), "down");

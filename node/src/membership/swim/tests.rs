@@ -21,7 +21,7 @@ fn a_failure_is_detected_before_repair_stops_waiting_for_a_silent_node() {
 #[test]
 fn however_many_lives_a_node_is_said_to_end_one_timer_forgets_it() {
     let mut effects = Effects::default();
-    let identity = |incarnation| Life { node: [7; 32], incarnation };
+    let identity = |incarnation| GossipIdentity { node: [7; 32], incarnation };
     for incarnation in 0..100 {
         (&mut effects).submit_after(Timer::RemoveDown(identity(incarnation)), Duration::from_secs(1000 + incarnation));
     }
@@ -35,22 +35,23 @@ fn however_many_lives_a_node_is_said_to_end_one_timer_forgets_it() {
 #[test]
 fn nobody_is_given_a_life_that_it_cannot_outlive() {
     let node = NodeId([7; 32]);
-    let renewed = Life { incarnation: Life::new(node, 3).incarnation + 5, ..Life::new(node, 3) };
+    let renewed =
+        GossipIdentity { incarnation: GossipIdentity::new(node, 3).incarnation + 5, ..GossipIdentity::new(node, 3) };
     assert!(
-        is_plausible_incarnation(&renewed, 3) && is_plausible_incarnation(&Life::new(node, 4), 3),
+        is_plausible_incarnation(&renewed, 3) && is_plausible_incarnation(&GossipIdentity::new(node, 4), 3),
         "a record may be on its way"
     );
     assert!(is_plausible_incarnation(&renewed, 0), "so may the first");
-    assert!(!is_plausible_incarnation(&Life { node: node.0, incarnation: u64::MAX }, 3));
+    assert!(!is_plausible_incarnation(&GossipIdentity { node: node.0, incarnation: u64::MAX }, 3));
     let sender = NodeId([8; 32]);
     let header = foca::Header {
-        src: Life::new(sender, 1),
+        src: GossipIdentity::new(sender, 1),
         src_incarnation: 0,
-        dst: Life::new(node, 3),
+        dst: GossipIdentity::new(node, 3),
         message: foca::Message::Gossip,
     };
     let mut data = Vec::new();
-    let updates = [Member::alive(renewed), Member::down(Life::new(sender, 1))];
+    let updates = [Member::alive(renewed), Member::down(GossipIdentity::new(sender, 1))];
     PostcardCodec.encode_header(&header, &mut data).unwrap();
     data.put_u16(2);
     updates.iter().for_each(|member| PostcardCodec.encode_member(member, &mut data).unwrap());
@@ -59,8 +60,8 @@ fn nobody_is_given_a_life_that_it_cannot_outlive() {
     let one = filter_members(&data, |member| member.id().node == sender.0);
     assert_eq!(read_members(&one), updates[1..]);
     assert_eq!(read_members(&filter_members(&one, |_| false)), []);
-    assert!(says_goodbye(&updates, &Life::new(sender, 1)));
-    assert!(!says_goodbye(&updates, &Life::new(sender, 2)), "it is in another life now");
+    assert!(says_goodbye(&updates, &GossipIdentity::new(sender, 1)));
+    assert!(!says_goodbye(&updates, &GossipIdentity::new(sender, 2)), "it is in another life now");
     assert!(!says_goodbye(&updates, &renewed));
     data.truncate(data.len() - 1);
     assert_eq!(read_members(&data), updates[..1], "a datagram that was cut off");

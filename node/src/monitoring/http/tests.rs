@@ -24,7 +24,7 @@ struct Sample {
     health: Result<(), String>,
 }
 
-impl Page for Sample {
+impl PageSource for Sample {
     fn metrics(&self) -> String {
         "potluck_shards 7\n".into()
     }

@@ -103,7 +103,7 @@ impl Monitor {
     /// Returns for how long an overview stays fresh. That is less than `max_age` if its verdict may soon change.
     fn overview_lifetime(&self, overview: &GatheredOverview, max_age: Duration) -> Duration {
         let verdict = &overview.summary.verdict;
-        let states_tolerated_failures = verdict.may_fail.is_some();
+        let states_tolerated_failures = verdict.tolerated_failures.is_some();
         let says_nothing_is_stored = verdict.answer == SafetyAnswer::Yes && !states_tolerated_failures;
         if says_nothing_is_stored && self.store.usage().shards > 0 {
             return Duration::ZERO;
@@ -132,7 +132,7 @@ impl Monitor {
         for verdict in expired.vault_verdicts.values_mut() {
             verdict.clone_from(&expired.summary.verdict);
         }
-        expired.summary.majority = self.membership.view().has_majority();
+        expired.summary.has_majority = self.membership.view().has_majority();
         Arc::new(expired)
     }
 }
@@ -232,7 +232,7 @@ impl EarlierReports {
             ClusterAssessment::new(&view.table, &view.ring, statuses, self.cluster_min_stripe_width(&view));
 
         let status_by_node: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
-        let scheme = view.layout().scheme();
+        let scheme = view.capacity_model().scheme();
         let free_capacity = FreeCapacity::of(&view.table, scheme, |node| status_by_node.get(node).copied());
 
         let counters =
@@ -276,7 +276,8 @@ fn confirmed_absences_ms(replies: &[(NodeId, StatusReply)]) -> BTreeMap<NodeId, 
 fn current_shares(view: &View, replies: &[(NodeId, StatusReply)]) -> Shares {
     let usage_reports = replies.iter().filter_map(|(node, status)| Some((*node, status.usage_report.as_ref()?)));
     let always_shown_vault = None;
-    Shares::of(&view.table, &view.layout().disks(), usage_reports).without_departed(&view.table, always_shown_vault)
+    Shares::of(&view.table, &view.capacity_model().disks(), usage_reports)
+        .without_departed(&view.table, always_shown_vault)
 }
 
 /// Asks the members for their status, those that are up first. Returns the replies that arrive in time.
@@ -294,7 +295,7 @@ async fn fetch_status(monitor: &Monitor, view: &View, node: NodeId) -> Option<St
     let call = wire::Status { brief: true };
     if node == view.me {
         let is_caller_a_node = true;
-        return Some(monitor.report(call, is_caller_a_node).await);
+        return Some(monitor.answer_status_call(call, is_caller_a_node).await);
     }
     let max_bytes = MAX_REPLY_BYTES + REPLY_BYTES_PER_NODE * view.table.records().count();
     let peer = view.peer(&node)?;

@@ -66,8 +66,8 @@ fn render_summary(
     let mut gauges = cluster_gauges(cluster);
     let answers = SafetyAnswer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
     gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
-    gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
-    gauges.one("majority", "1 if more than half of the ring answers.", u64::from(summary.majority));
+    gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.tolerated_failures);
+    gauges.one("majority", "1 if more than half of the ring answers.", u64::from(summary.has_majority));
     let help = "Vaults that can save no backup, because too few of their head replicas answer.";
     gauges.one("vaults_without_quorum", help, vaults_without_quorum as u64);
     gauges.one("age_seconds", "Time since the members were asked.", age.as_secs());
@@ -160,9 +160,9 @@ fn render_shares(table: &MemberTable, shares: &Shares) -> String {
             .iter()
             .filter_map(move |account| Some((vault_labels(account.vaults.first()?, &account.name), bytes_of(account)?)))
     };
-    let given_bytes = per_account(|account| Some(account.given_bytes));
+    let given_bytes = per_account(|account| Some(account.offered_bytes));
     gauges.add("share_given_bytes", "Space that a member's machines offer.", given_bytes);
-    let taken_bytes = per_account(|account| Some(account.taken_bytes));
+    let taken_bytes = per_account(|account| Some(account.stored_bytes));
     gauges.add("share_taken_bytes", "Space that a member's vaults take.", taken_bytes);
     gauges.add("share_allowed_bytes", "Space that they may take now.", per_account(|account| account.allowed_bytes));
     gauges.into_text()
@@ -190,7 +190,7 @@ fn render_vault_states(overview: &GatheredOverview) -> String {
     gauges.add("vault_backup_time_seconds", "When its last backup was made; 0 if none is known.", backup_times);
     let answers = vaults().map(|(vault, verdict)| (labels(vault).and("answer", verdict.answer.name()), 1));
     gauges.add("vault_verdict", "Whether a vault's data is safe.", answers);
-    let tolerated_failures = vaults().filter_map(|(vault, verdict)| Some((labels(vault), verdict.may_fail?)));
+    let tolerated_failures = vaults().filter_map(|(vault, verdict)| Some((labels(vault), verdict.tolerated_failures?)));
     gauges.add("vault_may_fail", "Machines that a vault's data can still do without.", tolerated_failures);
     let fullness = vaults().map(|(vault, _)| (labels(vault), u64::from(is_vault_full(overview, vault))));
     gauges.add("vault_full", "1 if it takes 95 % of what it may, or the disks are full.", fullness);
@@ -217,7 +217,7 @@ fn is_vault_full(overview: &GatheredOverview, vault: &VaultId) -> bool {
     if let Some(account) = overview.shares.of_vault(vault)
         && let Some(allowed_bytes) = account.allowed_bytes
     {
-        return is_near_limit(account.taken_bytes, allowed_bytes);
+        return is_near_limit(account.stored_bytes, allowed_bytes);
     }
     let Some(usage) = overview.summary.vaults.iter().find(|usage| usage.vault == *vault) else { return false };
     usage.quota_bytes.is_some_and(|quota| is_near_limit(usage.used_bytes, quota))

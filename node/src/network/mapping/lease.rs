@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::pcp::PcpErrorCache;
 use super::request::{Grant, LEASE_S, MappingRequest, check_external_ip};
-use super::{Failure, Protocol, State, pcp, upnp};
+use super::{MappingFailure, Protocol, State, pcp, upnp};
 
 /// Bounds on the time between renewals. Only a renewal reveals a new external address or a lost mapping.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +33,8 @@ pub(super) struct Lease {
 
 impl Lease {
     /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered.
-    pub(super) async fn get(mapping: MappingRequest, error_cache: &mut PcpErrorCache) -> Result<Self, Failure> {
-        let mut failure = Failure::Silent;
+    pub(super) async fn get(mapping: MappingRequest, error_cache: &mut PcpErrorCache) -> Result<Self, MappingFailure> {
+        let mut failure = MappingFailure::NoAnswer;
         for protocol in [Protocol::Pcp, Protocol::NatPmp, Protocol::Upnp] {
             let services = match protocol {
                 Protocol::Pcp => vec![RouterService::Pcp],
@@ -47,8 +47,10 @@ impl Lease {
                     Ok(lease) => return Ok(lease),
                     // The router's external address is private, so no other protocol will help. UPnP goes on to its
                     // next service, which may belong to a second uplink.
-                    Err(why @ Failure::Shared(_)) if protocol != Protocol::Upnp => return Err(why),
-                    Err(Failure::Silent) => {}
+                    Err(why @ MappingFailure::PrivateExternalAddress(_)) if protocol != Protocol::Upnp => {
+                        return Err(why);
+                    }
+                    Err(MappingFailure::NoAnswer) => {}
                     Err(why) => failure = why,
                 }
             }
@@ -57,7 +59,7 @@ impl Lease {
     }
 
     /// Asks the same service to extend this lease, at the same external port.
-    pub(super) async fn renewed(&self, error_cache: &mut PcpErrorCache) -> Result<Self, Failure> {
+    pub(super) async fn renewed(&self, error_cache: &mut PcpErrorCache) -> Result<Self, MappingFailure> {
         Self::request_from(self.mapping, self.service.clone(), self.outside.port(), error_cache).await
     }
 
@@ -68,7 +70,7 @@ impl Lease {
         mut service: RouterService,
         external_port: u16,
         error_cache: &mut PcpErrorCache,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, MappingFailure> {
         let Grant { outside, seconds } = match &mut service {
             RouterService::Pcp => pcp::map(mapping, external_port, LEASE_S, error_cache).await?,
             RouterService::NatPmp => pcp::map_by_nat_pmp(mapping, external_port, LEASE_S).await?,
@@ -78,7 +80,7 @@ impl Lease {
         let lease = Self { mapping, expires_at, outside, service };
         let why_useless = match check_external_ip(outside.ip()) {
             Err(why) => why,
-            _ if outside.port() == 0 || seconds == 0 => Failure::Garbled(lease.protocol()),
+            _ if outside.port() == 0 || seconds == 0 => MappingFailure::Garbled(lease.protocol()),
             _ => return Ok(lease),
         };
         lease.release().await;

@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 
 use super::request::{Grant, MappingRequest};
-use super::{Failure, Protocol};
+use super::{MappingFailure, Protocol};
 
 const PORT: u16 = 5351;
 
@@ -49,7 +49,7 @@ pub(super) struct PcpErrorCache(Option<CachedError>);
 struct CachedError {
     request: MappingRequest,
     until: Instant,
-    error: Failure,
+    error: MappingFailure,
 }
 
 /// Requests a mapping by PCP, preferring `external_port`. Passing 0 for that and for `seconds` deletes the mapping.
@@ -58,7 +58,7 @@ pub(super) async fn map(
     external_port: u16,
     seconds: u32,
     error_cache: &mut PcpErrorCache,
-) -> Result<Grant, Failure> {
+) -> Result<Grant, MappingFailure> {
     if let Some(cached) = &error_cache.0
         && cached.request == mapping
         && Instant::now() < cached.until
@@ -69,7 +69,7 @@ pub(super) async fn map(
     let response = exchange(mapping, &request).await?;
     parse_grant(&request, &response).inspect_err(|why| {
         // Bytes 4 to 7 of an error response say for how many seconds the error will last.
-        if let (Failure::Refused(..) | Failure::Offline, Some(mut lifetime)) = (why, response.get(4..8)) {
+        if let (MappingFailure::Refused(..) | MappingFailure::Offline, Some(mut lifetime)) = (why, response.get(4..8)) {
             let lifetime = Duration::from_secs(lifetime.get_u32().min(MAX_ERROR_LIFETIME_S).into());
             error_cache.0 = Some(CachedError { request: mapping, until: Instant::now() + lifetime, error: *why });
         }
@@ -81,7 +81,7 @@ pub(super) async fn map_by_nat_pmp(
     mapping: MappingRequest,
     external_port: u16,
     seconds: u32,
-) -> Result<Grant, Failure> {
+) -> Result<Grant, MappingFailure> {
     let ip = parse_nat_pmp_address(&exchange(mapping, &[NAT_PMP, ADDRESS]).await?)?;
     let mut request = vec![NAT_PMP, MAP, 0, 0];
     request.put_u16(mapping.port);
@@ -90,14 +90,14 @@ pub(super) async fn map_by_nat_pmp(
     parse_nat_pmp_grant(mapping, ip, &exchange(mapping, &request).await?)
 }
 
-fn parse_nat_pmp_address(response: &[u8]) -> Result<Ipv4Addr, Failure> {
+fn parse_nat_pmp_address(response: &[u8]) -> Result<Ipv4Addr, MappingFailure> {
     Ok((&check_response(&[NAT_PMP, ADDRESS], response, 12)?[8..]).get_u32().into())
 }
 
-fn parse_nat_pmp_grant(mapping: MappingRequest, ip: Ipv4Addr, response: &[u8]) -> Result<Grant, Failure> {
+fn parse_nat_pmp_grant(mapping: MappingRequest, ip: Ipv4Addr, response: &[u8]) -> Result<Grant, MappingFailure> {
     let mut rest = &check_response(&[NAT_PMP, MAP], response, 16)?[8..];
     if rest.get_u16() != mapping.port {
-        return Err(Failure::Garbled(Protocol::NatPmp));
+        return Err(MappingFailure::Garbled(Protocol::NatPmp));
     }
     Ok(Grant { outside: (ip, rest.get_u16()).into(), seconds: rest.get_u32() })
 }
@@ -121,11 +121,11 @@ fn map_request(mapping: MappingRequest, external_port: u16, seconds: u32) -> Vec
 
 /// Parses the response to a MAP request. It has the layout of the request, and must repeat its nonce, protocol and
 /// internal port.
-fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, Failure> {
+fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, MappingFailure> {
     let response = check_response(request, response, request.len())?;
     // Bytes 24 to 35 are the nonce, byte 36 is the protocol, and bytes 40 and 41 are the internal port.
     if response[24..37] != request[24..37] || response[40..42] != request[40..42] {
-        return Err(Failure::Garbled(Protocol::Pcp));
+        return Err(MappingFailure::Garbled(Protocol::Pcp));
     }
     let mut outside = &response[42..];
     let port = outside.get_u16();
@@ -134,19 +134,21 @@ fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, Failure> {
 }
 
 /// Checks a response's version, result code and opcode, and returns its first `length` bytes.
-fn check_response<'a>(request: &[u8], response: &'a [u8], length: usize) -> Result<&'a [u8], Failure> {
+fn check_response<'a>(request: &[u8], response: &'a [u8], length: usize) -> Result<&'a [u8], MappingFailure> {
     let protocol = if request[0] == PCP { Protocol::Pcp } else { Protocol::NatPmp };
     match *response {
-        [version, _, _, result, ..] if version != request[0] || result == UNSUPPORTED_VERSION => Err(Failure::Silent),
-        [NAT_PMP, _, _, NAT_PMP_OFFLINE, ..] | [PCP, _, _, PCP_OFFLINE, ..] => Err(Failure::Offline),
-        [_, _, _, result, ..] if result != SUCCESS => Err(Failure::Refused(protocol, result.into())),
+        [version, _, _, result, ..] if version != request[0] || result == UNSUPPORTED_VERSION => {
+            Err(MappingFailure::NoAnswer)
+        }
+        [NAT_PMP, _, _, NAT_PMP_OFFLINE, ..] | [PCP, _, _, PCP_OFFLINE, ..] => Err(MappingFailure::Offline),
+        [_, _, _, result, ..] if result != SUCCESS => Err(MappingFailure::Refused(protocol, result.into())),
         [_, operation, ..] if operation == request[1] | RESPONSE && response.len() >= length => Ok(&response[..length]),
-        _ => Err(Failure::Garbled(protocol)),
+        _ => Err(MappingFailure::Garbled(protocol)),
     }
 }
 
 /// Sends a request to the router, with retries, and returns the first response.
-async fn exchange(MappingRequest { route, .. }: MappingRequest, request: &[u8]) -> Result<Vec<u8>, Failure> {
+async fn exchange(MappingRequest { route, .. }: MappingRequest, request: &[u8]) -> Result<Vec<u8>, MappingFailure> {
     let exchanged = async {
         let socket = UdpSocket::bind((route.own, 0)).await?;
         socket.connect(route.on_link(route.router, PORT)).await?;
@@ -162,7 +164,7 @@ async fn exchange(MappingRequest { route, .. }: MappingRequest, request: &[u8]) 
     };
     exchanged.await.map_err(|error: std::io::Error| {
         tracing::debug!(%error, router = %route.router, "no answer by PCP or NAT-PMP");
-        Failure::Silent
+        MappingFailure::NoAnswer
     })
 }
 
@@ -194,13 +196,13 @@ mod tests {
             parse_grant(&request, &response),
             Ok(Grant { outside: ([203, 0, 113, 7], 4800).into(), seconds: 90 })
         );
-        let garbled = Failure::Garbled(Protocol::Pcp);
+        let garbled = MappingFailure::Garbled(Protocol::Pcp);
         (0..response.len()).for_each(|length| assert_eq!(parse_grant(&request, &response[..length]), Err(garbled)));
         for (at, byte, why) in [
-            (0, 0, Failure::Silent),
+            (0, 0, MappingFailure::NoAnswer),
             (1, 1, garbled),
-            (3, 2, Failure::Refused(Protocol::Pcp, 2)),
-            (3, 7, Failure::Offline),
+            (3, 2, MappingFailure::Refused(Protocol::Pcp, 2)),
+            (3, 7, MappingFailure::Offline),
             (24, 0, garbled),
             (41, 0, garbled),
         ] {

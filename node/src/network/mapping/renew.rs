@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::lease::Lease;
 use super::pcp::PcpErrorCache;
 use super::request::MappingRequest;
-use super::{Failure, State};
+use super::{MappingFailure, State};
 use crate::network::Network;
 use crate::os::route::{DefaultRoute, IpFamily};
 
@@ -61,7 +61,7 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
                 )
                 .await
             }
-            None => Err(Failure::NoRouter),
+            None => Err(MappingFailure::NoRouter),
         };
         let (state, pause) = match result {
             Ok(lease) => {
@@ -93,7 +93,7 @@ async fn renew_or_acquire(
     mapping: MappingRequest,
     held_lease: Option<Lease>,
     error_cache: &mut PcpErrorCache,
-) -> Result<Lease, Failure> {
+) -> Result<Lease, MappingFailure> {
     let Some(held_lease) = held_lease else { return Lease::get(mapping, error_cache).await };
     if held_lease.mapping != mapping {
         // The machine has changed networks. If the old router is out of reach, this fails at once and the lease
@@ -108,7 +108,7 @@ async fn renew_or_acquire(
         renewed => renewed,
     };
     match result {
-        Err(Failure::Silent) if Instant::now() < held_lease.expires_at => Ok(held_lease),
+        Err(MappingFailure::NoAnswer) if Instant::now() < held_lease.expires_at => Ok(held_lease),
         Ok(new) if held_lease.needs_release_after(&new) => {
             held_lease.release().await;
             Ok(new)

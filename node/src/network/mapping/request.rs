@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use potluck_proto::key::SecretKey;
 
-use super::Failure;
+use super::MappingFailure;
 use crate::os::route::DefaultRoute;
 
 /// Requested lifetime of a mapping, in seconds. After a crash the port stays open this long.
@@ -39,11 +39,11 @@ pub(super) struct Grant {
 }
 
 /// Fails if a mapping at this external address would be useless: the router is offline, or behind another NAT.
-pub(super) fn check_external_ip(ip: IpAddr) -> Result<(), Failure> {
+pub(super) fn check_external_ip(ip: IpAddr) -> Result<(), MappingFailure> {
     if ip.is_unspecified() {
-        Err(Failure::Offline)
+        Err(MappingFailure::Offline)
     } else if !is_public(ip) {
-        Err(Failure::Shared(ip))
+        Err(MappingFailure::PrivateExternalAddress(ip))
     } else {
         Ok(())
     }

@@ -25,7 +25,7 @@ pub(crate) enum State {
     /// No port is open. The node asks again from time to time.
     Failed {
         /// The reason, and the next step.
-        why: Failure,
+        why: MappingFailure,
     },
 }
 
@@ -42,13 +42,13 @@ pub(crate) enum Protocol {
 
 /// Why no port is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum MappingFailure {
     /// There is no default route through a router.
     #[error("this machine has no route through a router")]
     NoRouter,
     /// The router did not answer.
     #[error("the router answers none of UPnP, NAT-PMP and PCP: switch one of them on in its settings")]
-    Silent,
+    NoAnswer,
     /// The answer violates the protocol.
     #[error("the router's answer by {0} cannot be understood: forward the port in its settings")]
     Garbled(Protocol),
@@ -63,7 +63,7 @@ pub(crate) enum Failure {
         "the router's own outside address is private or shared ({0}): another router or the provider's stands before \
          it. Switch IPv6 on, or ask the provider for a public address"
     )]
-    Shared(IpAddr),
+    PrivateExternalAddress(IpAddr),
 }
 
 impl State {
@@ -71,7 +71,7 @@ impl State {
     pub(crate) fn best([first, second]: [Self; 2]) -> Self {
         let rank = |state| match state {
             Self::Off | Self::NotApplicable => 0,
-            Self::Failed { why: Failure::NoRouter } => 1,
+            Self::Failed { why: MappingFailure::NoRouter } => 1,
             Self::Failed { .. } => 2,
             Self::Asking => 3,
             Self::Opened { .. } => 4,
@@ -80,7 +80,7 @@ impl State {
     }
 
     /// Puts a mapped address second. The first is for the local network, or is the operator's choice.
-    pub(crate) fn added_to(self, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    pub(crate) fn with_mapped_address(self, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if let Self::Opened { outside, .. } = self
             && addresses.first() != Some(&outside)
         {
@@ -128,14 +128,14 @@ mod tests {
 
     #[test]
     fn an_opened_address_is_in_the_record_once_and_early() {
-        assert_eq!(opened(3).added_to(vec![at(1), at(2), at(3)]), [at(1), at(3), at(2)]);
-        assert_eq!(opened(1).added_to(vec![at(1), at(2)]), [at(1), at(2)]);
-        assert_eq!(opened(99).added_to((1..=8).map(at).collect()).len(), ADDRESS_LIMIT);
+        assert_eq!(opened(3).with_mapped_address(vec![at(1), at(2), at(3)]), [at(1), at(3), at(2)]);
+        assert_eq!(opened(1).with_mapped_address(vec![at(1), at(2)]), [at(1), at(2)]);
+        assert_eq!(opened(99).with_mapped_address((1..=8).map(at).collect()).len(), ADDRESS_LIMIT);
     }
 
     #[test]
     fn a_family_that_the_machine_lacks_does_not_hide_the_other() {
-        let [lacking, silent] = [Failure::NoRouter, Failure::Silent].map(|why| State::Failed { why });
+        let [lacking, silent] = [MappingFailure::NoRouter, MappingFailure::NoAnswer].map(|why| State::Failed { why });
         assert_eq!(State::best([lacking, silent]), silent);
         assert_eq!(State::best([silent, opened(1)]), opened(1));
         assert_eq!(State::best([State::Off, State::NotApplicable]), State::Off);

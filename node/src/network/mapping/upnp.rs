@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use self::forward::CreatedMapping;
 use self::http::Url;
 use super::request::{Grant, LEASE_S};
-use super::{Failure, Protocol};
+use super::{MappingFailure, Protocol};
 use crate::os::route::DefaultRoute;
 
 /// UDP's IP protocol number.
@@ -50,7 +50,7 @@ const IPV4_SERVICES: [&str; 5] = [
 ];
 const IPV6_SERVICES: [&str; 1] = ["urn:schemas-upnp-org:service:WANIPv6FirewallControl:1"];
 
-const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
+const GARBLED: MappingFailure = MappingFailure::Garbled(Protocol::Upnp);
 
 /// A service on the router that opens ports, with the mapping that this node has made through it.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ pub(super) struct UpnpService {
 
 impl UpnpService {
     /// Opens or renews the mapping to the node's `port`.
-    pub(super) async fn open(&mut self, port: u16, external_port: u16) -> Result<Grant, Failure> {
+    pub(super) async fn open(&mut self, port: u16, external_port: u16) -> Result<Grant, MappingFailure> {
         let outside = match self.route.own {
             IpAddr::V4(_) => self.forward(port, external_port).await?,
             IpAddr::V6(_) => self.open_pinhole(port).await?,
@@ -74,7 +74,7 @@ impl UpnpService {
         Ok(Grant { outside, seconds: LEASE_S })
     }
 
-    pub(super) async fn close(&self, port: u16, external_port: u16) -> Result<(), Failure> {
+    pub(super) async fn close(&self, port: u16, external_port: u16) -> Result<(), MappingFailure> {
         match self.pinhole {
             Some(id) => self.call("DeletePinhole", &[xml_element("UniqueID", id)]).await.map(drop),
             None => self.remove_forwarding(port, external_port).await,
@@ -82,7 +82,7 @@ impl UpnpService {
     }
 
     /// Opens or renews the IPv6 pinhole.
-    async fn open_pinhole(&mut self, port: u16) -> Result<SocketAddr, Failure> {
+    async fn open_pinhole(&mut self, port: u16) -> Result<SocketAddr, MappingFailure> {
         if let Some(id) = self.pinhole {
             self.call("UpdatePinhole", &[xml_element("UniqueID", id), xml_element("NewLeaseTime", LEASE_S)]).await?;
         } else {
@@ -100,7 +100,7 @@ impl UpnpService {
     }
 
     /// Makes a SOAP call, and returns the body of its response.
-    async fn call(&self, action: &str, arguments: &[String]) -> Result<String, Failure> {
+    async fn call(&self, action: &str, arguments: &[String]) -> Result<String, MappingFailure> {
         let service_type = self.service_type;
         let arguments = arguments.concat();
         let body = format!(
@@ -111,7 +111,7 @@ impl UpnpService {
         let answer = self.control.post(self.route, &format!("{service_type}#{action}"), &body).await?;
         match (answer.status, xml_value(&answer.body, "errorCode")) {
             (200, None) => Ok(answer.body),
-            (status, code) => Err(Failure::Refused(Protocol::Upnp, code.unwrap_or(status))),
+            (status, code) => Err(MappingFailure::Refused(Protocol::Upnp, code.unwrap_or(status))),
         }
     }
 }

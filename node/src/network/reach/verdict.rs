@@ -18,7 +18,7 @@ use potluck_proto::records::advertisement::{Reachability, is_global};
 use potluck_proto::wire;
 
 use crate::membership::public_addresses::routers_address;
-use crate::network::mapping::{Failure, State as MappingState};
+use crate::network::mapping::{MappingFailure, State as MappingState};
 
 const FIREWALL_REASON: &str = "a router or firewall keeps others out";
 const SYMMETRIC_NAT_REASON: &str = "its router has another port for each destination";
@@ -243,7 +243,7 @@ impl ReachFacts {
             MappingState::Opened { .. } => {
                 format!("The router has opened a port: allow UDP port {port} in this machine's firewall")
             }
-            MappingState::Failed { why } if why != Failure::NoRouter => format!("No port is open, as {why}"),
+            MappingState::Failed { why } if why != MappingFailure::NoRouter => format!("No port is open, as {why}"),
             _ => format!("Forward UDP port {port} to this machine, or switch IPv6 on"),
         }
     }
@@ -359,7 +359,7 @@ mod tests {
             outside: "192.0.2.7:4701".parse().unwrap(),
             protocol: crate::network::mapping::Protocol::Pcp,
         };
-        let shared = MappingState::Failed { why: Failure::Shared([100, 64, 0, 1].into()) };
+        let shared = MappingState::Failed { why: MappingFailure::PrivateExternalAddress([100, 64, 0, 1].into()) };
         for (state, came_in, words) in [
             (opened, true, "through a port that the router opened"),
             (opened, false, "this machine's firewall"),

@@ -69,7 +69,7 @@ fn local(repair: &Repair, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
         let state = if held.state == ShardState::Live { SourceState::Live } else { SourceState::Uncounted };
         sources.insert(Source { state, node, index: held.index });
     }
-    for held in repair.store.damaged(&key.stripe).into_iter().filter(|held| held.index != key.index) {
+    for held in repair.store.impaired_shards(&key.stripe).into_iter().filter(|held| held.index != key.index) {
         sources.insert(Source { state: SourceState::Damaged, node, index: held.index });
     }
     sources
@@ -83,7 +83,7 @@ pub(super) async fn header(
     sources: &[Source],
 ) -> Option<SignedHeader> {
     let own = repair
-        .blocking(move |repair| repair.store.header_of_damaged(key).or_else(|| repair.store.header(&key.stripe).ok()));
+        .blocking(move |repair| repair.store.header_of_impaired(key).or_else(|| repair.store.header(&key.stripe).ok()));
     if let Ok(Some(header)) = own.await {
         return Some(header);
     }
@@ -114,7 +114,7 @@ pub(super) async fn fetch(
     if source.node == view.me {
         let key = ShardKey { stripe, index };
         let read = repair.blocking(move |repair| {
-            repair.store.peek(key, range.clone(), VerifyBy::Reader).or_else(|_| repair.store.read_damaged(key, range))
+            repair.store.peek(key, range.clone(), VerifyBy::Reader).or_else(|_| repair.store.read_impaired(key, range))
         });
         let read = read.await.ok()?.ok()?;
         return Some(Blocks { index, offset, tree: Bytes::copy_from_slice(read.tree.as_bytes()), data: read.data });

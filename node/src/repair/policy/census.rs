@@ -57,7 +57,7 @@ impl CensusBatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeadReference {
     /// No. This node's inventory is up to date and does not list the stripe, though a later head may refer to it.
-    Pending,
+    NotListed,
     /// Probably not. This node's inventory does not list the stripe, but may have missed a head.
     NotSeen,
     /// Unknown, because this node does not keep the vault's inventory.
@@ -85,7 +85,7 @@ pub(crate) struct Census {
     pub(crate) trash: Indices,
     /// Claims of evicted or distrusted nodes, and claims that have failed an audit. They do not count, but repair may
     /// read these shards.
-    pub(crate) evicted: Indices,
+    pub(crate) uncounted: Indices,
     /// Shards that only temporarily absent nodes have, as far as this node remembers.
     pub(crate) absent: Indices,
     /// Nodes that consider themselves homes of the stripe.
@@ -106,7 +106,7 @@ impl Census {
             arrives_until: None,
             live: Indices::new(),
             trash: Indices::new(),
-            evicted: Indices::new(),
+            uncounted: Indices::new(),
             absent: Indices::new(),
             homes: BTreeSet::new(),
         };
@@ -130,7 +130,7 @@ impl Census {
     pub(crate) fn ignore_node(&mut self, node: NodeId) {
         self.homes.remove(&node);
         for index in [self.live.remove(&node), self.trash.remove(&node)].into_iter().flatten().flatten() {
-            self.evicted.entry(node).or_default().insert(index);
+            self.uncounted.entry(node).or_default().insert(index);
         }
     }
 
@@ -139,7 +139,7 @@ impl Census {
         for held in [&mut self.live, &mut self.trash] {
             let Some(indices) = held.get_mut(&node) else { continue };
             if indices.remove(&index) {
-                self.evicted.entry(node).or_default().insert(index);
+                self.uncounted.entry(node).or_default().insert(index);
             }
             if indices.is_empty() {
                 held.remove(&node);
@@ -154,8 +154,8 @@ impl Census {
 
     /// Returns the planner's input, without fallback nodes.
     pub(super) fn facts<'a>(&'a self, preference_list: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
-        let &Self { scheme, complete, ref live, ref absent, ref trash, ref evicted, .. } = self;
-        StripeFacts { scheme, preference_list, fallbacks: &[], up, live, absent, trash, evicted, complete }
+        let &Self { scheme, complete, ref live, ref absent, ref trash, ref uncounted, .. } = self;
+        StripeFacts { scheme, preference_list, fallbacks: &[], up, live, absent, trash, uncounted, complete }
     }
 }
 

@@ -40,7 +40,7 @@ impl RepairContext<'_> {
 
     /// Returns whether `node` has free space and is not among those `refusing`.
     pub(crate) fn accepts(&self, node: &NodeId, refusing: &RefusingNodes) -> bool {
-        self.view.table.takes_shards(node) && !refusing.has(node)
+        self.view.table.takes_shards(node) && !refusing.contains(node)
     }
 
     /// Returns the nodes that an upload of the stripe would choose now, and the full ones that it would skip.
@@ -52,7 +52,7 @@ impl RepairContext<'_> {
     /// have been their fallbacks, and the nodes that are leaving.
     pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         let mut nodes = self.first_preferred(stripe, scheme, 2 * scheme.n(), |_| true);
-        nodes.extend(self.view.off_ring());
+        nodes.extend(self.view.up_off_ring());
         nodes
     }
 
@@ -67,7 +67,7 @@ impl RepairContext<'_> {
     ) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         let mut usable_count = 0;
-        for node in self.view.ring.stripe_preference_list(stripe, scheme).among(self.view.present()).iter() {
+        for node in self.view.ring.stripe_preference_list(stripe, scheme).among(self.view.up_on_ring()).iter() {
             if usable_count == count {
                 break;
             }

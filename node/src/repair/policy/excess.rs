@@ -21,12 +21,12 @@ pub(crate) enum ShedAction {
         keeper: NodeId,
     },
     /// This node is only a fallback for the shard's home, so the shard is just as well placed on another fallback.
-    Pass {
+    SendFromFallback {
         /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
     },
     /// This node is the shard's home, and sends the shard to a fallback.
-    Move {
+    SendFromHome {
         /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
     },
@@ -42,7 +42,7 @@ pub(crate) fn shed_action<'a>(
     zone: impl Fn(&NodeId) -> &'a str,
 ) -> Option<ShedAction> {
     if let Some(keeper) = plan::keepers(facts, me, index).next() {
-        return plan::is_spare(facts, me, index).then_some(ShedAction::Drop { keeper });
+        return plan::is_redundant_copy(facts, me, index).then_some(ShedAction::Drop { keeper });
     }
 
     let others = || facts.live.keys().chain(facts.absent.keys()).filter(move |node| **node != me);
@@ -67,7 +67,7 @@ pub(crate) fn shed_action<'a>(
         return None;
     }
     let is_home = !assignment(facts).is_surplus(&me, index);
-    Some(if is_home { ShedAction::Move { targets } } else { ShedAction::Pass { targets } })
+    Some(if is_home { ShedAction::SendFromHome { targets } } else { ShedAction::SendFromFallback { targets } })
 }
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ mod tests {
                 live: &self.live,
                 absent: &self.asleep,
                 trash: &none,
-                evicted: &none,
+                uncounted: &none,
                 complete: true,
             };
             let zone = |node: &NodeId| zones.get(usize::from(node.0[0]) - 1..usize::from(node.0[0])).unwrap_or("");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     fn moves(targets: &[u8]) -> Option<ShedAction> {
-        Some(ShedAction::Move { targets: targets.iter().copied().map(node).collect() })
+        Some(ShedAction::SendFromHome { targets: targets.iter().copied().map(node).collect() })
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         // A fallback node's shard goes before one that is at home.
         world.live.remove(&node(7));
         world.walk.rotate_left(1);
-        let passes = Some(ShedAction::Pass { targets: vec![node(5), node(6)] });
+        let passes = Some(ShedAction::SendFromFallback { targets: vec![node(5), node(6)] });
         assert_eq!(world.relief(""), passes);
         assert!(Some(ShedAction::Drop { keeper: node(9) }) < passes && passes < moves(&[5]));
     }

@@ -66,7 +66,7 @@ mod tests {
             is_ending: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),
-            evicted: BTreeMap::new(),
+            uncounted: BTreeMap::new(),
             homes: BTreeSet::new(),
             absent: BTreeMap::new(),
         };
@@ -80,7 +80,7 @@ mod tests {
         census.ignore_claim(nodes[0], 0);
         assert!(!census.claims(&nodes[0], 0) && census.claims(&nodes[1], 1));
         assert_eq!(steps(&census).len(), 2);
-        assert_eq!(census.evicted.len(), 2, "they may still be read from");
+        assert_eq!(census.uncounted.len(), 2, "they may still be read from");
     }
 
     #[test]

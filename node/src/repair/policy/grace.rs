@@ -15,8 +15,8 @@
 //! When a holder goes down, the waits apply in this order:
 //!
 //! 1. Its shard still counts as stored for `absence_grace`, and is not rebuilt.
-//! 2. Shards that do count as missing are rebuilt once the stripe has lacked shards for the time that `wait` returns.
-//!    That covers holders that are unknown or unresponsive, and running uploads.
+//! 2. Shards that do count as missing are rebuilt once the stripe has lacked shards for the time that `grace_period`
+//!    returns. That covers holders that are unknown or unresponsive, and running uploads.
 //! 3. If the first leader does not act then, each further one takes over after its `takeover_delay`.
 
 use std::collections::BTreeSet;
@@ -106,13 +106,13 @@ pub(crate) struct GraceInputs {
     /// The stripe's health.
     pub(crate) condition: StripeCondition,
     /// Whether some member is absent and may have the missing shards.
-    pub(crate) away: bool,
+    pub(crate) may_be_on_absent_nodes: bool,
     /// The wait for absent nodes despite a thin margin: see `thin_margin_wait`.
     pub(crate) thin_margin_wait: Duration,
     /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
     pub(crate) is_any_unresponsive: bool,
     /// Whether the stripe was never seen whole, so that its upload may still be running.
-    pub(crate) uploading: bool,
+    pub(crate) may_be_uploading: bool,
     /// Whether a shard of the stripe is known to be permanently lost.
     pub(crate) is_loss_known: bool,
 }
@@ -123,10 +123,10 @@ impl GraceInputs {
     pub(crate) fn new(scheme: Scheme, condition: StripeCondition, reachable: usize, absent: usize) -> Self {
         Self {
             condition,
-            away: false,
+            may_be_on_absent_nodes: false,
             thin_margin_wait: thin_margin_wait(scheme, reachable, absent),
             is_any_unresponsive: false,
-            uploading: false,
+            may_be_uploading: false,
             is_loss_known: false,
         }
     }
@@ -144,14 +144,14 @@ pub(crate) fn recheck_interval(shortage_duration: Duration, survey_interval: Dur
 
 /// Returns how long a stripe must have lacked shards before its first leader acts.
 #[must_use]
-pub(crate) fn wait(inputs: GraceInputs, lazy_after: Duration) -> Duration {
+pub(crate) fn grace_period(inputs: GraceInputs, lazy_after: Duration) -> Duration {
     if inputs.is_loss_known {
         return Duration::ZERO;
     }
-    let can_wait_long = inputs.condition == StripeCondition::Degraded && inputs.away;
+    let can_wait_long = inputs.condition == StripeCondition::Degraded && inputs.may_be_on_absent_nodes;
     let for_absent_nodes = if can_wait_long { lazy_after } else { inputs.thin_margin_wait.min(lazy_after) };
     let for_unresponsive_nodes = if inputs.is_any_unresponsive { UNRESPONSIVE_GRACE } else { Duration::ZERO };
-    let for_upload = if inputs.uploading { UPLOAD_GRACE } else { Duration::ZERO };
+    let for_upload = if inputs.may_be_uploading { UPLOAD_GRACE } else { Duration::ZERO };
     for_absent_nodes.max(for_unresponsive_nodes).max(for_upload)
 }
 
@@ -183,23 +183,23 @@ mod tests {
     const SURVEY: Duration = Duration::from_secs(60);
     const SETTLED: GraceInputs = GraceInputs {
         condition: StripeCondition::Whole,
-        away: false,
+        may_be_on_absent_nodes: false,
         thin_margin_wait: Duration::ZERO,
         is_any_unresponsive: false,
-        uploading: false,
+        may_be_uploading: false,
         is_loss_known: false,
     };
     const AT_RISK: GraceInputs = GraceInputs { condition: StripeCondition::AtRisk, ..SETTLED };
     const DEGRADED: GraceInputs = GraceInputs { condition: StripeCondition::Degraded, ..AT_RISK };
 
     fn waits(inputs: GraceInputs) -> Duration {
-        wait(inputs, LAZY)
+        grace_period(inputs, LAZY)
     }
 
     #[test]
     fn a_thin_margin_waits_only_for_unresponsive_nodes() {
         assert_eq!(waits(AT_RISK), Duration::ZERO);
-        assert_eq!(waits(GraceInputs { away: true, ..AT_RISK }), Duration::ZERO);
+        assert_eq!(waits(GraceInputs { may_be_on_absent_nodes: true, ..AT_RISK }), Duration::ZERO);
         assert_eq!(waits(GraceInputs { is_any_unresponsive: true, ..AT_RISK }), UNRESPONSIVE_GRACE);
     }
 
@@ -207,7 +207,7 @@ mod tests {
     fn a_restart_causes_no_rebuild_while_one_more_failure_is_tolerated() {
         let scheme = Scheme::new(2, 2).unwrap();
         let waits = |reachable, absent, lazy| {
-            wait(GraceInputs { thin_margin_wait: thin_margin_wait(scheme, reachable, absent), ..AT_RISK }, lazy)
+            grace_period(GraceInputs { thin_margin_wait: thin_margin_wait(scheme, reachable, absent), ..AT_RISK }, lazy)
         };
         assert_eq!(waits(3, 1, LAZY), THIN_MARGIN_WAIT / 2);
         assert_eq!(waits(3, 1, SURVEY), SURVEY, "no longer than where many may go");
@@ -226,22 +226,30 @@ mod tests {
     #[test]
     fn a_wide_margin_waits_for_absent_nodes() {
         assert_eq!(waits(DEGRADED), Duration::ZERO);
-        assert_eq!(waits(GraceInputs { away: true, ..DEGRADED }), LAZY);
+        assert_eq!(waits(GraceInputs { may_be_on_absent_nodes: true, ..DEGRADED }), LAZY);
         assert_eq!(waits(GraceInputs { is_any_unresponsive: true, ..DEGRADED }), UNRESPONSIVE_GRACE);
-        assert_eq!(waits(GraceInputs { away: true, is_any_unresponsive: true, ..DEGRADED }), LAZY);
+        assert_eq!(waits(GraceInputs { may_be_on_absent_nodes: true, is_any_unresponsive: true, ..DEGRADED }), LAZY);
     }
 
     #[test]
     fn an_upload_under_way_is_given_time() {
-        assert_eq!(waits(GraceInputs { uploading: true, ..AT_RISK }), UPLOAD_GRACE);
-        assert_eq!(waits(GraceInputs { uploading: true, ..DEGRADED }), UPLOAD_GRACE);
-        assert_eq!(waits(GraceInputs { uploading: true, is_any_unresponsive: true, ..AT_RISK }), UNRESPONSIVE_GRACE);
+        assert_eq!(waits(GraceInputs { may_be_uploading: true, ..AT_RISK }), UPLOAD_GRACE);
+        assert_eq!(waits(GraceInputs { may_be_uploading: true, ..DEGRADED }), UPLOAD_GRACE);
+        assert_eq!(
+            waits(GraceInputs { may_be_uploading: true, is_any_unresponsive: true, ..AT_RISK }),
+            UNRESPONSIVE_GRACE
+        );
     }
 
     #[test]
     fn a_known_loss_has_no_grace_period() {
         for inputs in [AT_RISK, DEGRADED] {
-            let all_else = GraceInputs { away: true, is_any_unresponsive: true, uploading: true, ..inputs };
+            let all_else = GraceInputs {
+                may_be_on_absent_nodes: true,
+                is_any_unresponsive: true,
+                may_be_uploading: true,
+                ..inputs
+            };
             assert_eq!(waits(GraceInputs { is_loss_known: true, ..all_else }), Duration::ZERO);
         }
     }

@@ -63,17 +63,17 @@ pub(crate) struct RepairLedger {
     /// Picks the healthy stripes that are due for a periodic assessment.
     refresh: Refresh,
     /// The view at the beginning of the latest pass.
-    view: Arc<View>,
+    pass_view: Arc<View>,
     /// The view with which `locations` was last updated.
-    followed: Arc<View>,
+    locations_view: Arc<View>,
     /// The nodes that were up and not excluded at the beginning of the latest pass.
     up: BTreeSet<NodeId>,
     /// The ring of the last pass in which this node reached a majority, and so could move shards.
-    ring: Option<Arc<Ring>>,
+    balanced_ring: Option<Arc<Ring>>,
     /// The nodes that have come up since that pass.
     arrivals: BTreeSet<NodeId>,
     /// An upper bound on the stripes that still wait for their first assessment with that ring.
-    unassessed: usize,
+    unassessed_count: usize,
     /// Chooses which of the stripes that need work are tracked here.
     window: Window,
     pass: Pass,
@@ -84,30 +84,30 @@ pub(crate) struct RepairLedger {
 struct Pass {
     counts: StripeCounts,
     /// The number of stripes visited.
-    held: usize,
+    visited_count: usize,
     /// Stripes that are counted when their answers are in.
     pending: BTreeSet<StripeId>,
     /// The last stripe that was put on the agenda, if the pass has reached its limit.
-    resume: Option<StripeId>,
+    resume_after: Option<StripeId>,
 }
 
 impl RepairLedger {
     /// Creates the ledger of a node that has just started.
     #[must_use]
-    pub(crate) fn new(view: Arc<View>) -> Self {
+    pub(crate) fn new(pass_view: Arc<View>) -> Self {
         Self {
             agenda: Agenda::default(),
-            queue: RepairQueue::new(view.me),
+            queue: RepairQueue::new(pass_view.me),
             locations: LocationCache::default(),
             shortages: BTreeMap::new(),
             malformed: BTreeSet::new(),
             refresh: Refresh::default(),
-            followed: view.clone(),
-            view,
+            locations_view: pass_view.clone(),
+            pass_view,
             up: BTreeSet::new(),
-            ring: None,
+            balanced_ring: None,
             arrivals: BTreeSet::new(),
-            unassessed: 0,
+            unassessed_count: 0,
             window: Window::default(),
             pass: Pass::default(),
         }
@@ -134,8 +134,11 @@ impl RepairLedger {
 
     /// Returns whether all stripes were assessed with this view's ring, and none waits for a repair or a move.
     #[must_use]
-    pub(crate) fn is_settled(&self, view: &View) -> bool {
-        self.has_seen_ring(view) && self.unassessed == 0 && self.queue.is_empty() && !self.window.has_pending_moves()
+    pub(crate) fn is_rebalanced(&self, view: &View) -> bool {
+        self.has_seen_ring(view)
+            && self.unassessed_count == 0
+            && self.queue.is_empty()
+            && !self.window.has_pending_moves()
     }
 
     /// Returns whether the window has left out stripes that need work, and the repair queue is empty again.
@@ -145,14 +148,19 @@ impl RepairLedger {
 
     /// Returns whether no stripe needs an assessment or a repair, unless something changes.
     pub(crate) fn is_idle(&self, now: Instant) -> bool {
-        let has_backlog = self.pass.resume.is_some() || !self.queue.is_empty() || self.agenda.next().is_some();
+        let has_backlog = self.pass.resume_after.is_some() || !self.queue.is_empty() || self.agenda.next().is_some();
         let has_open_questions = self.pass.counts.unknown > 0 || self.locations.has_rechecks();
-        !has_backlog && !has_open_questions && self.shortages.values().all(|shortage| shortage.recheck > now)
+        !has_backlog && !has_open_questions && self.shortages.values().all(|shortage| shortage.recheck_at > now)
     }
 
     /// Returns a batch of the short stripes for which some node has reported a change, or may have more shards.
-    pub(crate) fn unsettled(&self, view: &View) -> Vec<StripeId> {
-        self.shortages.keys().filter(|stripe| self.is_unsettled(view, stripe)).take(ASSESSMENT_BATCH).copied().collect()
+    pub(crate) fn stripes_to_recheck(&self, view: &View) -> Vec<StripeId> {
+        self.shortages
+            .keys()
+            .filter(|stripe| self.needs_recheck(view, stripe))
+            .take(ASSESSMENT_BATCH)
+            .copied()
+            .collect()
     }
 
     /// Returns how many stripes in the ledger lack shards.
@@ -164,47 +172,51 @@ impl RepairLedger {
     /// figures from the middle of a pass.
     pub(crate) fn progress(&self, context: &RepairContext<'_>, shards: u64, is_interim: bool) -> RepairProgress {
         // The cost of the repairs that are due now, and the nodes whose shards they replace.
-        let mut repairing_bytes = self.window.cost;
+        let mut due_bytes = self.window.untracked_repair_cost;
         let mut replaced = BTreeSet::new();
         let readable =
             self.shortages.iter().filter(|(_, shortage)| shortage.summary.condition < StripeCondition::Unreadable);
         for (stripe, shortage) in readable {
             if shortage.is_due() && !self.malformed.contains(stripe) {
-                repairing_bytes += shortage.bytes;
+                due_bytes += shortage.bytes;
             }
-            let given_up =
-                Vec::from_iter(self.locations.given_up(stripe, self.absence_grace(context, stripe), context.now));
+            let given_up = Vec::from_iter(self.locations.holders_to_replace(
+                stripe,
+                self.absence_grace(context, stripe),
+                context.now,
+            ));
             // The inventory does not say who had a lost shard, so name all nodes that have recently lost shards.
             if given_up.is_empty() && self.locations.lost_count(stripe) > 0 {
-                replaced.extend(&self.locations.losers);
+                replaced.extend(&self.locations.nodes_with_recent_loss);
             }
             replaced.extend(given_up);
         }
         // This also includes the repairs that still wait for their grace period.
         let repair_bytes = self.repair_bytes();
-        let is_changing = self.has_short() || self.locations.has_rechecks();
-        RepairProgress { repair_bytes, repairing_bytes, replaced, is_changing, is_interim, shards, at: context.now }
+        let is_changing = self.has_short_stripes() || self.locations.has_rechecks();
+        RepairProgress { repair_bytes, due_bytes, replaced, is_changing, is_interim, shards, at: context.now }
     }
 
     /// Returns the cost of the repairs that this node leads, in bytes of the background budget.
     #[must_use]
     pub(crate) fn repair_bytes(&self) -> u64 {
-        self.window.cost + self.shortages.values().map(|shortage| shortage.bytes).sum::<u64>()
+        self.window.untracked_repair_cost + self.shortages.values().map(|shortage| shortage.bytes).sum::<u64>()
     }
 
     fn has_seen_ring(&self, view: &View) -> bool {
-        self.ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring))
+        self.balanced_ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring))
     }
 
     /// Returns the number of short stripes that this node leads, so that each counts once in the cluster.
     #[must_use]
-    pub(crate) fn backlog(&self) -> usize {
-        self.window.short + self.shortages.values().filter(|shortage| shortage.summary.first == self.view.me).count()
+    pub(crate) fn led_short_stripe_count(&self) -> usize {
+        self.window.untracked_short_count
+            + self.shortages.values().filter(|shortage| shortage.summary.leader == self.pass_view.me).count()
     }
 
     /// Returns whether any stripe lacked shards at its last assessment.
     #[must_use]
-    pub(crate) fn has_short(&self) -> bool {
+    pub(crate) fn has_short_stripes(&self) -> bool {
         !self.shortages.is_empty()
     }
 
@@ -217,7 +229,7 @@ impl RepairLedger {
     /// Returns whether an assessment could find more shards of a stripe than are cached: it was never assessed, or a
     /// node that is up must be asked about it again.
     #[must_use]
-    pub(crate) fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
+    pub(crate) fn needs_recheck(&self, view: &View, stripe: &StripeId) -> bool {
         let Some(nodes_to_recheck) = self.locations.nodes_to_recheck(stripe) else { return true };
         let is_up = |node: NodeId| view.is_up(&node);
         self.locations.unreported_holders(stripe).any(is_up)
@@ -229,14 +241,14 @@ impl RepairLedger {
     pub(crate) fn apply_view(&mut self, context: &RepairContext<'_>, moved: NodesByStripe) -> Vec<NodeId> {
         for (stripe, nodes) in moved {
             self.locations.mark_for_recheck(stripe, nodes);
-            self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck = context.now);
+            self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck_at = context.now);
         }
-        let before = std::mem::replace(&mut self.followed, context.view.clone());
+        let before = std::mem::replace(&mut self.locations_view, context.view.clone());
         for node in restarted(&before, &context.view) {
-            self.locations.restarted(&node, context.now);
+            self.locations.record_restart(&node, context.now);
             for (stripe, shortage) in &mut self.shortages {
                 if self.locations.holds(&node, stripe) {
-                    shortage.recheck = context.now;
+                    shortage.recheck_at = context.now;
                 }
             }
         }
@@ -248,9 +260,14 @@ impl RepairLedger {
         )
     }
 
-    /// Schedules a search if a short stripe had no live shard here, and `held` now has one. A read revives a shard from
-    /// the trash without notifying repair.
-    pub(crate) fn note_live(&mut self, context: &RepairContext<'_>, stripe: StripeId, held: &[ShardInfo]) {
+    /// Schedules a search if a short stripe had no live shard here, and `visited_count` now has one. A read revives a
+    /// shard from the trash without notifying repair.
+    pub(crate) fn check_for_revived_shard(
+        &mut self,
+        context: &RepairContext<'_>,
+        stripe: StripeId,
+        held: &[ShardInfo],
+    ) {
         let had_no_live_shard = self.shortages.get(&stripe).is_some_and(|shortage| !shortage.was_live_here);
         if had_no_live_shard && live_indices(held).next().is_some() {
             self.agenda.add(stripe, context.now, AssessmentCause::Search);
@@ -276,8 +293,8 @@ impl RepairLedger {
 
     /// Returns the stripe after which the next pass begins, if the last one has reached its limit.
     #[must_use]
-    pub(crate) fn resume(&self) -> Option<StripeId> {
-        self.pass.resume
+    pub(crate) fn resume_after(&self) -> Option<StripeId> {
+        self.pass.resume_after
     }
 
     /// Returns the nodes to ask first about a stripe. Their number depends on the scheme, not on the size of the
@@ -293,7 +310,7 @@ impl RepairLedger {
         let nodes_to_recheck = self.locations.nodes_to_recheck(stripe);
         // If the leader has not reported a repair that is long due, it may know of a shard that this node has missed.
         let is_left_to_leader =
-            |shortage: &Shortage| shortage.stays_due(context) && shortage.summary.first != context.view.me;
+            |shortage: &Shortage| shortage.is_overdue(context) && shortage.summary.leader != context.view.me;
         let is_overdue = self.shortages.get(stripe).is_some_and(is_left_to_leader)
             && nodes_to_recheck.iter().all(BTreeSet::is_empty);
         let cause = if is_overdue { AssessmentCause::Search } else { cause };
@@ -305,12 +322,13 @@ impl RepairLedger {
         };
         nodes.extend(nodes_to_recheck.into_iter().flatten());
         // A holder may be back before a pass has recorded its lineage.
-        nodes.extend(self.locations.away(stripe).filter(|node| context.view.is_up(node)));
+        nodes.extend(self.locations.absent_holders(stripe).filter(|node| context.view.is_up(node)));
         if cause != AssessmentCause::Change {
             nodes.extend(self.locations.reachable(stripe).map(|(_, node)| node));
         }
         if let Some(shortage) = self.shortages.get(stripe) {
-            let arrived = context.view.up.iter().filter(|(_, since)| **since > shortage.asked).map(|(node, _)| node);
+            let arrived =
+                context.view.up.iter().filter(|(_, since)| **since > shortage.assessed_at).map(|(node, _)| node);
             nodes.extend(arrived.chain(&self.arrivals));
             // An upload may have reached a node late, or the notification of a repair may have been lost.
             nodes.extend(
@@ -345,7 +363,7 @@ impl RepairLedger {
 
     /// Returns the local shards to move after an assessment, each as its stripe, index and move. If this node
     /// `is_full`, it drops redundant copies sooner.
-    pub(crate) fn moves(
+    pub(crate) fn plan_moves(
         &mut self,
         context: &RepairContext<'_>,
         batch: &AssessedBatch,
@@ -375,7 +393,7 @@ impl RepairLedger {
 
     /// Returns the nodes to notify that this one has lost its shards of a stripe: all, if even the scheme is unknown.
     #[must_use]
-    pub(crate) fn to_alert(
+    pub(crate) fn nodes_to_alert(
         &self,
         context: &RepairContext<'_>,
         stripe: &StripeId,

@@ -71,7 +71,7 @@ pub struct StripeSummary {
     /// Its health.
     pub(crate) condition: StripeCondition,
     /// Its first holder that is up, which is responsible for it.
-    pub(crate) first: NodeId,
+    pub(crate) leader: NodeId,
     /// How many more shards it may lose and stay readable.
     pub(crate) spare: usize,
 }
@@ -107,7 +107,7 @@ struct LocatedStripe {
     /// Whether all its shards were once accounted for, so that its upload is over.
     was_whole: bool,
     /// The number of the last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
-    loser: u16,
+    last_lost_holder: u16,
     /// One slot for each shard. They are inline for most schemes, which saves a cache miss per stripe and pass.
     slots: SmallVec<[ShardSlot; 16]>,
 }
@@ -118,7 +118,7 @@ impl LocatedStripe {
     fn last_holder_of_gone_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
         let gone_slot = new_slots.iter().find(|slot| slot.holder == GONE)?;
         let holder = self.slots.iter().find(|slot| slot.index == gone_slot.index)?.holder;
-        Some(if holder == GONE { self.loser } else { holder })
+        Some(if holder == GONE { self.last_lost_holder } else { holder })
     }
 }
 
@@ -128,7 +128,7 @@ pub struct LocationCache {
     /// A holder's number is its index here.
     holders: Vec<Holder>,
     /// Each node's current entry in `holders`.
-    numbers: BTreeMap<NodeId, u16>,
+    holder_numbers: BTreeMap<NodeId, u16>,
     /// Absent nodes whose shards are only assumed: see `assume_holder`.
     assumed: BTreeMap<NodeId, u16>,
     /// Sorted by id, which is the order in which a pass visits them.
@@ -136,7 +136,7 @@ pub struct LocationCache {
     /// For each stripe, the nodes whose shards may differ from the cached ones.
     rechecks: BTreeMap<StripeId, BTreeSet<NodeId>>,
     /// The nodes that have recently lost their shards, or are permanently gone.
-    pub(super) losers: BTreeSet<NodeId>,
+    pub(super) nodes_with_recent_loss: BTreeSet<NodeId>,
 }
 
 impl LocationCache {
@@ -155,11 +155,11 @@ impl LocationCache {
         now: Instant,
     ) -> Vec<NodeId> {
         let mut returned_nodes = Vec::new();
-        for number in self.numbers.values() {
+        for number in self.holder_numbers.values() {
             let holder = &mut self.holders[usize::from(*number)];
             if is_gone(&holder.node) {
                 if holder.status != HolderStatus::Lost {
-                    self.losers.insert(holder.node);
+                    self.nodes_with_recent_loss.insert(holder.node);
                 }
                 holder.status = HolderStatus::Lost;
                 continue;
@@ -189,8 +189,8 @@ impl LocationCache {
 
     /// Records that a node has restarted. It counts as absent until it reports its lineage again, and so does each of
     /// its shards until the node reports that shard again.
-    pub(crate) fn restarted(&mut self, node: &NodeId, now: Instant) {
-        let Some(number) = self.numbers.get(node).copied() else { return };
+    pub(crate) fn record_restart(&mut self, node: &NodeId, now: Instant) {
+        let Some(number) = self.holder_numbers.get(node).copied() else { return };
         let holder = &mut self.holders[usize::from(number)];
         if holder.status == HolderStatus::Up {
             holder.status = HolderStatus::Away(now);
@@ -204,18 +204,18 @@ impl LocationCache {
     /// Returns the lineage that a node reported last.
     #[must_use]
     pub(crate) fn lineage(&self, node: &NodeId) -> Option<&Bytes> {
-        self.holders[usize::from(*self.numbers.get(node)?)].lineage.as_ref()
+        self.holders[usize::from(*self.holder_numbers.get(node)?)].lineage.as_ref()
     }
 
     /// Records a node's lineage. Returns whether the node's cached shards are void: it has lost them, or the cache has
     /// run out of holder numbers and was cleared.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         // The node was known only from the inventory, which may be out of date. Treat it as restarted.
-        let existing_number = self.numbers.get(&node).copied();
+        let existing_number = self.holder_numbers.get(&node).copied();
         if let Some(number) = existing_number
             && !self.has_reported(&node)
         {
-            self.restarted(&node, up_since);
+            self.record_restart(&node, up_since);
             self.holders[usize::from(number)].lineage = Some(lineage.clone());
         }
         if let Some(holder) = existing_number.map(|number| &mut self.holders[usize::from(number)]) {
@@ -225,17 +225,19 @@ impl LocationCache {
                 return false;
             }
             holder.status = HolderStatus::Lost;
-            self.losers.insert(node);
+            self.nodes_with_recent_loss.insert(node);
         }
 
         let lineage = Some(lineage.clone());
-        let Some(number) = self.add(Holder { node, lineage, up_since, status: HolderStatus::Up }) else { return true };
-        self.numbers.insert(node, number);
+        let Some(number) = self.add_holder(Holder { node, lineage, up_since, status: HolderStatus::Up }) else {
+            return true;
+        };
+        self.holder_numbers.insert(node, number);
         existing_number.is_some()
     }
 
     /// Numbers a new holder. After 65,534 the numbers run out, and everything is forgotten and asked again.
-    fn add(&mut self, holder: Holder) -> Option<u16> {
+    fn add_holder(&mut self, holder: Holder) -> Option<u16> {
         let number = u16::try_from(self.holders.len()).ok().filter(|number| *number < GONE);
         match number {
             Some(_) => self.holders.push(holder),
@@ -247,7 +249,7 @@ impl LocationCache {
     /// Caches the `holders` of a stripe with shards of `len` bytes, each as its node and shard index. `position` gives
     /// a node's position in the preference list. A shard without a holder stays with its previous one, unless that node
     /// is lost or has `answered` without claiming it.
-    pub fn learn(
+    pub fn record_assessment(
         &mut self,
         stripe: StripeId,
         (scheme, len): (Scheme, u32),
@@ -258,7 +260,7 @@ impl LocationCache {
         let previous = self.stripes.remove(&stripe);
         let slot_for = |index: usize| {
             let holder = holders.iter().find(|(_, held)| *held == index);
-            match holder.and_then(|(node, _)| self.numbers.get(node)) {
+            match holder.and_then(|(node, _)| self.holder_numbers.get(node)) {
                 Some(number) => ShardSlot::new(*number, index),
                 None => self.slot_of_unclaimed_shard(index, previous.as_ref(), answered),
             }
@@ -266,10 +268,10 @@ impl LocationCache {
         let mut slots: SmallVec<[ShardSlot; 16]> = (0..scheme.n()).map(slot_for).collect();
         slots.sort_by_key(|slot| self.holder_at(slot).map_or(usize::MAX, |holder| position(&holder.node)));
 
-        let loser =
+        let last_lost_holder =
             previous.as_ref().and_then(|previous| previous.last_holder_of_gone_shard(&slots)).unwrap_or(UNKNOWN);
         let was_whole = previous.is_some_and(|previous| previous.was_whole);
-        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole, loser, slots });
+        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole, last_lost_holder, slots });
         self.rechecks.remove(&stripe);
     }
 
@@ -311,7 +313,7 @@ impl LocationCache {
     pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
         let existing_number = self.assumed.get(&node).copied();
         let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
-        let Some(number) = existing_number.or_else(|| self.add(holder())) else { return };
+        let Some(number) = existing_number.or_else(|| self.add_holder(holder())) else { return };
         self.assumed.insert(node, number);
         let slots =
             self.stripes.get_mut(stripe).into_iter().flat_map(|existing_number| existing_number.slots.iter_mut());
@@ -375,7 +377,7 @@ impl LocationCache {
     }
 
     /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
-    pub(crate) fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn absent_holders(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let away = self.slots_of(stripe).filter(|(slot, holder)| match holder.status {
             HolderStatus::Away(_) => true,
             HolderStatus::Up => slot.is_stale,
@@ -385,13 +387,13 @@ impl LocationCache {
     }
 
     /// Returns the nodes that have lost their shard of a stripe, or have been absent for `grace_period` or longer.
-    pub(crate) fn given_up(
+    pub(crate) fn holders_to_replace(
         &self,
         stripe: &StripeId,
         grace_period: Duration,
         now: Instant,
     ) -> impl Iterator<Item = NodeId> {
-        let loser = self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.loser)));
+        let loser = self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.last_lost_holder)));
         let holders = self.holders_of(stripe).map(|(_, holder)| holder);
         let absent = holders.filter(|holder| matches!(holder.status, HolderStatus::Away(_) | HolderStatus::Lost));
         absent.filter(move |holder| !holder.is_within_grace(grace_period, now)).chain(loser).map(|holder| holder.node)
@@ -470,7 +472,7 @@ impl LocationCache {
     /// spare shard without both, the period shrinks to 1 day when B becomes overdue, so the wait ends on day 1.5.
     pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
         let current_grace = self.absence_grace(stripe, lazy_after, now);
-        let mut earliest_end = self.awaited_deficit(stripe, current_grace, now)?.until?;
+        let mut earliest_end = self.deficit_within_grace(stripe, current_grace, now)?.until?;
         let current_end = earliest_end;
         for (_, holder) in self.holders_of(stripe) {
             if let HolderStatus::Away(since) = holder.status
@@ -488,7 +490,12 @@ impl LocationCache {
     /// Returns how much of a stripe is on holders within their grace period, and when the first such period ends.
     /// `None` if there are none.
     #[must_use]
-    pub(crate) fn awaited_deficit(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<Deficit> {
+    pub(crate) fn deficit_within_grace(
+        &self,
+        stripe: &StripeId,
+        grace_period: Duration,
+        now: Instant,
+    ) -> Option<Deficit> {
         let absent = || self.holders_of(stripe).filter(|(_, holder)| holder.is_within_grace(grace_period, now));
         let since = absent().filter_map(|(_, holder)| match holder.status {
             HolderStatus::Away(since) => Some(since),
@@ -524,10 +531,11 @@ impl LocationCache {
         // The cache has one shard for each holder, so all reachable shards are on separate nodes.
         let on_separate_nodes = reachable;
         let is_complete = true;
-        let condition = StripeCondition::of(cached.scheme, reachable, on_separate_nodes, within_grace, is_complete);
+        let condition =
+            StripeCondition::classify(cached.scheme, reachable, on_separate_nodes, within_grace, is_complete);
         condition.needs_no_repair().then_some(StripeSummary {
             condition,
-            first: first?,
+            leader: first?,
             spare: reachable.saturating_sub(cached.scheme.k()),
         })
     }

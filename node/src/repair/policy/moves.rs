@@ -40,22 +40,22 @@ pub(crate) enum Handoff {
     Send(Vec<NodeId>),
     /// `keeper` has the shard too, but is not vetted. The first of the vetted `takers` that accepts it keeps a second
     /// copy.
-    Cover { keeper: NodeId, takers: Vec<NodeId> },
+    DropAfterVettedCopy { keeper: NodeId, takers: Vec<NodeId> },
     /// The ring has no node for the shard. The stripe does without it, once these nodes have proved their own shards.
-    Forgo(Vec<(NodeId, usize)>),
+    DropWithoutReplacement(Vec<(NodeId, usize)>),
 }
 
 /// Returns how many holders a stripe needs in order to do without a leaving node's shard, given the size of the
 /// remaining `ring_size`. The stripe keeps two spare shards, or one if the ring has no more nodes. Returns `None` if
 /// the ring has a node for each shard.
-pub(crate) fn holders_to_forgo(scheme: Scheme, ring_size: usize) -> Option<usize> {
+pub(crate) fn holders_needed_to_drop(scheme: Scheme, ring_size: usize) -> Option<usize> {
     (scheme.n() > ring_size).then(|| ring_size.clamp(scheme.k() + 1, scheme.k() + 2))
 }
 
 /// Returns whether no member remains who could recode the stripes of the vault with this `tag`.
-pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
+pub(crate) fn has_no_owner(table: &MemberTable, tag: VaultTag) -> bool {
     let mut vaults = table.vaults().map(|cert| cert.vault());
-    vaults.any(|vault| VaultTag::from(&vault) == tag && table.losses().is_left_behind(&vault))
+    vaults.any(|vault| VaultTag::from(&vault) == tag && table.losses().is_vault_orphaned(&vault))
 }
 
 /// The result of assessing a batch of stripes.
@@ -108,7 +108,7 @@ impl Placement<'_> {
     /// Returns a predicate: whether a node would accept a shard of the stripe, and is trusted at least as much as
     /// `min_trust`.
     fn would_accept(&self, min_trust: Trust) -> impl Fn(&NodeId) -> bool {
-        let refusing = self.context.refusals.of(self.census.vault, self.census.len, self.context.now);
+        let refusing = self.context.refusals.refusing_nodes(self.census.vault, self.census.len, self.context.now);
         // `Trust` sorts from the most trusted to the least.
         move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= min_trust
     }
@@ -137,8 +137,8 @@ impl Placement<'_> {
         // The founder's first backups have no parity, and will be recoded. Until then they stay here, because on
         // another member's smaller disk they would use up the founder's share of the space.
         let awaits_recode = census.scheme.m() == 0
-            && context.view.table.admin_records().has_shares()
-            && context.view.layout().scheme().m() > 0;
+            && context.view.table.admin_records().are_shares_enforced()
+            && context.view.capacity_model().scheme().m() > 0;
         let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
             Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
@@ -165,7 +165,7 @@ impl Placement<'_> {
 
     /// Returns where each local shard goes when this node leaves: home if possible, otherwise to a node with no shard
     /// of the stripe. Vetted nodes are preferred.
-    pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
+    pub(crate) fn departure_handoffs(&self) -> Vec<(usize, Handoff)> {
         let preference_list = self.context.preference_list(self.stripe, self.census.scheme);
         let facts = self.census.facts(&preference_list, self.up);
         // A node that does not report itself full may still lack space for a shard of this size.
@@ -176,7 +176,10 @@ impl Placement<'_> {
             preference_list.iter().copied().filter(|node| has_space(node) || facts.live.contains_key(node)).collect();
 
         if let Some(holders) = self.holders_that_suffice(&facts, &usable_nodes) {
-            return self.local_indices().map(|index| (index, Handoff::Forgo(holders.clone()))).collect();
+            return self
+                .local_indices()
+                .map(|index| (index, Handoff::DropWithoutReplacement(holders.clone())))
+                .collect();
         }
         let assignment = plan::assignment(&facts);
         let handoff = |index| self.handoff_for(&facts, index, assignment.home_of(index), usable_nodes.len());
@@ -190,7 +193,7 @@ impl Placement<'_> {
         other_holders.retain(|(node, _)| *node != self.context.view.me && facts.preference_list.contains(node));
         // An absent node does not count, because it gets its shard from repair.
         let usable_up_count = usable_nodes.iter().filter(|node| self.up.contains(node)).count();
-        let needed = holders_to_forgo(facts.scheme, usable_nodes.len())?;
+        let needed = holders_needed_to_drop(facts.scheme, usable_nodes.len())?;
         if other_holders.len() != usable_up_count || other_holders.len() < needed {
             return None;
         }
@@ -219,7 +222,7 @@ impl Placement<'_> {
         if let Some(keeper) = keepers.min_by_key(is_unvetted) {
             takers.retain(|node| !is_unvetted(node));
             if is_unvetted(&keeper) && !takers.is_empty() {
-                return Handoff::Cover { keeper, takers };
+                return Handoff::DropAfterVettedCopy { keeper, takers };
             }
             return Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) };
         }
@@ -227,7 +230,7 @@ impl Placement<'_> {
             return Handoff::Send(takers);
         }
         // If too few nodes remain for one shard on each, and nobody will recode the stripe, some node must take two.
-        if usable_node_count <= facts.scheme.k() && is_left_behind(&self.context.view.table, self.census.vault) {
+        if usable_node_count <= facts.scheme.k() && has_no_owner(&self.context.view.table, self.census.vault) {
             self.hand_to_other_holder(facts.preference_list, index)
         } else {
             self.hand_to_duplicate_holder(facts, index)
@@ -243,7 +246,7 @@ impl Placement<'_> {
         );
         let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
         match holders.iter().find(|(_, held)| **held == index) {
-            Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
+            Some((&keeper, _)) if plan::is_redundant_copy(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
                 // `plan::holders` pairs each shard with a separate node. A node is redundant if as many pairs remain
                 // without it. If A and B both have only shard 3, both are redundant, and either may take this shard.
@@ -266,7 +269,7 @@ impl Placement<'_> {
             preference_list.iter().copied().filter(|node| *node != self.context.view.me && self.up.contains(node)),
         );
         if let Some(keeper) = others.iter().find(|node| has(live, node, index)) {
-            return Handoff::Forgo(vec![(*keeper, index)]);
+            return Handoff::DropWithoutReplacement(vec![(*keeper, index)]);
         }
         others.retain(self.would_accept(Trust::Suspect));
         others.sort_by_key(|node| (!self.context.view.is_vetted(node), live.get(node).map(BTreeSet::len)));
@@ -295,7 +298,7 @@ impl Placement<'_> {
         let mut sources: Vec<_> = shards(&self.census.live).filter(|(node, _)| self.context.view.is_up(node)).collect();
         let tiebreak = |node: &NodeId| *blake3::keyed_hash(self.stripe.as_bytes(), node.as_bytes()).as_bytes();
         sources.sort_by_cached_key(|(node, _)| (*node != self.context.view.me, cost(node), tiebreak(node)));
-        sources.extend(shards(&self.census.evicted));
+        sources.extend(shards(&self.census.uncounted));
         sources
     }
 
@@ -306,7 +309,7 @@ impl Placement<'_> {
         let k = self.census.scheme.k();
         // Prefer vetted targets until more than k holders are vetted.
         let needs_vetted =
-            view.has_vetted_nodes() && self.census.live.keys().filter(|node| view.is_vetted(node)).count() <= k;
+            view.can_avoid_new_nodes() && self.census.live.keys().filter(|node| view.is_vetted(node)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {
             targets.retain(self.would_accept(Trust::Suspect));
             // The plan's order decides between equals.

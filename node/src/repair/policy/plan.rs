@@ -34,7 +34,7 @@ pub(crate) struct StripeFacts<'a> {
     /// The indices in each node's trash.
     pub(crate) trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// The indices on nodes that were evicted, or have failed audits. They do not count, but repair may read them.
-    pub(crate) evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    pub(crate) uncounted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// Whether k of its shards were once confirmed to exist.
     pub(crate) complete: bool,
 }
@@ -60,7 +60,7 @@ impl StripeCondition {
     /// Classifies a stripe by its numbers of distinct shards: those that are `reachable`, those of them that are on
     /// `separate` nodes, and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
     #[must_use]
-    pub(crate) fn of(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
+    pub(crate) fn classify(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
             if complete { Self::Unreadable } else { Self::Unconfirmed }
         } else if separate == scheme.n() {
@@ -182,7 +182,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     let live_up = live_up(facts);
     let coverage = Coverage::new(facts, &live_up);
     let matched_count = coverage.matched.len();
-    let condition = StripeCondition::of(
+    let condition = StripeCondition::classify(
         facts.scheme,
         coverage.reachable.len(),
         matched_count,
@@ -201,7 +201,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     let mut occupied_nodes: BTreeSet<NodeId> = coverage.matched.values().copied().collect();
     // A rebuild needs k sources. Shards on evicted nodes, and those that are about to be revived, can serve too.
     let mut source_indices = coverage.reachable.clone();
-    source_indices.extend(facts.evicted.values().flatten());
+    source_indices.extend(facts.uncounted.values().flatten());
     for index in wanted {
         if let Some(node) = node_to_revive_on(facts, &coverage, &occupied_nodes, index) {
             occupied_nodes.insert(node);
@@ -434,7 +434,7 @@ pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, 
         let held = facts.live.get(&home).is_some_and(|held| held.contains(&index));
         if !held {
             found.push((index, Surplus::Send { home }));
-        } else if is_spare(facts, me, index) {
+        } else if is_redundant_copy(facts, me, index) {
             found.push((index, Surplus::Release { home }));
         }
     }
@@ -443,7 +443,7 @@ pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, 
 
 /// Returns whether `me` can drop this copy without shrinking the matching. For example, `me` has shard 1, and its home
 /// has shards 1 and 2. The home counts for only one of them, so the dropped shard would be rebuilt at once.
-pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
+pub(super) fn is_redundant_copy(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
     let n = facts.scheme.n();
     let mut live = live_up(facts);
     let maximum = maximum_matching(n, &live).len();

@@ -13,7 +13,7 @@ pub(crate) struct RepairProgress {
     /// The cost of the repairs that this node leads, in bytes as the background rate limit counts them.
     pub(crate) repair_bytes: u64,
     /// The part of that cost that is due now, because repair no longer waits for absent nodes.
-    pub(crate) repairing_bytes: u64,
+    pub(crate) due_bytes: u64,
     /// The nodes whose shards are being rebuilt elsewhere.
     pub(crate) replaced: BTreeSet<NodeId>,
     /// Whether some stripe needs work, so that the next pass may find other figures.

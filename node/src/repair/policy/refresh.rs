@@ -41,7 +41,7 @@ pub(super) struct Refresh {
 
 impl Refresh {
     /// Moves the window past its previous end, and makes it as wide as the elapsed time calls for.
-    pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
+    pub(super) fn advance(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
         let lap_time = period(lost_after, interval);
         let since_last = now.duration_since(*self.last.get_or_insert(now));
         let end = u32::from(self.start) + self.width;
@@ -59,7 +59,7 @@ impl Refresh {
     }
 
     /// Returns whether a stripe is due. `relied_on` says whether the other holders rely on this node to refresh it.
-    pub(super) fn has(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
+    pub(super) fn is_due(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
         let prefix = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
         let is_in_window = u32::from(prefix.wrapping_sub(self.start)) < self.width;
         // The window wraps around into the next lap.
@@ -82,14 +82,14 @@ mod tests {
         let stripes = [1, 77, 128, 255].map(|byte| StripeId([byte; 32]));
         let mut asked = [(0, 0); 4];
         for round in 0..=20 * LAPS_FOR_OTHER_HOLDERS {
-            refresh.next(begin + interval * round, lost_after, interval);
+            refresh.advance(begin + interval * round, lost_after, interval);
             for (stripe, (first, others)) in stripes.iter().zip(&mut asked) {
-                *first += u32::from(refresh.has(stripe, || true));
-                *others += u32::from(refresh.has(stripe, || false));
+                *first += u32::from(refresh.is_due(stripe, || true));
+                *others += u32::from(refresh.is_due(stripe, || false));
             }
             // An extra pass between two regular ones, as churn causes.
-            refresh.next(begin + interval * round + interval / 4, lost_after, interval);
-            assert!(!stripes.iter().any(|stripe| refresh.has(stripe, || true)));
+            refresh.advance(begin + interval * round + interval / 4, lost_after, interval);
+            assert!(!stripes.iter().any(|stripe| refresh.is_due(stripe, || true)));
         }
         assert_eq!(asked, [(LAPS_FOR_OTHER_HOLDERS, 1); 4]);
     }

@@ -113,7 +113,7 @@ pub(crate) struct RefusingNodes {
 impl RefusingNodes {
     /// Returns whether `node` refuses.
     #[must_use]
-    pub(crate) fn has(&self, node: &NodeId) -> bool {
+    pub(crate) fn contains(&self, node: &NodeId) -> bool {
         self.all || self.nodes.contains(node)
     }
 }
@@ -165,7 +165,7 @@ impl Refusals {
     }
 
     /// Records that a node accepted a shard of this vault.
-    pub(crate) fn remove(&self, node: NodeId, vault: &VaultId) {
+    pub(crate) fn record_accepted(&self, node: NodeId, vault: &VaultId) {
         let mut refusals = self.0.lock();
         if !refusals.is_empty() {
             refusals.remove(&(None, node));
@@ -175,7 +175,7 @@ impl Refusals {
 
     /// Returns the nodes that refuse a vault's shard of `len` bytes.
     #[must_use]
-    pub(crate) fn of(&self, vault: VaultTag, len: u32, now: Instant) -> RefusingNodes {
+    pub(crate) fn refusing_nodes(&self, vault: VaultTag, len: u32, now: Instant) -> RefusingNodes {
         let refusals = self.0.lock();
         let mut refusing = RefusingNodes::default();
         if refusals.is_empty() {
@@ -235,16 +235,16 @@ mod tests {
         let mut now = began;
         let mut times = 0;
         while now < began + Duration::from_secs(86_400) {
-            if !refusals.of(tag(7), 100, now).has(&node(1)) {
+            if !refusals.refusing_nodes(tag(7), 100, now).contains(&node(1)) {
                 refusals.add(node(1), RefusalReason::NoSpace { len: 100 }, &table, now);
                 times += 1;
             }
             now += Duration::from_secs(30);
         }
         assert_eq!(times, 12, "1 min, 2 min, ... 6 h, 6 h");
-        assert!(!refusals.of(tag(7), 99, now).has(&node(1)), "a shorter one may find room");
-        refusals.remove(node(1), &VAULT);
-        assert_eq!(refusals.of(tag(7), 100, began), RefusingNodes::default());
+        assert!(!refusals.refusing_nodes(tag(7), 99, now).contains(&node(1)), "a shorter one may find room");
+        refusals.record_accepted(node(1), &VAULT);
+        assert_eq!(refusals.refusing_nodes(tag(7), 100, began), RefusingNodes::default());
     }
 
     #[test]
@@ -253,13 +253,13 @@ mod tests {
         let now = Instant::now();
         let table = MemberTable::new(ClusterId([1; 32]));
         for number in 1..=3 {
-            assert!(!refusals.of(tag(7), 1, now).has(&node(9)));
+            assert!(!refusals.refusing_nodes(tag(7), 1, now).contains(&node(9)));
             refusals.add(node(number), RefusalReason::Quota { vault: VAULT }, &table, now);
-            let refusing = refusals.of(tag(7), 1, now);
-            assert!(refusing.over_quota && refusing.has(&node(number)));
+            let refusing = refusals.refusing_nodes(tag(7), 1, now);
+            assert!(refusing.over_quota && refusing.contains(&node(number)));
         }
-        assert!(refusals.of(tag(7), 1, now).has(&node(9)));
-        assert_eq!(refusals.of(tag(8), 1, now), RefusingNodes::default(), "another vault");
+        assert!(refusals.refusing_nodes(tag(7), 1, now).contains(&node(9)));
+        assert_eq!(refusals.refusing_nodes(tag(8), 1, now), RefusingNodes::default(), "another vault");
     }
 
     #[test]
@@ -305,11 +305,11 @@ mod tests {
             refusals.add(id, RefusalReason::NoSpace { len: 5 }, &table, now);
             publish(&mut table, after.0, after.1, after.2, after.3);
             assert_eq!(
-                (refusals.forget_improved(&table, now), refusals.of(tag(7), 5, now).has(&id)),
+                (refusals.forget_improved(&table, now), refusals.refusing_nodes(tag(7), 5, now).contains(&id)),
                 (helps, !helps),
                 "{after:?}"
             );
-            refusals.remove(id, &VAULT);
+            refusals.record_accepted(id, &VAULT);
         }
     }
 }

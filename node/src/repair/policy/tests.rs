@@ -155,7 +155,7 @@ impl World {
             index,
             state: ShardState::Live,
             complete: self.complete,
-            touched: 0,
+            protected_through_live_set: 0,
             len: self.shard_len,
             scheme: scheme(),
             vault,

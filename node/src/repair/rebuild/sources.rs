@@ -16,7 +16,7 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, request};
 use tokio::time::{Instant, timeout};
 
-use super::{Sibling, SlowNodes, StripeRepair, transfer_timeout};
+use super::{SlowNodes, SourceShard, StripeRepair, transfer_timeout};
 use crate::membership::View;
 use crate::repair::Repair;
 use crate::repair::challenge::ask_to_check;
@@ -74,7 +74,7 @@ struct FetchProgress<'a> {
     /// Further holders of shards that were already requested. They are tried last.
     duplicates: Vec<(NodeId, usize)>,
     requested_indices: BTreeSet<usize>,
-    received: BTreeMap<usize, Sibling>,
+    received: BTreeMap<usize, SourceShard>,
     pending: BTreeMap<(NodeId, usize), PendingFetch<'a>>,
 }
 
@@ -138,7 +138,7 @@ impl FetchProgress<'_> {
         match shard {
             Some(bytes) => {
                 self.stripe_repair.repair.ctx.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
-                self.received.insert(index, Sibling { node, index, bytes });
+                self.received.insert(index, SourceShard { node, index, bytes });
             }
             None => tracing::debug!(from = %node.short(), index, "a sibling could not be fetched"),
         }
@@ -154,7 +154,7 @@ impl StripeRepair<'_> {
         header: &Arc<SignedHeader>,
         bad_sources: &BTreeSet<(NodeId, usize)>,
         is_urgent: bool,
-    ) -> Option<Vec<Sibling>> {
+    ) -> Option<Vec<SourceShard>> {
         let k = header.scheme.k();
         let mut sources = self.ranked_sources(header);
         sources.retain(|source| !bad_sources.contains(source));
@@ -191,9 +191,9 @@ impl StripeRepair<'_> {
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.links.lock().delivers_in(node, header.shard_len.into(), now);
         let cost = |node: &NodeId| {
-            (self.slow.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))
+            (self.slow_nodes.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))
         };
-        self.batch.placement(&repair.situation(), &header.id()).sources(cost)
+        self.batch.placement(&repair.repair_context(), &header.id()).sources(cost)
     }
 
     /// Reads one whole shard from the local store, or downloads it from `node`.
@@ -215,7 +215,7 @@ impl StripeRepair<'_> {
             let read = repair.ctx.executor.run(read_shard).await.ok()?.ok()?;
             return Some(read.data);
         }
-        download(repair, view, self.slow, header, (node, index), is_urgent).await
+        download(repair, view, self.slow_nodes, header, (node, index), is_urgent).await
     }
 }
 
@@ -247,7 +247,7 @@ pub(super) async fn download(
         let asked_at = Instant::now();
         let answer = repair.ctx.endpoint.call(&peer, call, Vec::new(), time_left).await;
         time_left = time_left.saturating_sub(asked_at.elapsed());
-        let (_, part) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
+        let (_, part) = answer.inspect_err(|error| slow.add_if_unresponsive(node, error)).ok()?;
         if part.len() != length {
             tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
             ask_to_check(repair, view, stripe, node, index).await;

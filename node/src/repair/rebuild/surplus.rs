@@ -19,7 +19,7 @@ use crate::throttle::cost::shard_cost;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendResult {
     /// The node has it.
-    Taken,
+    Stored,
     /// The node refused it, or it cannot be read here.
     Refused,
     /// The node did not answer.
@@ -27,7 +27,13 @@ pub(crate) enum SendResult {
 }
 
 /// Sends a local shard to another node.
-pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> SendResult {
+pub(crate) async fn send_local_shard(
+    repair: &Arc<Repair>,
+    view: &View,
+    stripe: StripeId,
+    index: usize,
+    to: NodeId,
+) -> SendResult {
     let shared = repair.clone();
     let read = repair.ctx.executor.run(move || {
         let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, WHOLE_SHARD, VerifyBy::Store)?;
@@ -35,7 +41,7 @@ pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, in
         Ok::<_, StoreError>((Arc::new(header), read))
     });
     let Ok(Ok((header, read))) = read.await else { return SendResult::Refused };
-    repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.record.is_leaving()).await;
+    repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.own_record.is_leaving()).await;
     // `place` adds the target to this set if it does not answer.
     let slow = SlowNodes::default();
     let to_place = ShardToPlace { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
@@ -51,11 +57,17 @@ pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, in
     }
     repair.ctx.metrics.rebalanced_shards.inc();
     tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
-    SendResult::Taken
+    SendResult::Stored
 }
 
 /// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
-pub(crate) async fn hand_over(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
+pub(crate) async fn trash_after_proof(
+    repair: &Arc<Repair>,
+    view: &View,
+    stripe: StripeId,
+    index: usize,
+    home: NodeId,
+) -> bool {
     let copy = repair.store.shards_of(&stripe).into_iter().find(|held| held.index == index);
     let is_trashed = proves_reliably(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
     // The copy is gone, so it no longer counts among the bytes that are exempt from the quota.

@@ -35,7 +35,7 @@ enum Turn {
 }
 
 /// The permits that a repair holds once its turn has come.
-pub(super) struct Slots<'a> {
+pub(super) struct RepairPermits<'a> {
     /// For holding the stripe's shards in memory.
     pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
     /// For fetching them.
@@ -57,19 +57,19 @@ impl StripeRepair<'_> {
         header: &SignedHeader,
         missing_shards: &mut Vec<(usize, Vec<NodeId>)>,
         changed: &mut BTreeSet<NodeId>,
-    ) -> (usize, Option<Slots<'_>>) {
+    ) -> (usize, Option<RepairPermits<'_>>) {
         let mut rebuilt_by_others = 0;
         let mut waiting_since = None;
         loop {
-            let memory = self.memory.acquire_many(self.slots(header)).await;
-            let fetch = self.fetches.acquire_many(self.slots(header)).await;
+            let memory = self.memory_slots.acquire_many(self.slots_needed(header)).await;
+            let fetch = self.fetch_slots.acquire_many(self.slots_needed(header)).await;
             // Targets may have refused shards of other stripes meanwhile, so choose again.
-            let is_slow = |node: &NodeId| self.slow.contains(node);
-            self.batch.placement(&self.repair.situation(), &header.id()).choose_targets(missing_shards, is_slow);
+            let is_slow = |node: &NodeId| self.slow_nodes.contains(node);
+            self.batch.placement(&self.repair.repair_context(), &header.id()).choose_targets(missing_shards, is_slow);
             let Some((index, targets)) = missing_shards.first() else { return (rebuilt_by_others, None) };
             let first @ (_, target) = (*index, targets[0]);
             let pause = match self.whose_turn(header, first, waiting_since).await {
-                Turn::Ours => return (rebuilt_by_others, Some(Slots { memory, fetch, first })),
+                Turn::Ours => return (rebuilt_by_others, Some(RepairPermits { memory, fetch, first })),
                 Turn::Theirs => POLL_INTERVAL,
                 Turn::Done => {
                     changed.insert(target);
@@ -93,12 +93,12 @@ impl StripeRepair<'_> {
     }
 
     /// Returns whether all holders of this stripe compete for its repair.
-    pub(super) fn is_shared(&self, header: &SignedHeader) -> bool {
+    pub(super) fn is_contested(&self, header: &SignedHeader) -> bool {
         sharing::is_large(header.shard_len)
     }
 
     /// Returns once a faster holder has brought a shard to its target, so that a slow link is free for other work.
-    pub(super) async fn overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
+    pub(super) async fn wait_until_overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
         loop {
             sleep(5 * POLL_INTERVAL).await;
             if matches!(self.whose_turn(header, (index, target), None).await, Turn::Done) {
@@ -126,7 +126,7 @@ impl StripeRepair<'_> {
             waiting_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(duration));
         if is_overdue {
             // An honest target would have let this node overtake long ago.
-            self.slow.add(target);
+            self.slow_nodes.add(target);
         }
         let is_reserved_by_other = reply.is_awaited;
         if is_reserved_by_other && !is_overdue { Turn::Theirs } else { Turn::Ours }
@@ -143,7 +143,7 @@ impl StripeRepair<'_> {
     ) -> Option<wire::RebuildingReply> {
         let repair = self.repair;
         let stripe = header.id();
-        if !self.is_shared(header) || self.slow.contains(&target) {
+        if !self.is_contested(header) || self.slow_nodes.contains(&target) {
             return None;
         }
         if target == self.view.me {
@@ -155,7 +155,8 @@ impl StripeRepair<'_> {
             takes_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
         });
         let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_TIMEOUT).await;
-        let (reply::Kind::Rebuilding(reply), _) = answer.inspect_err(|error| self.slow.note(target, error)).ok()?
+        let (reply::Kind::Rebuilding(reply), _) =
+            answer.inspect_err(|error| self.slow_nodes.add_if_unresponsive(target, error)).ok()?
         else {
             return None;
         };

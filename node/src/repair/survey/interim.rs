@@ -36,7 +36,7 @@ impl Survey<'_> {
         let repair = self.repair;
         let mut work = pin!(work);
         loop {
-            let next_update = self.next_update;
+            let next_update = self.next_publish_at;
             let loss = async {
                 repair.alerts.wait_for_loss().await;
                 sleep_until(next_update).await;
@@ -66,28 +66,29 @@ impl Survey<'_> {
             let view = self.update_ledger().await.view;
             self.take_alerts().await;
             let lost = self.ledger.agenda.take_for(AssessmentCause::Loss, Instant::now());
-            let changed = self.ledger.unsettled(&view);
+            let changed = self.ledger.stripes_to_recheck(&view);
             for (stripes, cause) in [(lost, AssessmentCause::Loss), (changed, AssessmentCause::Change)] {
                 let batch = self.assess(&stripes, cause).await;
                 self.mark_misplaced(&batch);
             }
-            self.publish(Figures::Settled);
+            self.publish_progress(Figures::Settled);
         })
     }
 
     /// Publishes the work that is left, unless that was done a moment ago.
-    pub(super) fn publish_if_due(&mut self) {
-        if Instant::now() >= self.next_update {
-            self.publish(Figures::Interim);
+    pub(super) fn publish_progress_if_due(&mut self) {
+        if Instant::now() >= self.next_publish_at {
+            self.publish_progress(Figures::Interim);
         }
     }
 
     /// Publishes the work that is left.
-    pub(super) fn publish(&mut self, figures: Figures) {
+    pub(super) fn publish_progress(&mut self, figures: Figures) {
         let is_interim = figures == Figures::Interim;
-        let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, is_interim);
+        let progress =
+            self.ledger.progress(&self.repair.repair_context(), self.repair.store.usage().shards, is_interim);
         self.repair.progress.send_replace(Some(Arc::new(progress)));
         let stripe_count = u32::try_from(self.ledger.short_count()).unwrap_or(u32::MAX);
-        self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * stripe_count);
+        self.next_publish_at = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * stripe_count);
     }
 }

@@ -70,26 +70,33 @@ fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
 
 /// Returns a local stripe as the inventory describes it, corrected by the local shards `held` and by failed audits.
 /// Returns `None` if this node's inventory has no entry for it, or its upload may still be running.
-pub(super) fn inventoried(
+pub(super) fn describe_from_inventory(
     repair: &Repair,
     view: &View,
     stripe: StripeId,
     held: &[ShardInfo],
 ) -> Option<InventoriedStripe> {
     let first = *held.first()?;
-    let mut entry = repair.inventory.entry(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
-    let may_be_uploading = entry.need == ListState::Unlisted && !entry.is_placed;
+    let mut entry = repair.inventory.entry(repair.inventory.local_source.vault_of(&stripe, first.vault), &stripe)?;
+    let may_be_uploading = entry.list_state == ListState::Unlisted && !entry.has_enough_holders;
     if may_be_uploading || entry.scheme != Some(first.scheme) {
         return None;
     }
     let failed = repair.failed_audits.of(&stripe);
-    let has_lost = entry.has_lost || !failed.is_empty() || entry.shards.iter().any(|(node, _)| view.is_gone(node));
+    let has_lost =
+        entry.has_lost_shard || !failed.is_empty() || entry.shards.iter().any(|(node, _)| view.is_gone(node));
     let unproved = failed.iter().filter(|shard| entry.shards.contains(shard)).map(|(node, _)| *node).collect();
     // Drop the shards that have failed an audit, and take the local ones from the store, which is more current.
     entry.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
     entry.shards.extend(live_indices(held).map(|index| (view.me, index)));
-    let complete = first.complete || entry.need == ListState::Listed;
-    Some(InventoriedStripe { stripe, held: ShardInfo { complete, ..first }, has_lost, shards: entry.shards, unproved })
+    let complete = first.complete || entry.list_state == ListState::Listed;
+    Some(InventoriedStripe {
+        stripe,
+        local_shard: ShardInfo { complete, ..first },
+        has_lost,
+        shards: entry.shards,
+        unproved,
+    })
 }
 
 /// Passes one local stripe with its shards `held` to the ledger, and adds its uncharged bytes.
@@ -102,7 +109,7 @@ fn visit_stripe(
     held: &[ShardInfo],
     is_full: bool,
 ) {
-    ledger.note_live(context, stripe, held);
+    ledger.check_for_revived_shard(context, stripe, held);
     let is_pruned_without_parity =
         held.iter().any(|shard| shard.scheme.m() == 0) && repair.vaults.live_sets.is_in_grace_period(&stripe, held);
     if is_pruned_without_parity {
@@ -110,12 +117,12 @@ fn visit_stripe(
             uncharged.add_parityless(shard);
         }
     }
-    let Some(entry) = inventoried(repair, &context.view, stripe, held) else {
+    let Some(entry) = describe_from_inventory(repair, &context.view, stripe, held) else {
         // Without the inventory, the ledger goes by its own cache of holders, or schedules an assessment.
         return ledger.visit(context, stripe);
     };
     if !is_pruned_without_parity {
-        uncharged.add(entry.held.vault, entry.copied_bytes(&context.view));
+        uncharged.add(entry.local_shard.vault, entry.copied_bytes(&context.view));
     }
     // The ledger counts a healthy stripe. One that needs work becomes a candidate for an assessment.
     ledger.triage(context, entry, is_full);
@@ -123,12 +130,12 @@ fn visit_stripe(
 
 impl Survey<'_> {
     /// Returns the shortest pause between a pass and one that a caller requests.
-    pub(super) fn pause(&self) -> Duration {
+    pub(super) fn min_pause(&self) -> Duration {
         times_shard_count(self.repair, PAUSE_PER_SHARD).clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
     /// Returns the counts of the last pass, if another would find the same.
-    fn unchanged(&self) -> Option<StripeCounts> {
+    fn counts_if_unchanged(&self) -> Option<StripeCounts> {
         let repair = self.repair;
         let view = self.repair.membership.view();
         let last = self.last_pass.as_ref()?;
@@ -136,15 +143,16 @@ impl Survey<'_> {
             return None;
         }
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
-        let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moves() && !repair.record.is_leaving();
-        let have_all_reported = || !last.had_unreported && repair.inventory.unreported(&view).is_empty();
+        let is_idle =
+            self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moves() && !repair.own_record.is_leaving();
+        let have_all_reported = || !last.had_unreported && repair.inventory.unreported_nodes(&view).is_empty();
         (is_same && is_idle && have_all_reported()).then_some(last.counts)
     }
 
     /// Runs a pass, and then hands over excess shards and completes a departure.
     pub(super) async fn pass(&mut self) {
         let repair = self.repair;
-        let (counts, up) = match self.unchanged() {
+        let (counts, up) = match self.counts_if_unchanged() {
             Some(counts) => (counts, repair.membership.view().up.keys().copied().collect()),
             None => {
                 let completed = self.visit_all().await;
@@ -152,9 +160,9 @@ impl Survey<'_> {
                 (completed.counts, completed.view.up.keys().copied().collect())
             }
         };
-        repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
+        repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
         repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
-        self.publish(Figures::Settled);
+        self.publish_progress(Figures::Settled);
         self.shed(Duration::MAX).await;
         departure::finish(repair).await;
     }
@@ -162,13 +170,13 @@ impl Survey<'_> {
     /// Visits every local stripe that garbage collection has not given up, and assesses those that may need work.
     async fn visit_all(&mut self) -> CompletedPass {
         let max_wait = INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD);
-        sync::settle(&self.repair.inventory_sync, max_wait).await;
+        sync::wait_for_complete_count(&self.repair.inventory_sync, max_wait).await;
         let versions = versions(self.repair);
         let context = self.update_ledger().await;
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let had_unreported = !repair.inventory.unreported(&context.view).is_empty();
-        let resume = ledger.resume();
+        let had_unreported = !repair.inventory.unreported_nodes(&context.view).is_empty();
+        let resume = ledger.resume_after();
         let is_full = repair.store.is_full();
         let may_unblock_repairs = ledger.begin_pass(&context);
         if may_unblock_repairs {
@@ -180,7 +188,7 @@ impl Survey<'_> {
         let from_beginning = resume.map(|resume| (None, Some(resume)));
         for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
             loop {
-                let mut page = repair.store.page(after, ASSESSMENT_BATCH);
+                let mut page = repair.store.stripe_page(after, ASSESSMENT_BATCH);
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
@@ -194,8 +202,10 @@ impl Survey<'_> {
         }
         *repair.vaults.shares.uncharged.lock() = uncharged;
         // The ledger has room for only some of the candidates. Put those on its agenda, and assess them.
-        for stripe in ledger.draw() {
-            if let Some(entry) = inventoried(repair, &context.view, stripe, &repair.store.shards_of(&stripe)) {
+        for stripe in ledger.select_candidates() {
+            if let Some(entry) =
+                describe_from_inventory(repair, &context.view, stripe, &repair.store.shards_of(&stripe))
+            {
                 ledger.admit(&context, entry, is_full);
             }
         }

@@ -28,17 +28,17 @@ impl Survey<'_> {
         if !batch.view.has_majority() {
             return;
         }
-        let changed_nodes = if repair.record.is_leaving() {
+        let changed_nodes = if repair.own_record.is_leaving() {
             self.while_watching_alerts(departure::hand_over_all(repair, batch)).await
         } else {
-            let moves = self.ledger.moves(&repair.situation(), batch, cause, repair.store.is_full());
+            let moves = self.ledger.plan_moves(&repair.repair_context(), batch, cause, repair.store.is_full());
             self.move_all(batch, moves).await
         };
-        self.has_moved |= changed_nodes.values().any(|changed| !changed.is_empty());
-        notify::moved(repair, &mut self.ledger, batch, changed_nodes).await;
+        self.has_moved_shards |= changed_nodes.values().any(|changed| !changed.is_empty());
+        notify::announce_moves(repair, &mut self.ledger, batch, changed_nodes).await;
     }
 
-    /// Executes `moves`, each a stripe, a shard's index and its move. Returns the nodes whose shards have changed.
+    /// Executes `plan_moves`, each a stripe, a shard's index and its move. Returns the nodes whose shards have changed.
     async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
@@ -62,7 +62,7 @@ impl Survey<'_> {
                     self.ledger.locations.mark_for_recheck(stripe, [home])
                 }
                 Surplus::Send { .. } => match self.send_home(batch, stripe, index, home).await {
-                    SendResult::Taken => _ = moved.entry(stripe).or_default().insert(home),
+                    SendResult::Stored => _ = moved.entry(stripe).or_default().insert(home),
                     SendResult::NoAnswer => {
                         self.ledger.locations.mark_for_recheck(stripe, [home]);
                         skipped_homes.insert(home);
@@ -71,7 +71,7 @@ impl Survey<'_> {
                 },
                 Surplus::Release { .. } => {
                     let is_trashed =
-                        self.while_watching_alerts(rebuild::hand_over(repair, view, stripe, index, home)).await;
+                        self.while_watching_alerts(rebuild::trash_after_proof(repair, view, stripe, index, home)).await;
                     if is_trashed {
                         moved.entry(stripe).or_default().extend([view.me, home]);
                     } else {
@@ -89,10 +89,10 @@ impl Survey<'_> {
         let repair = self.repair;
         let view = &batch.view;
         // The assessment ignores a claim that has failed an audit, so the home may have the shard after all.
-        let has_ignored_claim = has(&batch.stripes[&stripe].evicted, &home, index);
+        let has_ignored_claim = has(&batch.stripes[&stripe].uncounted, &home, index);
         if has_ignored_claim && challenge::proves_reliably(repair, view, stripe, home, index).await {
-            return SendResult::Taken;
+            return SendResult::Stored;
         }
-        self.while_watching_alerts(rebuild::send(repair, view, stripe, index, home)).await
+        self.while_watching_alerts(rebuild::send_local_shard(repair, view, stripe, index, home)).await
     }
 }

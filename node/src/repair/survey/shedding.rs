@@ -69,20 +69,20 @@ impl Survey<'_> {
     async fn shed_until(&mut self, until: Instant) {
         let repair = self.repair;
         let began = Instant::now();
-        if repair.record.excess_bytes() == 0 {
+        if repair.own_record.excess_bytes() == 0 {
             self.shedding = Shedding::default();
             return;
         }
         let view = repair.membership.view();
         // Rebalance and repair come first.
-        let must_wait = repair.record.is_leaving() || !view.has_majority() || !self.ledger.is_settled(&view);
+        let must_wait = repair.own_record.is_leaving() || !view.has_majority() || !self.ledger.is_rebalanced(&view);
         if must_wait || self.shedding.retry_at.is_some_and(|retry_at| began < retry_at) {
             return;
         }
-        while repair.record.excess_bytes() > 0 && Instant::now() < until {
+        while repair.own_record.excess_bytes() > 0 && Instant::now() < until {
             let usage = repair.store.usage();
             // The excess as a number of shards of average size. A batch has twice as many stripes, to give a choice.
-            let excess_shards = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
+            let excess_shards = repair.own_record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
             let stripes = repair
                 .store
                 .stripes(self.shedding.after, (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
@@ -104,14 +104,14 @@ impl Survey<'_> {
         let batch = self.assess(stripes, AssessmentCause::Verify).await;
         let repair = self.repair;
         let view = &batch.view;
-        let situation = self.repair.situation();
+        let situation = self.repair.repair_context();
         let mut actions: Vec<_> =
             batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).shed_actions()).collect();
         actions.sort_unstable();
         let mut moved = NodesByStripe::new();
         let mut is_finished = true;
         for (action, stripe, index) in actions {
-            if repair.record.excess_bytes() == 0 {
+            if repair.own_record.excess_bytes() == 0 {
                 break;
             }
             if self.yield_to_repair().await || Instant::now() >= until {
@@ -120,7 +120,7 @@ impl Survey<'_> {
             }
             let keeper = match action {
                 ShedAction::Drop { keeper } => Some(keeper),
-                ShedAction::Pass { targets } | ShedAction::Move { targets } => {
+                ShedAction::SendFromFallback { targets } | ShedAction::SendFromHome { targets } => {
                     self.while_watching_alerts(departure::offer(repair, view, stripe, index, targets)).await
                 }
             };
@@ -128,14 +128,14 @@ impl Survey<'_> {
             let stays = |node: &NodeId| repair.membership.view().ring.contains(node);
             if let Some(keeper) = keeper.filter(stays) {
                 moved.entry(stripe).or_default().insert(keeper);
-                if rebuild::hand_over(repair, view, stripe, index, keeper).await {
+                if rebuild::trash_after_proof(repair, view, stripe, index, keeper).await {
                     moved.entry(stripe).or_default().insert(view.me);
                     self.shedding.has_moved = true;
                     self.shedding.failures = 0;
                 }
             }
         }
-        notify::moved(repair, &mut self.ledger, &batch, moved).await;
+        notify::announce_moves(repair, &mut self.ledger, &batch, moved).await;
         is_finished
     }
 }

@@ -22,7 +22,7 @@ use crate::repair::policy::census::repair_cost;
 use crate::repair::policy::ledger::RepairOutcome;
 use crate::repair::policy::plan::RepairStep;
 use crate::repair::policy::queue::MAX_BATCH;
-use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_ONCE};
+use crate::repair::rebuild::{MAX_CONCURRENT_STRIPES, RepairBatch, RepairOrder, RepairResult};
 use crate::repair::{Repair, notify};
 
 /// One step repairs as much as the background budget allows in this time.
@@ -42,7 +42,7 @@ pub(super) struct RunningRepairs {
 impl RunningRepairs {
     /// Returns an empty set, and the receiver of its orders. The channel holds all repairs that can be running.
     pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
-        let (orders, order_receiver) = mpsc::channel(MAX_BATCH + STRIPES_AT_ONCE);
+        let (orders, order_receiver) = mpsc::channel(MAX_BATCH + MAX_CONCURRENT_STRIPES);
         let results = FuturesUnordered::new();
         (
             Self { orders, stripes: BTreeSet::new(), results, measured_since: Instant::now(), pause_count_at_start: 0 },
@@ -70,7 +70,7 @@ impl Survey<'_> {
         let budget_bytes = self.repair.ctx.config.background_budget * STEP_DURATION.as_secs();
         let due = self.ledger.queue.take(budget_bytes);
         if !due.is_empty() {
-            self.order(&due).await;
+            self.order_repairs(&due).await;
         }
         if !due.is_empty() || self.has_repairs() {
             self.record_results(self.max_overlapping_repairs(due.len())).await;
@@ -85,11 +85,11 @@ impl Survey<'_> {
         }
         // Stay below two steps' worth. On a low budget one stripe takes minutes, and a more urgent one must not wait
         // behind many.
-        STRIPES_AT_ONCE.min((2 * step_size).saturating_sub(1))
+        MAX_CONCURRENT_STRIPES.min((2 * step_size).saturating_sub(1))
     }
 
     /// Assesses these stripes a last time, and orders the repairs that they still need.
-    async fn order(&mut self, stripes: &[StripeId]) {
+    async fn order_repairs(&mut self, stripes: &[StripeId]) {
         let repair = self.repair;
         if self.running.results.is_empty() {
             self.running.measure_from_now(repair);
@@ -100,7 +100,7 @@ impl Survey<'_> {
         let mut plans = batch.assessed.plans.clone();
         plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
         for (stripe, plan) in plans {
-            if let Some(waited) = self.ledger.short_for(&stripe, Instant::now()) {
+            if let Some(waited) = self.ledger.shortage_duration(&stripe, Instant::now()) {
                 repair.ctx.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }
             let (done, result) = oneshot::channel();
@@ -121,11 +121,12 @@ impl Survey<'_> {
         self.running.results = results;
         let ended = Vec::from_iter(ended.into_iter().flatten());
         let bytes = ended.iter().map(|result| self.record_result(result)).sum();
-        repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        let changes =
-            Vec::from_iter(ended.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed.clone())));
-        notify::moved_in_batches(repair, &mut self.ledger, changes).await;
-        self.publish_if_due();
+        repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
+        let changes = Vec::from_iter(
+            ended.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed_nodes.clone())),
+        );
+        notify::announce_moves_of_batches(repair, &mut self.ledger, changes).await;
+        self.publish_progress_if_due();
         // A failure or a pause by the user says nothing about the speed of the links.
         if bytes > 0 && repair.throttle.pause_count() == self.running.pause_count_at_start {
             repair.speed.lock().add(bytes, self.running.measured_since.elapsed());
@@ -137,14 +138,15 @@ impl Survey<'_> {
 
     /// Records one result in the ledger. Returns the bytes that the repair has moved, as the budget counts them.
     fn record_result(&mut self, result: &RepairResult) -> u64 {
-        let &RepairResult { ref batch, stripe, outcome, ref changed } = result;
-        if let (RepairOutcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
+        let &RepairResult { ref batch, stripe, outcome, ref changed_nodes } = result;
+        if let (RepairOutcome::Repaired, Some(took)) = (outcome, self.ledger.shortage_duration(&stripe, Instant::now()))
+        {
             self.repair.ctx.metrics.repair_seconds.observe(took.as_secs_f64());
         }
-        self.ledger.record_outcome(&self.repair.situation(), stripe, outcome, !changed.is_empty());
+        self.ledger.record_outcome(&self.repair.repair_context(), stripe, outcome, !changed_nodes.is_empty());
         self.running.stripes.remove(&stripe);
-        self.has_moved |= !changed.is_empty();
-        if outcome != RepairOutcome::Whole {
+        self.has_moved_shards |= !changed_nodes.is_empty();
+        if outcome != RepairOutcome::Repaired {
             return 0;
         }
         let Some((_, plan)) = batch.assessed.plans.iter().find(|(planned, _)| *planned == stripe) else { return 0 };
@@ -159,7 +161,7 @@ impl Survey<'_> {
         if self.last_repair_step.elapsed() >= STEP_DURATION {
             self.repair_step().await;
         }
-        self.publish_if_due();
+        self.publish_progress_if_due();
         self.repair.alerts.has_losses() || self.ledger.has_node_gone_down(&self.repair.membership.view())
     }
 }

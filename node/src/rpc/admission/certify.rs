@@ -55,7 +55,7 @@ pub(super) struct Redemption {
 pub(super) async fn admit(admission: &Arc<Admission>, request: Redemption) -> Result<reply::Kind, wire::Error> {
     if admission.ctx.identity.usable_cluster_key().is_none() {
         // A delegate that was off may have lost its right to invite meanwhile.
-        admission.membership.caught_up().await;
+        admission.membership.wait_until_caught_up().await;
     }
     let old_node = node_to_replace(admission, &request).await?;
     let key = request.key;
@@ -76,7 +76,7 @@ async fn node_to_replace(admission: &Arc<Admission>, request: &Redemption) -> Re
     let hash = request.hash;
     let candidate = match request.applicant {
         Applicant::Node => {
-            admission.blocking(move |admission| admission.invites.replaces(hash)).await.map_err(internal_error)?
+            admission.blocking(move |admission| admission.invites.replaced_node(hash)).await.map_err(internal_error)?
         }
         Applicant::NewVault => None,
         Applicant::ReturningVault => {
@@ -134,7 +134,7 @@ fn issue_cert(
     let key = request.key;
     if request.applicant == Applicant::Node {
         let zone = choose_zone(view, request, invite, all_invites);
-        let capacity_limit = match invite.bytes {
+        let capacity_limit = match invite.limit_bytes {
             0 => default_capacity_limit(view.table.members().map(|record| record.weight())),
             limit => limit,
         };
@@ -145,7 +145,7 @@ fn issue_cert(
     {
         return existing.as_bytes().to_vec();
     }
-    VaultCert::issue(issuer, key.into(), invite.bytes, now_ms).as_bytes().to_vec()
+    VaultCert::issue(issuer, key.into(), invite.limit_bytes, now_ms).as_bytes().to_vec()
 }
 
 /// Returns a new node's zone: the invite's, or else the requested one, or else a zone of its own.

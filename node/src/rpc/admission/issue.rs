@@ -67,7 +67,7 @@ fn build_invite(
     let new_part = |hash, kind| match kind {
         InviteKind::Node => {
             let mut invite = Invite::new(hash, kind, &call.zone, call.capacity, expires_s);
-            invite.replaces = replaced_node;
+            invite.replaced_node = replaced_node;
             invite
         }
         InviteKind::Vault => Invite::new(hash, kind, "", call.quota, expires_s),
@@ -75,7 +75,7 @@ fn build_invite(
     let admits_node_and_vault = call.both;
     if admits_node_and_vault {
         let token = short_token(view, secret);
-        let hash = InviteHash::of_name(token.public_key());
+        let hash = InviteHash::of_short_token(token.public_key());
         return (token.to_string(), vec![new_part(hash, InviteKind::Node), new_part(hash, InviteKind::Vault)]);
     }
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
@@ -124,7 +124,7 @@ pub(in crate::rpc) async fn invite_successor(
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
     hasher.update(&admission.ctx.identity.key.seed()[..]).update(&nodes_in_zone.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, prefix(hasher.finalize().as_bytes()));
-    let hash = InviteHash::of_name(token.public_key());
+    let hash = InviteHash::of_short_token(token.public_key());
     let now_s = now_ms / 1000;
     let node_invite =
         Invite::new(hash, InviteKind::Node, zone, lost_record.cert.capacity_limit(), now_s + SUCCESSOR_VALIDITY_S);

@@ -16,7 +16,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code};
 
 use crate::context::Subsystem;
-use crate::repair::policy::moves::{holders_to_forgo, is_left_behind};
+use crate::repair::policy::moves::{has_no_owner, holders_needed_to_drop};
 use crate::rpc::{Rpc, report};
 use crate::store::{ShardInfo, ShardState, VaultTag};
 
@@ -120,11 +120,11 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
 /// Returns how many other nodes a group's stripes need before this node may give up its shards. `nodes_with_space` is
 /// the number of other nodes on the ring that are not full.
 fn nodes_needed(table: &MemberTable, group: &StripeGroup, nodes_with_space: usize) -> usize {
-    match holders_to_forgo(group.scheme, nodes_with_space) {
+    match holders_needed_to_drop(group.scheme, nodes_with_space) {
         // There is a node for each shard, so the stripes keep their full width.
         None => group.scheme.n(),
         // The stripes cannot keep enough parity, but nobody remains to recode them. They do not hold up the departure.
-        Some(min_holders) if min_holders > nodes_with_space && is_left_behind(table, group.vault) => 1,
+        Some(min_holders) if min_holders > nodes_with_space && has_no_owner(table, group.vault) => 1,
         // The stripes do without some parity shards, but must keep this many.
         Some(min_holders) => min_holders,
     }

@@ -38,10 +38,13 @@ pub(in crate::rpc) async fn get(
 /// gift.
 fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
     let live_sets = &rpc.vaults.live_sets;
-    if live_sets.has_condemned(stripe) || live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe)) {
+    if live_sets.was_trashed_as_garbage(stripe) || live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe)) {
         return true;
     }
-    rpc.store.damaged(stripe).iter().any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
+    rpc.store
+        .impaired_shards(stripe)
+        .iter()
+        .any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
 }
 
 /// Like `get`, for the recipient of a gift.
@@ -86,7 +89,7 @@ fn read_intact(
     if is_hidden(rpc, &stripe, visibility)? {
         return Err(store_error(StoreError::NotFound));
     }
-    if visibility == Visibility::AllVaults && rpc.vaults.live_sets.has_condemned(&stripe) {
+    if visibility == Visibility::AllVaults && rpc.vaults.live_sets.was_trashed_as_garbage(&stripe) {
         return Err(condemned_error());
     }
     if call.header_only {
@@ -108,9 +111,9 @@ fn read_damaged(rpc: &Rpc, visibility: Visibility, stripe: StripeId, call: &wire
     let wanted = wanted_shard(&damaged, call)?;
     let key = ShardKey { stripe, index: wanted.index };
     if call.header_only {
-        return Some(header_answer(wanted, &rpc.store.header_of_damaged(key)?));
+        return Some(header_answer(wanted, &rpc.store.header_of_impaired(key)?));
     }
-    Some(range_answer(wanted, rpc.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
+    Some(range_answer(wanted, rpc.store.read_impaired(key, wanted_range(wanted, call)).ok()?))
 }
 
 /// Returns the shard with the requested index. Without an index, it returns any, preferably a live one.

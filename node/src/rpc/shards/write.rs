@@ -17,7 +17,7 @@ use super::{condemned_error, run_blocking, store_error};
 use crate::rpc::{Rpc, quota, require_rights};
 use crate::storage::trash;
 use crate::store::StoreError;
-use crate::store::segments::format::shard_extent;
+use crate::store::segments::format::shard_record_len;
 use crate::vaults::live_sets::task::check_claimed_live_set;
 
 /// A shard of at least this size belongs to an upload that occupies the uplink for a while.
@@ -66,12 +66,12 @@ pub(in crate::rpc) async fn put(
     payload: Bytes,
 ) -> Result<wire::PutShardReply, wire::Error> {
     let sender = identify_sender(rpc, caller, &call).await?;
-    if rpc.record.is_leaving() {
+    if rpc.own_record.is_leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
     }
     // While a device on this LAN uses the uplink, this node declines to be a helper for others.
     if sender.is_device() && payload.len() >= LARGE_SHARD_BYTES && rpc.ctx.endpoint.is_on_lan(caller.key) {
-        rpc.helping.record_lan_upload();
+        rpc.helper_budget.record_lan_upload();
     }
     let mut checked_header = None;
     if let Some(vault) = sender.uploading_vault() {
@@ -85,7 +85,7 @@ pub(in crate::rpc) async fn put(
         quota::confirm_repair(rpc, &header, cert.node()).await?;
         checked_header = Some(header);
     }
-    let disk_bytes = shard_extent(call.header.len(), payload.len());
+    let disk_bytes = shard_record_len(call.header.len(), payload.len());
     trash::wait_for_space(&rpc.storage, disk_bytes).await;
     let is_new = run_blocking(rpc, move |rpc| {
         // A precautionary repair, for a holder that is only down, may not use the last part of the disk.
@@ -150,13 +150,13 @@ fn verify_and_store(
         rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
     }
     let result = rpc.store.put(header, index, payload, &tree, call.live_set);
-    let is_new = result.map_err(|error| put_error(rpc, error, shard_extent(call.header.len(), payload.len())))?;
+    let is_new = result.map_err(|error| put_error(rpc, error, shard_record_len(call.header.len(), payload.len())))?;
     if is_new {
         quota::after_put(rpc, header, admission_reason);
     }
     // If the put has named a newer live set, the stripe is no longer condemned.
-    if !rpc.vaults.live_sets.condemns_held(header) {
-        rpc.vaults.live_sets.forget(&header.id());
+    if !rpc.vaults.live_sets.condemns_local_shards(header) {
+        rpc.vaults.live_sets.clear_condemned(&header.id());
     }
     Ok(is_new)
 }

@@ -56,7 +56,7 @@ mod tests {
     fn desktops_are_away_a_fifth_of_the_time_and_sometimes_for_days() {
         let year = Duration::from_secs(365 * DAY);
         let trace = Trace::of_desktops(200, year, Some(4 * year), 1);
-        assert!((0.17..0.21).contains(&trace.away()), "{}", trace.away());
+        assert!((0.17..0.21).contains(&trace.absent_fraction()), "{}", trace.absent_fraction());
         assert!((230..270).contains(&trace.nodes()) && trace.founders() < 205, "{}", trace.nodes());
         let absences = || trace.sessions.iter().flat_map(|all| all.windows(2)).map(|pair| pair[1].0 - pair[0].1);
         let long = absences().filter(|time| *time > 3 * DAY).count() as f64 / absences().count() as f64;

@@ -26,30 +26,30 @@ impl World<'_> {
         id[24..].copy_from_slice(&(node_index as u64).to_le_bytes());
         let mut node = SimNode {
             id: NodeId(id),
-            up: true,
+            is_up: true,
             since: self.now,
             unsteady_until: 0,
-            joined: self.now,
+            joined_at: self.now,
             died_at: None,
             silently_lost_at: None,
-            held: Vec::new(),
+            held_stripes: Vec::new(),
             job: None,
             queue: BTreeSet::new(),
-            sessions: 0,
+            finished_session_count: 0,
         };
         match &self.model.churn {
             Churn::Random { away, lifetime, .. } => {
                 let away = *away;
                 let lifetime = *lifetime;
-                node.up = !self.rng.random_bool(away);
+                node.is_up = !self.rng.random_bool(away);
                 if let Some(lifetime) = lifetime {
                     self.schedule_death(node_index, lifetime.as_secs_f64());
                 }
             }
             Churn::Trace(trace) => {
                 let begin = trace.sessions(node_index).first().map_or(0, |session| session.0);
-                node.joined = trace.joined(node_index);
-                node.up = begin == 0;
+                node.joined_at = trace.joined(node_index);
+                node.is_up = begin == 0;
                 if let Some(death_time) = trace.died_at(node_index) {
                     self.schedule(death_time, Event::Death(node_index));
                 }
@@ -68,8 +68,8 @@ impl World<'_> {
 
     /// Schedules when a node next goes away or comes back.
     pub(super) fn schedule_toggle(&mut self, node_index: usize) {
-        let up = self.nodes[node_index].up;
-        let sessions = self.nodes[node_index].sessions;
+        let up = self.nodes[node_index].is_up;
+        let sessions = self.nodes[node_index].finished_session_count;
         let next = match &self.model.churn {
             Churn::Random { away, .. } if *away == 0.0 => return,
             Churn::Random { away, absence, .. } => {
@@ -91,18 +91,21 @@ impl World<'_> {
         if node.died_at.is_some() {
             return;
         }
-        if !node.up && node.sessions > 0 && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
+        if !node.is_up
+            && node.finished_session_count > 0
+            && self.now - node.since >= self.model.repair_lazy_after.as_secs()
+        {
             node.unsteady_until = self.now + HISTORY_LEN.as_secs();
         }
         node.since = self.now;
-        if node.up {
-            node.sessions += 1;
+        if node.is_up {
+            node.finished_session_count += 1;
             self.go_down(node_index);
         } else {
-            node.up = true;
+            node.is_up = true;
             self.ring.set_present(&mut self.present, &node.id, true);
         }
-        for stripe in self.nodes[node_index].held.clone() {
+        for stripe in self.nodes[node_index].held_stripes.clone() {
             self.update_stripe(stripe);
         }
         self.schedule_toggle(node_index);
@@ -111,7 +114,7 @@ impl World<'_> {
     /// Stops a node's work. Other nodes take over its repairs.
     fn go_down(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
-        node.up = false;
+        node.is_up = false;
         self.ring.set_present(&mut self.present, &node.id, false);
         let mut orphaned_stripes: Vec<usize> =
             std::mem::take(&mut node.queue).into_iter().map(|(_, stripe)| stripe).collect();
@@ -119,7 +122,7 @@ impl World<'_> {
         self.busy_nodes -= usize::from(job.is_some());
         orphaned_stripes.extend(job.map(|job| job.stripe));
         for stripe in orphaned_stripes {
-            self.stripes[stripe].taken = false;
+            self.stripes[stripe].is_repair_queued = false;
             let wait = grace::takeover_delay(1, Duration::from_secs(SURVEY_INTERVAL));
             self.schedule_assessment(stripe, self.now + wait.as_secs());
         }
@@ -135,12 +138,12 @@ impl World<'_> {
         if is_known_to_peers {
             // Backdate its absence, so that the grace period is already over.
             node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
-        } else if node.up {
+        } else if node.is_up {
             node.since = self.now;
         }
         self.report.deaths += 1;
         self.go_down(node_index);
-        for stripe in self.nodes[node_index].held.clone() {
+        for stripe in self.nodes[node_index].held_stripes.clone() {
             self.update_stripe(stripe);
         }
         match self.model.churn {

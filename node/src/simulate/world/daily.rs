@@ -20,24 +20,24 @@ const RING_DAYS: u64 = 7;
 
 impl World<'_> {
     /// Does the daily work: updates the ring, rebalances, and records the day's statistics.
-    pub(super) fn day(&mut self) {
+    pub(super) fn end_day(&mut self) {
         let has_ring_changed = self.renew_ring();
         let is_repair_on = self.model.budget > 0;
         for stripe_index in 0..self.stripes.len() {
             let stripe = &self.stripes[stripe_index];
             let has_extra_copies = stripe.shards.len() > self.model.scheme.n();
-            if is_repair_on && !stripe.lost && (has_ring_changed || has_extra_copies) {
+            if is_repair_on && !stripe.is_lost && (has_ring_changed || has_extra_copies) {
                 self.rebalance(stripe_index);
             }
         }
-        let members = self.members().max(1);
-        let up_count = self.on_ring.iter().filter(|node| self.nodes[**node].up).count();
+        let members = self.member_count().max(1);
+        let up_count = self.on_ring.iter().filter(|node| self.nodes[**node].is_up).count();
         let (member_days, up_days) = &mut self.node_days;
         *member_days += members as u64;
         *up_days += up_count as u64;
         let lacking = self.stripes.iter().filter(|stripe| stripe.lacking_since.is_some()).count();
         self.report.days.push(DayStats {
-            moved: std::mem::take(&mut self.moved) / members as f64,
+            moved: std::mem::take(&mut self.bytes_moved_today) / members as f64,
             lacking: lacking as f64 / self.stripes.len() as f64,
         });
         self.schedule(self.now + DAY, Event::Day);
@@ -47,18 +47,18 @@ impl World<'_> {
     pub(super) fn renew_ring(&mut self) -> bool {
         let lost_after = self.model.lost_after.as_secs();
         let is_member = |node: &SimNode| {
-            node.joined <= self.now && node.died_at.is_none_or(|died_at| self.now < died_at + lost_after)
+            node.joined_at <= self.now && node.died_at.is_none_or(|died_at| self.now < died_at + lost_after)
         };
         let on_ring: Vec<usize> = (0..self.nodes.len()).filter(|node| is_member(&self.nodes[*node])).collect();
         // Both lists are sorted.
         let common_count = self.on_ring.iter().filter(|node| on_ring.binary_search(node).is_ok()).count();
         let changed_count = self.on_ring.len() + on_ring.len() - 2 * common_count;
-        let is_ring_recent = self.now < self.ring_made + RING_DAYS * DAY;
+        let is_ring_recent = self.now < self.ring_built_at + RING_DAYS * DAY;
         let is_change_small = changed_count * RING_CHANGE_RATIO < on_ring.len();
         if changed_count == 0 || (is_ring_recent && is_change_small) {
             return false;
         }
-        self.ring_made = self.now;
+        self.ring_built_at = self.now;
         // Without repair the ring is never used again.
         if self.model.budget == 0 && !self.on_ring.is_empty() {
             self.on_ring = on_ring;
@@ -75,7 +75,7 @@ impl World<'_> {
                 capacity,
             }),
         );
-        self.present = ring.present(|node| self.nodes[number_of(node)].up);
+        self.present = ring.present(|node| self.nodes[number_of(node)].is_up);
         self.ring = ring;
         self.on_ring = on_ring;
         true
@@ -92,7 +92,7 @@ impl World<'_> {
             match shard_move {
                 Surplus::Send { home } => {
                     let bytes = self.shard_bytes();
-                    self.moved += bytes;
+                    self.bytes_moved_today += bytes;
                     self.report.rebalanced += bytes;
                     self.add(stripe_index, number_of(&home), index);
                 }
@@ -144,7 +144,7 @@ impl World<'_> {
         let deleted_at = self.now + self.model.trash_time.as_secs();
         for shard in &mut self.stripes[stripe_index].shards {
             if shard.node == node && shard.index == index {
-                shard.trash = Some(deleted_at);
+                shard.deleted_at = Some(deleted_at);
             }
         }
     }

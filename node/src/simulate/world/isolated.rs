@@ -22,17 +22,21 @@ impl World<'_> {
     /// they have used so far. Only a small ring continues to change, because there a repair may need the new nodes.
     pub(crate) fn isolate(&self, stripe_index: usize) -> Self {
         let SimulationReport { repaired, .. } = self.report;
-        let total_budget = self.model.budget as f64 * self.now as f64 * self.members() as f64;
+        let total_budget = self.model.budget as f64 * self.now as f64 * self.member_count() as f64;
         let budget_used_fraction = repaired / total_budget.max(1.0);
         let stripe = Stripe {
             unreadable_since: None,
             next_assessment: None,
-            taken: false,
+            is_repair_queued: false,
             ..self.stripes[stripe_index].clone()
         };
-        let nodes =
-            self.nodes.iter().map(|node| SimNode { held: Vec::new(), job: None, queue: BTreeSet::new(), ..*node });
-        let is_small = self.members() < SMALL_RING_NODES_PER_SHARD * self.model.scheme.n();
+        let nodes = self.nodes.iter().map(|node| SimNode {
+            held_stripes: Vec::new(),
+            job: None,
+            queue: BTreeSet::new(),
+            ..*node
+        });
+        let is_small = self.member_count() < SMALL_RING_NODES_PER_SHARD * self.model.scheme.n();
         // Of the pending events, keep only those in which a new node replaces a dead one.
         let replacements = self.events.iter().filter(|Reverse((_, _, event))| matches!(event, Event::Replace));
         let mut world = Self {
@@ -53,7 +57,7 @@ impl World<'_> {
             ..*self
         };
         for shard in &stripe.shards {
-            world.nodes[shard.node].held.push(ISOLATED_STRIPE);
+            world.nodes[shard.node].held_stripes.push(ISOLATED_STRIPE);
         }
         world.stripes.push(stripe);
         world.update_stripe(ISOLATED_STRIPE);

@@ -28,7 +28,7 @@ impl World<'_> {
         let stripe = &self.stripes[stripe_index];
         // `update_stripe` has scheduled a later assessment if the grace period is still running.
         let is_in_grace_period = stripe.next_assessment.is_some_and(|scheduled| scheduled > self.now + SURVEY_INTERVAL);
-        if stripe.lacking_since.is_none() || stripe.lost || stripe.taken || is_in_grace_period {
+        if stripe.lacking_since.is_none() || stripe.is_lost || stripe.is_repair_queued || is_in_grace_period {
             return;
         }
         let plan = self.plan(stripe_index);
@@ -38,7 +38,7 @@ impl World<'_> {
             self.schedule_assessment(stripe_index, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
             return;
         };
-        self.stripes[stripe_index].taken = true;
+        self.stripes[stripe_index].is_repair_queued = true;
         self.nodes[leader].queue.insert((plan.reachable, stripe_index));
         self.start_next_job(leader, Some((stripe_index, plan.steps)));
     }
@@ -55,7 +55,7 @@ impl World<'_> {
             let rebuilt_count = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
             // A rebuild fails if the stripe is really unreadable, because claimed shards were silently lost.
             if steps.is_empty() || (rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some()) {
-                self.stripes[stripe].taken = false;
+                self.stripes[stripe].is_repair_queued = false;
                 self.update_stripe(stripe);
                 continue;
             }
@@ -65,7 +65,7 @@ impl World<'_> {
             let fetched_count =
                 if rebuilt_count > 0 { self.model.scheme.k().saturating_sub(local_shard_count) } else { 0 };
             let bytes = (fetched_count + rebuilt_count) as f64 * self.shard_bytes();
-            self.moved += bytes;
+            self.bytes_moved_today += bytes;
             self.report.repaired += bytes;
             // A sampled stripe represents many, whose repairs are shared among the nodes. With 100 nodes and 4 jobs,
             // each job has the bandwidth of 25 nodes.
@@ -92,14 +92,14 @@ impl World<'_> {
             match step {
                 RepairStep::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
                 RepairStep::Rebuild { index, targets } => {
-                    let target = targets.iter().map(number_of).find(|node| self.nodes[*node].up);
+                    let target = targets.iter().map(number_of).find(|node| self.nodes[*node].is_up);
                     if let Some(node) = target {
                         self.add(job.stripe, node, index);
                     }
                 }
             }
         }
-        self.stripes[job.stripe].taken = false;
+        self.stripes[job.stripe].is_repair_queued = false;
         self.update_stripe(job.stripe);
         if let (Some(since), None) = (since, self.stripes[job.stripe].lacking_since) {
             self.report.repair_times.count(now - since);
@@ -111,13 +111,13 @@ impl World<'_> {
     pub(super) fn add(&mut self, stripe: usize, node: usize, index: usize) {
         let shards = &mut self.stripes[stripe].shards;
         if let Some(existing) = shards.iter_mut().find(|shard| (shard.node, shard.index) == (node, index)) {
-            existing.trash = None;
+            existing.deleted_at = None;
             return;
         }
         if !shards.iter().any(|other| other.node == node) {
-            self.nodes[node].held.push(stripe);
+            self.nodes[node].held_stripes.push(stripe);
         }
-        shards.push(Shard { node, index, trash: None });
+        shards.push(Shard { node, index, deleted_at: None });
     }
 
     /// Deletes a stripe's expired trash, and its shards on dead nodes whose grace period is over.
@@ -127,10 +127,10 @@ impl World<'_> {
         let previous_holders: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
         let grace_period = self.model.repair_lazy_after.as_secs();
         let is_given_up = |node: usize| self.nodes[node].died_at.is_some_and(|died_at| died_at + grace_period <= now);
-        shards.retain(|shard| shard.trash.is_none_or(|until| until > now) && !is_given_up(shard.node));
+        shards.retain(|shard| shard.deleted_at.is_none_or(|until| until > now) && !is_given_up(shard.node));
         for node in previous_holders {
             if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
-                self.nodes[node].held.retain(|held| *held != stripe);
+                self.nodes[node].held_stripes.retain(|held| *held != stripe);
             }
         }
     }
@@ -152,25 +152,25 @@ impl World<'_> {
         let stripe = &self.stripes[stripe_index];
         let scheme = self.model.scheme;
         let [preference_list, fallbacks] = self.preference_lists(stripe_index);
-        let preferred_up = preference_list.iter().filter(|node| self.nodes[number_of(node)].up);
+        let preferred_up = preference_list.iter().filter(|node| self.nodes[number_of(node)].is_up);
         let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
         let (mut live, mut trash): (BTreeMap<NodeId, BTreeSet<usize>>, BTreeMap<NodeId, BTreeSet<usize>>) =
             Default::default();
         let mut reachable_indices = 0_u128;
-        for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].up) {
+        for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].is_up) {
             let node = self.nodes[shard.node].id;
             up.insert(node);
-            reachable_indices |= u128::from(shard.trash.is_none()) << shard.index;
-            let held = if shard.trash.is_none() { &mut live } else { &mut trash };
+            reachable_indices |= u128::from(shard.deleted_at.is_none()) << shard.index;
+            let held = if shard.deleted_at.is_none() { &mut live } else { &mut trash };
             held.entry(node).or_default().insert(shard.index);
         }
         let evicted = BTreeMap::new();
         // A dead node looks temporarily absent until its grace period is over.
         let grace_period = self.absence_grace(stripe_index);
-        let is_within_grace = |node: &SimNode| !node.up && self.now < node.since + grace_period;
+        let is_within_grace = |node: &SimNode| !node.is_up && self.now < node.since + grace_period;
         let mut absent: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         for shard in
-            stripe.shards.iter().filter(|shard| shard.trash.is_none() && is_within_grace(&self.nodes[shard.node]))
+            stripe.shards.iter().filter(|shard| shard.deleted_at.is_none() && is_within_grace(&self.nodes[shard.node]))
         {
             if reachable_indices >> shard.index & 1 == 0 {
                 absent.entry(self.nodes[shard.node].id).or_default().insert(shard.index);
@@ -184,7 +184,7 @@ impl World<'_> {
             live: &live,
             absent: &absent,
             trash: &trash,
-            evicted: &evicted,
+            uncounted: &evicted,
             complete: true,
         })
     }

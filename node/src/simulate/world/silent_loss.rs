@@ -26,7 +26,7 @@ impl World<'_> {
         self.nodes[node_index].silently_lost_at = Some(self.now);
         let exposed_at = self.now + self.draw_time_until_excluded(node_index).as_secs();
         self.schedule(exposed_at, Event::LossDetected(node_index));
-        for stripe in self.nodes[node_index].held.clone() {
+        for stripe in self.nodes[node_index].held_stripes.clone() {
             self.update_stripe(stripe);
         }
     }
@@ -40,7 +40,7 @@ impl World<'_> {
             scores.record_audit(node, true);
         }
         let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
-        let peers = self.members().saturating_sub(1).max(1);
+        let peers = self.member_count().saturating_sub(1).max(1);
         let uptime_fraction = match self.model.churn {
             Churn::Random { away, .. } => 1.0 - away,
             Churn::Trace(_) => 1.0,

@@ -27,7 +27,7 @@ struct ShardCounts {
 impl World<'_> {
     /// Updates a stripe's statistics after one of its nodes has changed, and schedules its next assessment.
     pub(super) fn update_stripe(&mut self, stripe_index: usize) {
-        if self.stripes[stripe_index].lost {
+        if self.stripes[stripe_index].is_lost {
             return;
         }
         let scheme = self.model.scheme;
@@ -38,10 +38,10 @@ impl World<'_> {
             self.first_losses.push(stripe_index);
         }
         stripe.lost_shards = lost_shards;
-        stripe.lost = lost_shards > scheme.m();
+        stripe.is_lost = lost_shards > scheme.m();
 
         self.record_availability(stripe_index, &counts);
-        if self.stripes[stripe_index].lost {
+        if self.stripes[stripe_index].is_lost {
             self.record_stripe_loss(stripe_index);
         } else {
             self.schedule_next_assessment(stripe_index, &counts);
@@ -59,12 +59,12 @@ impl World<'_> {
         let mut grace_end = None;
         for shard in &self.stripes[stripe_index].shards {
             let node = &self.nodes[shard.node];
-            let is_claimed = node.up && shard.trash.is_none();
+            let is_claimed = node.is_up && shard.deleted_at.is_none();
             let is_intact = node.silently_lost_at.is_none();
             surviving |= u128::from(node.died_at.is_none() && is_intact) << shard.index;
             claimed |= u128::from(is_claimed) << shard.index;
             readable |= u128::from(is_claimed && is_intact) << shard.index;
-            if !node.up && shard.trash.is_none() && self.now < node.since + grace_period {
+            if !node.is_up && shard.deleted_at.is_none() && self.now < node.since + grace_period {
                 within_grace |= 1 << shard.index;
                 grace_end = Some(grace_end.unwrap_or(u64::MAX).min(node.since + grace_period));
             }
@@ -87,15 +87,15 @@ impl World<'_> {
         let file = &mut self.files[stripe_index / stripes_per_file];
         if !is_readable && stripe.unreadable_since.is_none() {
             stripe.unreadable_since = Some(now);
-            if file.unreadable == 0 {
-                file.since = now;
+            if file.unreadable_stripe_count == 0 {
+                file.unreadable_since = now;
             }
-            file.unreadable += 1;
+            file.unreadable_stripe_count += 1;
         } else if is_readable && let Some(since) = stripe.unreadable_since.take() {
             self.report.stripe_unreadable += (now - since) as f64;
-            file.unreadable -= 1;
-            if file.unreadable == 0 {
-                self.report.file_unreadable += (now - file.since) as f64;
+            file.unreadable_stripe_count -= 1;
+            if file.unreadable_stripe_count == 0 {
+                self.report.file_unreadable += (now - file.unreadable_since) as f64;
             }
         }
     }
@@ -108,8 +108,8 @@ impl World<'_> {
         self.report.lost_stripes += 1;
         self.report.stripe_seconds += now as f64;
         let file = &mut self.files[stripe_index / self.model.stripes];
-        if !file.lost {
-            file.lost = true;
+        if !file.is_lost {
+            file.is_lost = true;
             self.report.lost_files += 1;
         }
     }
@@ -123,10 +123,10 @@ impl World<'_> {
         let on_separate_nodes = counts.claimed;
         let is_complete = true;
         let condition =
-            StripeCondition::of(scheme, counts.claimed, on_separate_nodes, counts.within_grace, is_complete);
+            StripeCondition::classify(scheme, counts.claimed, on_separate_nodes, counts.within_grace, is_complete);
         // With nothing to rebuild or revive, a plan would be empty.
         let are_all_missing_absent = counts.claimed + counts.within_grace == scheme.n()
-            && stripe.shards.iter().all(|shard| shard.trash.is_none());
+            && stripe.shards.iter().all(|shard| shard.deleted_at.is_none());
         if condition.needs_no_repair() {
             stripe.lacking_since = None;
             // Assess it when the grace period would end, even if the holder returns before. That is cheaper than
@@ -141,7 +141,7 @@ impl World<'_> {
             let lacking_since = *stripe.lacking_since.get_or_insert(now);
             if counts.readable >= scheme.k() {
                 let inputs = GraceInputs::new(scheme, condition, counts.claimed, counts.within_grace);
-                let wait = grace::wait(inputs, self.model.repair_lazy_after).as_secs();
+                let wait = grace::grace_period(inputs, self.model.repair_lazy_after).as_secs();
                 self.schedule_assessment(stripe_index, (lacking_since + wait).max(now + SURVEY_INTERVAL));
             }
         }
@@ -150,11 +150,11 @@ impl World<'_> {
     /// Returns the seconds for which repair waits for a stripe's absent holders.
     pub(super) fn absence_grace(&self, stripe_index: usize) -> u64 {
         let count_shards = |grace_period: Duration| {
-            let counts = |node: &SimNode| node.up || self.now < node.since + grace_period.as_secs();
+            let counts = |node: &SimNode| node.is_up || self.now < node.since + grace_period.as_secs();
             let shards = self.stripes[stripe_index]
                 .shards
                 .iter()
-                .filter(|shard| shard.trash.is_none() && counts(&self.nodes[shard.node]));
+                .filter(|shard| shard.deleted_at.is_none() && counts(&self.nodes[shard.node]));
             shards.fold(0_u128, |all, shard| all | 1 << shard.index).count_ones() as usize
         };
         grace::absence_grace(self.model.scheme, self.model.repair_lazy_after, count_shards).as_secs()
@@ -164,7 +164,7 @@ impl World<'_> {
     pub(super) fn schedule_assessment(&mut self, stripe_index: usize, time: u64) {
         let stripe = &mut self.stripes[stripe_index];
         let is_repair_on = self.model.budget > 0;
-        if is_repair_on && !stripe.taken && stripe.next_assessment.is_none_or(|scheduled| scheduled > time) {
+        if is_repair_on && !stripe.is_repair_queued && stripe.next_assessment.is_none_or(|scheduled| scheduled > time) {
             stripe.next_assessment = Some(time);
             self.schedule(time, Event::Assess(stripe_index));
         }

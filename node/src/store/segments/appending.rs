@@ -40,7 +40,7 @@ pub(super) fn handle_append_error(store: &SegmentStore, error: AppendError) -> S
 pub(super) fn with_state(header: RecordHeader, info: &ShardInfo) -> RecordHeader {
     RecordHeader {
         complete: info.complete,
-        touched: info.touched,
+        protected_through_live_set: info.protected_through_live_set,
         trashed: match info.state {
             ShardState::Live => None,
             ShardState::Trash { since_ms } => Some(TrashTime::Since(since_ms)),
@@ -67,5 +67,9 @@ pub(super) fn damaged_tombstone(key: ShardKey, info: &ShardInfo) -> RecordHeader
 
 /// Returns the header of a fact with this payload.
 pub(super) fn fact_header(kind: RecordKind, key: [u8; 32], payload: &[u8]) -> RecordHeader {
-    RecordHeader { payload_len: payload.len() as u32, payload: Digest::of(payload), ..RecordHeader::bare(kind, key, 0) }
+    RecordHeader {
+        payload_len: payload.len() as u32,
+        payload_hash: Digest::of(payload),
+        ..RecordHeader::bare(kind, key, 0)
+    }
 }

@@ -89,7 +89,7 @@ pub struct DamagedPart {
     /// Whether the damage matters.
     pub impact: DamageImpact,
     /// An older, intact record with the same key.
-    pub older: Option<RecordLocation>,
+    pub previous_location: Option<RecordLocation>,
 }
 
 impl DamagedPart {
@@ -210,7 +210,7 @@ impl StoreCheckReport {
     /// Returns the number of shards in the trash.
     #[must_use]
     pub fn trashed(&self) -> u64 {
-        self.table.trashed() as u64
+        self.table.trashed_count() as u64
     }
 }
 
@@ -243,7 +243,7 @@ pub fn check_store(
 
 /// Returns the bytes that puts leave free if the store may use the whole disk.
 #[must_use]
-pub fn reserve(space: StoreSpace) -> u64 {
+pub fn disk_reserve(space: StoreSpace) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
 }
 
@@ -275,7 +275,7 @@ fn assess_impact(segments: &mut [SegmentReport], table: &LogTable, superseded: &
     for segment in segments {
         for part in &mut segment.parts {
             let location = RecordLocation { segment: segment.segment, offset: part.offset };
-            part.older = part.older.filter(|older| !damaged.contains(older));
+            part.previous_location = part.previous_location.filter(|older| !damaged.contains(older));
             let PartKind::Record { kind, key, .. } = part.kind else { continue };
             // The table knows a damaged record only if a footer lists it.
             let is_current = match (segment.state == SegmentState::Sealed, part.shard()) {

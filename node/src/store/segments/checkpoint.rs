@@ -91,7 +91,11 @@ fn encode(lists: &RecordLists, store: StoreId) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.raw(MAGIC).u16(VERSION).raw(&store.0).u32(lists.len() as u32);
     for (segment, (fingerprint, rows)) in lists {
-        encoder.u64(*segment).u64(fingerprint.len).u32(fingerprint.count).raw(fingerprint.headers.as_bytes());
+        encoder
+            .u64(*segment)
+            .u64(fingerprint.len)
+            .u32(fingerprint.record_count)
+            .raw(fingerprint.footer_hash.as_bytes());
         encoder.u32(rows.len() as u32).raw(rows);
     }
     let checksum = Digest::of(encoder.as_slice());
@@ -111,8 +115,8 @@ fn decode(bytes: &Bytes, store: StoreId) -> Result<RecordLists, DecodeError> {
         let segment = decoder.u64("segment")?;
         let fingerprint = SegmentFingerprint {
             len: decoder.u64("length")?,
-            count: decoder.u32("count")?,
-            headers: decoder.id("headers")?,
+            record_count: decoder.u32("count")?,
+            footer_hash: decoder.id("headers")?,
         };
         let len = decoder.u32("bytes of rows")? as usize;
         lists.insert(segment, (fingerprint, bytes.slice_ref(decoder.raw("rows", len)?)));
@@ -128,13 +132,13 @@ fn decode(bytes: &Bytes, store: StoreId) -> Result<RecordLists, DecodeError> {
 #[derive(Debug, Default)]
 pub(super) struct Checkpoint {
     /// The files on the disk, each with the number of its lists.
-    pub(super) files: BTreeMap<CheckpointFile, usize>,
+    pub(super) list_counts: BTreeMap<CheckpointFile, usize>,
     /// The segments with a list that is not known to be wrong. Some may have been removed since.
     pub(super) listed: BTreeSet<u64>,
     /// The segments that recovery has not opened, each with its expected fingerprint.
     pub(super) unverified: BTreeMap<u64, SegmentFingerprint>,
     /// The segments that turned out to differ from their lists.
-    pub(super) changed: BTreeSet<u64>,
+    pub(super) mismatched_segments: BTreeSet<u64>,
     /// The files that still contain such an outdated list.
     pub(super) outdated_files: BTreeSet<CheckpointFile>,
     /// The segments that get no list in this run: they are unsealed or damaged, or their file is full.
@@ -159,7 +163,7 @@ impl<'a> CheckpointLoader<'a> {
             let ends_before_next =
                 |lists: RecordLists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
             if file.segments().end <= next_segment || ends_before_next(file.read(disk, store)) {
-                checkpoint.files.insert(file, 0);
+                checkpoint.list_counts.insert(file, 0);
             } else {
                 file.remove(disk)?;
             }
@@ -168,9 +172,9 @@ impl<'a> CheckpointLoader<'a> {
     }
 
     /// Returns the rows of a segment, if the checkpoint has them, and notes the segment as listed but unverified.
-    pub(super) fn take(&mut self, segment: u64) -> Option<Rows> {
+    pub(super) fn take_rows(&mut self, segment: u64) -> Option<Rows> {
         let file = CheckpointFile::of(segment);
-        let count = self.checkpoint.files.get_mut(&file)?;
+        let count = self.checkpoint.list_counts.get_mut(&file)?;
         if self.loaded.replace(file) != Some(file) {
             self.lists.clear();
             self.lists = file.read(self.disk, self.store);

@@ -42,7 +42,7 @@ fn next_file_to_write(
     batch_size: usize,
 ) -> Option<(CheckpointFile, Vec<u64>)> {
     let mut files: BTreeSet<CheckpointFile> = eligible.iter().map(|segment| CheckpointFile::of(*segment)).collect();
-    files.extend(checkpoint.files.keys());
+    files.extend(checkpoint.list_counts.keys());
     for file in files {
         let mut new_segments = segments_of(file, eligible).to_vec();
         new_segments.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unlistable.contains(segment));
@@ -53,7 +53,8 @@ fn next_file_to_write(
 
         let useful_list_count =
             segments_of(file, finished).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
-        let should_shrink = checkpoint.files.get(&file).is_some_and(|list_count| 2 * useful_list_count <= *list_count);
+        let should_shrink =
+            checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * useful_list_count <= *list_count);
 
         if should_grow || should_shrink || checkpoint.outdated_files.contains(&file) {
             return Some((file, new_segments));
@@ -95,7 +96,7 @@ impl<'a> Checkpointer<'a> {
     /// Returns whether the store is large enough for a checkpoint, or has one.
     pub(crate) fn is_needed(&self) -> bool {
         let is_large = lock(&self.store.table).segments().len() > UNLISTED_SEGMENTS;
-        is_large || !lock(&self.store.checkpoint).files.is_empty()
+        is_large || !lock(&self.store.checkpoint).list_counts.is_empty()
     }
 
     /// Writes one file of the checkpoint, if one is due. Returns the number of files that it has read or written.
@@ -127,7 +128,7 @@ impl<'a> Checkpointer<'a> {
         let (file, new_segments) = next_file_to_write(&checkpoint, &finished, eligible, batch_size)?;
         let listed = checkpoint.listed.range(file.segments()).copied();
         let retained_segments = listed.filter(|segment| finished.binary_search(segment).is_ok()).collect();
-        Some(FileUpdate { file, exists: checkpoint.files.contains_key(&file), retained_segments, new_segments })
+        Some(FileUpdate { file, exists: checkpoint.list_counts.contains_key(&file), retained_segments, new_segments })
     }
 
     /// Returns the file's new contents. A new segment is left out if it has no intact footer, or if the file is full.
@@ -158,9 +159,9 @@ impl<'a> Checkpointer<'a> {
             checkpoint.listed.extend(lists.keys());
             checkpoint.unlistable.extend(left_out);
             checkpoint.outdated_files.remove(&file);
-            checkpoint.files.remove(&file);
+            checkpoint.list_counts.remove(&file);
             if !lists.is_empty() {
-                checkpoint.files.insert(file, lists.len());
+                checkpoint.list_counts.insert(file, lists.len());
             }
         }
         // The index, the other cache of record lists, no longer needs the added segments.
@@ -216,7 +217,7 @@ impl<'a> Checkpointer<'a> {
     /// first.
     pub(super) fn verify_list(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.store.checkpoint) {
-            checkpoint if checkpoint.changed.contains(&segment) => return Ok(false),
+            checkpoint if checkpoint.mismatched_segments.contains(&segment) => return Ok(false),
             checkpoint => checkpoint.unverified.get(&segment).copied(),
         };
         let Some(fingerprint) = fingerprint else { return Ok(true) };
@@ -237,7 +238,7 @@ impl<'a> Checkpointer<'a> {
     fn set_aside(&self, segment: u64) {
         lock(&self.store.table).exclude_from_compaction(segment);
         let mut checkpoint = lock(&self.store.checkpoint);
-        checkpoint.changed.insert(segment);
+        checkpoint.mismatched_segments.insert(segment);
         checkpoint.listed.remove(&segment);
         checkpoint.unlistable.insert(segment);
         checkpoint.outdated_files.insert(CheckpointFile::of(segment));

@@ -19,7 +19,7 @@ use potluck_proto::stripe::SignedHeader;
 
 use super::SegmentStore;
 use super::appending::{append_header, damaged_tombstone, tombstone};
-use super::format::{RECORD_LEN, RecordHeader, RecordKind};
+use super::format::{RECORD_HEADER_LEN, RecordHeader, RecordKind};
 use super::log::lock;
 use super::reading::{MAX_LOOKUPS, SegmentReader};
 use super::table::{RecordKey, ShardEntry};
@@ -33,10 +33,10 @@ pub(super) struct RecordRanges {
 
 impl RecordRanges {
     pub(super) fn of(entry: &ShardEntry) -> Self {
-        let stripe = entry.location.offset + RECORD_LEN as u64;
+        let stripe = entry.location.offset + RECORD_HEADER_LEN as u64;
         let payload = entry.location.offset + entry.payload_at();
         Self {
-            stripe_and_tree: stripe..stripe + u64::from(entry.header_len + entry.tree_len),
+            stripe_and_tree: stripe..stripe + u64::from(entry.stripe_header_len + entry.tree_len),
             payload: payload..payload + u64::from(entry.info.len),
         }
     }
@@ -52,16 +52,16 @@ struct IntactFront {
 impl SegmentStore {
     /// Returns the damaged and the unreadable shards of a stripe, which `shards_of` omits.
     #[must_use]
-    pub fn damaged(&self, stripe: &StripeId) -> Vec<ShardInfo> {
-        lock(&self.table).impaired(stripe).iter().map(|entry| entry.info).collect()
+    pub fn impaired_shards(&self, stripe: &StripeId) -> Vec<ShardInfo> {
+        lock(&self.table).damaged_or_unreadable(stripe).iter().map(|entry| entry.info).collect()
     }
 
     /// Returns up to `limit` damaged or unreadable shards, in order and starting after `after`.
     #[must_use]
-    pub(crate) fn damaged_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+    pub(crate) fn impaired_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let mut keys: Vec<ShardKey> = {
             let table = lock(&self.table);
-            table.damaged.keys().chain(table.unreadable()).filter(|key| Some(*key) > after).collect()
+            table.damaged.keys().chain(table.unreadable_keys()).filter(|key| Some(*key) > after).collect()
         };
         keys.sort_unstable();
         keys.truncate(limit);
@@ -70,13 +70,13 @@ impl SegmentStore {
 
     /// Reads the stripe's header from a damaged or unreadable shard, if that part is intact.
     #[must_use]
-    pub(crate) fn header_of_damaged(&self, key: ShardKey) -> Option<SignedHeader> {
+    pub(crate) fn header_of_impaired(&self, key: ShardKey) -> Option<SignedHeader> {
         ImpairedShard::find(self, key)?.intact_front().header
     }
 
     /// Reads a range of a damaged or unreadable shard, widened to whole blocks; an empty range is the whole shard.
     /// Blocks that the disk cannot read come back as zeros, and a damaged stripe header as an empty one.
-    pub(crate) fn read_damaged(&self, key: ShardKey, range: Range<u64>) -> Result<ShardRead, StoreError> {
+    pub(crate) fn read_impaired(&self, key: ShardKey, range: Range<u64>) -> Result<ShardRead, StoreError> {
         for _ in 0..MAX_LOOKUPS {
             let shard = ImpairedShard::find(self, key).ok_or(StoreError::NotFound)?;
             let len = u64::from(shard.entry.info.len);
@@ -133,7 +133,10 @@ struct ImpairedShard<'a> {
 
 impl<'a> ImpairedShard<'a> {
     fn find(store: &'a SegmentStore, key: ShardKey) -> Option<Self> {
-        let entry = lock(&store.table).impaired(&key.stripe).into_iter().find(|entry| entry.info.index == key.index)?;
+        let entry = lock(&store.table)
+            .damaged_or_unreadable(&key.stripe)
+            .into_iter()
+            .find(|entry| entry.info.index == key.index)?;
         Some(Self { reader: &store.reader, key, entry })
     }
 
@@ -158,7 +161,7 @@ impl<'a> ImpairedShard<'a> {
         let Ok(mut stripe) = self.read_padded(RecordRanges::of(entry).stripe_and_tree) else {
             return IntactFront::default();
         };
-        let tree = stripe.split_off(entry.header_len as usize);
+        let tree = stripe.split_off(entry.stripe_header_len as usize);
         // A copy, so that a cached header does not pin the disk's buffer.
         let header = SignedHeader::decode_known(Bytes::copy_from_slice(&stripe), &key.stripe).ok();
         let root = header.as_ref().and_then(|header| header.shards.get(key.index));

@@ -235,7 +235,7 @@ fn find_draining_folders(store: &Path) -> io::Result<Vec<DrainingFolder>> {
     let mut folders = data_dirs::listed(store)?;
     folders.push(store.into());
     // Drain nothing if no target is left: its disk may have been removed since the move was requested.
-    if data_dirs::in_use(store)?.is_empty() {
+    if data_dirs::writable(store)?.is_empty() {
         return Ok(Vec::new());
     }
     folders.retain(|path| data_dirs::is_draining(path));

@@ -51,7 +51,7 @@ impl SegmentStore {
 /// Reads and verifies the record that `fact` points to, which must have this kind and key.
 fn read_payload(store: &SegmentStore, kind: RecordKind, key: [u8; 32], fact: &FactEntry) -> Result<Bytes, ReadError> {
     let RecordLocation { segment, offset } = fact.location;
-    let bytes = store.reader.read_exact(segment, offset..offset + fact.extent())?;
+    let bytes = store.reader.read_exact(segment, offset..offset + fact.record_len())?;
     let record = Record::decode(&bytes, store.id, segment, offset)?;
     if (record.header.kind, record.header.key) != (kind, key) {
         return Err(ReadError::Damaged(FormatError::Elsewhere));

@@ -22,7 +22,7 @@ use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{DATA_LIMIT, SignedHeader};
 
 pub use self::blocks::{Seal, SegmentHeader};
-pub(crate) use self::header::shard_extent;
+pub(crate) use self::header::shard_record_len;
 pub use self::header::{RecordHeader, TrashTime};
 use crate::store::VaultTag;
 
@@ -34,7 +34,7 @@ pub const BLOCK: usize = 4096;
 pub(crate) const ALIGNED_FROM: usize = 128 << 10;
 
 /// Bytes of a record's header.
-pub const RECORD_LEN: usize = 196;
+pub const RECORD_HEADER_LEN: usize = 196;
 
 /// Longest payload, in bytes: a shard of a stripe with k = 1.
 pub(crate) const PAYLOAD_LIMIT: usize = DATA_LIMIT;
@@ -166,10 +166,10 @@ pub struct Record<'a> {
 /// Verifies the bytes between a record's header and its payload; `front` starts at the header. For a shard, returns the
 /// stripe header and hash tree, checked against each other, the key and the index.
 pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(SignedHeader, BlockTree)>, FormatError> {
-    let header_end = RECORD_LEN + header.header_len as usize;
+    let header_end = RECORD_HEADER_LEN + header.stripe_header_len as usize;
     let tree_end = header_end + header.tree_len as usize;
     let (Some(stripe_header), Some(tree), Some(zeros)) = (
-        front.get(RECORD_LEN..header_end),
+        front.get(RECORD_HEADER_LEN..header_end),
         front.get(header_end..tree_end),
         front.get(tree_end..header.payload_at() as usize),
     ) else {
@@ -188,7 +188,7 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
     }
     let tree = BlockTree::from_bytes(tree, header.payload_len.into())
         .ok()
-        .filter(|tree| tree.verify(&header.payload).is_ok())
+        .filter(|tree| tree.verify(&header.payload_hash).is_ok())
         .ok_or(FormatError::Checksum("list of chaining values"))?;
     Ok(Some((stripe_header, tree)))
 }
@@ -199,7 +199,7 @@ fn agrees_with_stripe_header(header: &RecordHeader, stripe: &SignedHeader) -> bo
     // An old record has zeros in place of the vault.
     [VaultTag::default(), VaultTag::from(&stripe.vault)].contains(&header.vault)
         && (stripe.scheme.k(), stripe.scheme.m()) == (usize::from(k), usize::from(m))
-        && stripe.shards.get(usize::from(header.index)) == Some(&header.payload)
+        && stripe.shards.get(usize::from(header.index)) == Some(&header.payload_hash)
         && stripe.shard_len == header.payload_len
 }
 
@@ -214,10 +214,13 @@ impl<'a> Record<'a> {
     pub fn decode(bytes: &'a [u8], store: StoreId, segment: u64, offset: u64) -> Result<Self, FormatError> {
         let header = RecordHeader::decode(bytes)?;
         header.expect_at(store, segment, offset)?;
-        let bytes = bytes.get(..header.extent() as usize).ok_or(FormatError::Truncated)?;
+        let bytes = bytes.get(..header.record_len() as usize).ok_or(FormatError::Truncated)?;
         let (payload, zeros) = bytes[header.payload_at() as usize..].split_at(header.payload_len as usize);
         let digest = if header.kind == RecordKind::Shard && header.damaged {
-            damaged_digest(&bytes[RECORD_LEN..][..(header.header_len + header.tree_len) as usize], payload)
+            damaged_digest(
+                &bytes[RECORD_HEADER_LEN..][..(header.stripe_header_len + header.tree_len) as usize],
+                payload,
+            )
         } else {
             decode_front(&header, bytes)?;
             Digest::of(payload)
@@ -225,7 +228,7 @@ impl<'a> Record<'a> {
         if zeros.iter().any(|byte| *byte != 0) {
             return Err(FormatError::Field("no zeros behind a payload"));
         }
-        if digest != header.payload {
+        if digest != header.payload_hash {
             return Err(FormatError::Checksum("payload"));
         }
         Ok(Self { header, payload })
@@ -241,8 +244,8 @@ pub fn encode_footer(headers: &[RecordHeader]) -> Vec<u8> {
 
 /// Decodes a footer's payload. The records must belong to the segment and be contiguous from its header to its footer.
 pub fn decode_footer(payload: &[u8], seal: &Seal) -> Result<Vec<RecordHeader>, FormatError> {
-    let (entries, rest) = payload.as_chunks::<RECORD_LEN>();
-    if !rest.is_empty() || entries.len() != seal.count as usize || Digest::of(payload) != seal.headers {
+    let (entries, rest) = payload.as_chunks::<RECORD_HEADER_LEN>();
+    if !rest.is_empty() || entries.len() != seal.record_count as usize || Digest::of(payload) != seal.footer_hash {
         return Err(FormatError::Checksum("footer"));
     }
     let mut headers = Vec::with_capacity(entries.len());
@@ -254,11 +257,15 @@ pub fn decode_footer(payload: &[u8], seal: &Seal) -> Result<Vec<RecordHeader>, F
         if last_sequence.is_some_and(|last| header.sequence <= last) {
             return Err(FormatError::Field("records out of order"));
         }
-        offset += header.extent();
+        offset += header.record_len();
         last_sequence = Some(header.sequence);
         headers.push(header);
     }
-    if offset == seal.footer { Ok(headers) } else { Err(FormatError::Field("records that do not reach the footer")) }
+    if offset == seal.footer_offset {
+        Ok(headers)
+    } else {
+        Err(FormatError::Field("records that do not reach the footer"))
+    }
 }
 
 #[cfg(test)]

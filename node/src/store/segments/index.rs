@@ -272,8 +272,8 @@ fn encode_header(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, 
         .raw(&store.0)
         .u64(segment)
         .u64(fingerprint.len)
-        .u32(fingerprint.count)
-        .raw(fingerprint.headers.as_bytes());
+        .u32(fingerprint.record_count)
+        .raw(fingerprint.footer_hash.as_bytes());
     encoder.raw(rows.as_bytes());
     encoder.into_bytes()
 }

@@ -32,7 +32,7 @@ pub(crate) use self::batch::PendingRecord;
 use self::batch::{Batch, BatchLimits, WrittenBatch};
 use self::queue::{Limits, Queue};
 use super::disk::{Disk, DiskFile};
-use super::format::{BLOCK, NEW_GENERATION, RECORD_LEN, RecordHeader, StoreId};
+use super::format::{BLOCK, NEW_GENERATION, RECORD_HEADER_LEN, RecordHeader, StoreId};
 use super::table::LogTable;
 
 /// Queue and batch sizes. A batch takes a few milliseconds on a fast disk.
@@ -110,7 +110,7 @@ struct ActiveSegment {
 
 impl ActiveSegment {
     fn record_count(&self) -> usize {
-        self.footer.len() / RECORD_LEN
+        self.footer.len() / RECORD_HEADER_LEN
     }
 }
 
@@ -363,7 +363,7 @@ impl Log {
             header.segment = active.segment;
             header.offset = offset;
             header.time_ms = time_ms;
-            offset += header.extent();
+            offset += header.record_len();
             let encoded = header.encode();
             bytes.copy_from_slice(&encoded);
             active.footer.extend_from_slice(&encoded);
@@ -375,7 +375,7 @@ impl Log {
 fn padding_for(bytes: u64) -> u64 {
     let block = BLOCK as u64;
     let rest = bytes.next_multiple_of(block) - bytes;
-    if rest == 0 || rest >= RECORD_LEN as u64 { rest } else { rest + block }
+    if rest == 0 || rest >= RECORD_HEADER_LEN as u64 { rest } else { rest + block }
 }
 
 #[cfg(test)]

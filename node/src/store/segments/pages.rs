@@ -103,7 +103,7 @@ impl<R: Row> Pages<R> {
     }
 
     /// Iterates over the rows from a key on, in order.
-    pub(crate) fn from(&self, from: Bound<R::Key>) -> impl Iterator<Item = &R> {
+    pub(crate) fn range_from(&self, from: Bound<R::Key>) -> impl Iterator<Item = &R> {
         let first = match from {
             Bound::Unbounded => None,
             Bound::Included(key) | Bound::Excluded(key) => {
@@ -190,7 +190,7 @@ mod tests {
             }
             prop_assert!(pages.iter().map(|pair| (pair.0, pair.1)).eq(map.iter().map(|(key, value)| (*key, *value))));
             for bound in [Bound::Unbounded, Bound::Included(700), Bound::Excluded(700), Bound::Included(0)] {
-                let rows = pages.from(bound).map(|pair| pair.0);
+                let rows = pages.range_from(bound).map(|pair| pair.0);
                 prop_assert!(rows.eq(map.range((bound, Bound::Unbounded)).map(|(key, _)| *key)));
             }
             for page in pages.pages.values() {

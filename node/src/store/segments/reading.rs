@@ -201,8 +201,8 @@ impl SegmentReader {
         let header = RecordHeader::decode(bytes)?;
         header.expect_at(self.store_id, entry.location.segment, entry.location.offset)?;
         let is_same_shard = header.kind == RecordKind::Shard && header.shard_key() == *key;
-        let has_same_lengths = (header.header_len, header.tree_len, header.payload_len)
-            == (entry.header_len, entry.tree_len, entry.info.len);
+        let has_same_lengths = (header.stripe_header_len, header.tree_len, header.payload_len)
+            == (entry.stripe_header_len, entry.tree_len, entry.info.len);
         if !is_same_shard || !has_same_lengths {
             return Err(ReadError::Damaged(FormatError::Elsewhere));
         }

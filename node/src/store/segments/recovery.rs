@@ -70,7 +70,7 @@ pub struct SegmentContents {
     /// Whether a read failed or a record has an unknown version. Such a part may be readable later.
     pub unreadable: bool,
     /// The byte offset of the trailing zeros in an unsealed segment.
-    pub end: u64,
+    pub data_end: u64,
     /// The list from the checkpoint or the index, if it is used instead of `records`.
     cached_records: Option<Rows>,
 }
@@ -148,7 +148,7 @@ pub struct RecoveryReport {
     /// Unusable files, each with the reason. They are left in place.
     pub(crate) unusable: Vec<(String, String)>,
     /// Segments that may lack acknowledged records.
-    pub(crate) lacking: BTreeSet<u64>,
+    pub(crate) incomplete_segments: BTreeSet<u64>,
 }
 
 impl RecoveryReport {
@@ -162,14 +162,14 @@ impl RecoveryReport {
     /// Returns a fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
     #[must_use]
     pub(crate) fn loss_fingerprint(&self) -> u64 {
-        if self.lacking.is_empty() {
+        if self.incomplete_segments.is_empty() {
             return 0;
         }
         let mut hasher = blake3::Hasher::new();
-        for segment in &self.lacking {
+        for segment in &self.incomplete_segments {
             hasher.update(&segment.to_le_bytes());
         }
-        for gap in self.gaps.iter().filter(|gap| self.lacking.contains(&gap.segment)) {
+        for gap in self.gaps.iter().filter(|gap| self.incomplete_segments.contains(&gap.segment)) {
             hasher.update(&gap.offset.to_le_bytes()).update(&gap.len.to_le_bytes());
         }
         // Set the lowest bit, so that the result is never 0.
@@ -180,13 +180,13 @@ impl RecoveryReport {
 /// The state of a store after recovery.
 pub struct RecoveredLog {
     /// Its id.
-    pub(crate) store: StoreId,
+    pub(crate) store_id: StoreId,
     /// The rebuilt table.
     pub(crate) table: LogTable,
     /// The number of its next segment.
     pub(crate) next_segment: u64,
     /// The findings of recovery.
-    pub(crate) found: RecoveryReport,
+    pub(crate) report: RecoveryReport,
     /// The index, if it is enabled.
     pub(crate) index: Option<SegmentIndex>,
 }
@@ -233,25 +233,25 @@ pub(super) fn open_with_checkpoint(
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
-    let store = recover_store_id(&**disk, &numbers, new_store_id)?;
+    let store_id = recover_store_id(&**disk, &numbers, new_store_id)?;
     let dropped_disks = number_dropped_disks(&**disk, &names, numbers.last())?;
     let next_segment = numbers.last().max(dropped_disks.last()).map_or(1, |last| last + 1);
 
-    let mut loader = CheckpointLoader::new(&**disk, store, &names, next_segment)?;
+    let mut loader = CheckpointLoader::new(&**disk, store_id, &names, next_segment)?;
     progress.begin(numbers.len() as u64);
     let mut replay = Replay {
         table,
-        report: RecoveryReport { lacking: dropped_disks, ..RecoveryReport::default() },
+        report: RecoveryReport { incomplete_segments: dropped_disks, ..RecoveryReport::default() },
         progress,
         segment_count: numbers.len(),
         empty_segments: Vec::new(),
         out_of_files_error: None,
     };
-    let index = read_in_order(&**disk, store, &numbers, &mut loader, index_folder, |segment, read| {
+    let index = read_in_order(&**disk, store_id, &numbers, &mut loader, index_folder, |segment, read| {
         replay.add_segment(segment, read)
     })?;
     replay.finish(&**disk)?;
-    Ok((RecoveredLog { store, table: replay.table, next_segment, found: replay.report, index }, loader.checkpoint))
+    Ok((RecoveredLog { store_id, table: replay.table, next_segment, report: replay.report, index }, loader.checkpoint))
 }
 
 /// Reads the segments with these `numbers` in order, passes each to `on_segment`, and returns the opened index.
@@ -267,7 +267,7 @@ fn read_in_order(
     mut on_segment: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
 ) -> io::Result<Option<SegmentIndex>> {
     let contents_of = |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| match loader
-        .take(segment)
+        .take_rows(segment)
     {
         Some(rows) => Ok(SegmentContents { sealed: true, cached_records: Some(rows), ..SegmentContents::default() }),
         None => read_and_truncate(disk, store, segment, index),
@@ -340,7 +340,7 @@ impl Replay<'_> {
             Err(why) => {
                 tracing::error!(name, %why, "a segment cannot be used: it stays as it is, its shards count as missing");
                 self.table.tombstones.add_unread_segment(segment);
-                self.report.lacking.insert(segment);
+                self.report.incomplete_segments.insert(segment);
                 self.report.unusable.push((name, why.to_string()));
             }
         }
@@ -374,7 +374,7 @@ impl Replay<'_> {
             }
         }
         if contents.may_lack_records() {
-            report.lacking.insert(segment);
+            report.incomplete_segments.insert(segment);
         }
         for gap in &contents.gaps {
             tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
@@ -397,7 +397,7 @@ impl Replay<'_> {
         if !self.empty_segments.is_empty() {
             disk.sync_folder()?;
         }
-        if let Some(segment) = self.report.lacking.last() {
+        if let Some(segment) = self.report.incomplete_segments.last() {
             self.table.revive_trash_up_to(*segment);
         }
         self.table.drop_unneeded_tombstones();

@@ -18,22 +18,22 @@ pub(crate) struct SegmentFingerprint {
     /// Length of the segment's file, in bytes.
     pub(crate) len: u64,
     /// The number of records, including padding; 0 if the segment is not sealed.
-    pub(crate) count: u32,
+    pub(crate) record_count: u32,
     /// BLAKE3 of their headers; zeros if the segment is not sealed.
-    pub(crate) headers: Digest,
+    pub(crate) footer_hash: Digest,
 }
 
 impl SegmentFingerprint {
     /// Returns the fingerprint of a sealed segment.
     #[must_use]
     pub(crate) fn sealed(seal: &Seal) -> Self {
-        Self { len: seal.len, count: seal.count, headers: seal.headers }
+        Self { len: seal.len, record_count: seal.record_count, footer_hash: seal.footer_hash }
     }
 
     /// Returns the fingerprint of an unsealed segment that will never be written again.
     #[must_use]
     pub(crate) fn unsealed(len: u64) -> Self {
-        Self { len, count: 0, headers: Digest([0; 32]) }
+        Self { len, record_count: 0, footer_hash: Digest([0; 32]) }
     }
 }
 
@@ -47,7 +47,11 @@ pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
             continue;
         }
         encoder.raw(&header.key).u8(header.index).u8(header.flags()).u8(header.scheme.0).u8(header.scheme.1);
-        encoder.u32(header.header_len).u32(header.tree_len).u64(header.generation).u64(header.touched);
+        encoder
+            .u32(header.stripe_header_len)
+            .u32(header.tree_len)
+            .u64(header.generation)
+            .u64(header.protected_through_live_set);
         if header.kind == RecordKind::Shard {
             encoder.raw(&header.vault.0);
         }
@@ -84,7 +88,7 @@ impl Rows {
             }
             let header = decode_row(&mut decoder, self.store, self.segment, offset);
             match &header {
-                Ok(header) => offset += header.extent(),
+                Ok(header) => offset += header.record_len(),
                 Err(_) => has_failed = true,
             }
             Some(header)
@@ -131,10 +135,10 @@ fn decode_row(
         complete: flags & COMPLETE != 0,
         damaged: flags & DAMAGED != 0,
         scheme: (decoder.u8("k")?, decoder.u8("m")?),
-        header_len: decoder.u32("header length")?,
+        stripe_header_len: decoder.u32("header length")?,
         tree_len: decoder.u32("tree length")?,
         generation: decoder.u64("generation")?,
-        touched: decoder.u64("touched")?,
+        protected_through_live_set: decoder.u64("touched")?,
         vault: if kind == RecordKind::Shard { VaultTag(decoder.array("vault")?) } else { VaultTag::default() },
         trashed: if flags & TRASHED != 0 { Some(TrashTime::from_field(decoder.u64("trashed")?)) } else { None },
         ..bare

@@ -36,11 +36,11 @@ pub(crate) struct ScrubResult {
     /// Bytes of records that were read and checked.
     pub(crate) bytes: u64,
     /// Stripes with a damaged or unreadable shard.
-    pub(crate) lost: BTreeSet<StripeId>,
+    pub(crate) damaged_stripes: BTreeSet<StripeId>,
     /// Heads, member records and live sets that are damaged or unreadable.
-    pub(crate) facts: BTreeSet<(RecordKind, [u8; 32])>,
+    pub(crate) damaged_metadata: BTreeSet<(RecordKind, [u8; 32])>,
     /// Other damaged records, which were rewritten.
-    pub(crate) rewritten: u64,
+    pub(crate) rewritten_count: u64,
 }
 
 /// The cached record list of the segment being scrubbed.
@@ -143,7 +143,7 @@ impl<'a> Scrubber<'a> {
         }
         match self.store.verify(key) {
             Ok(bytes) => result.bytes += bytes,
-            Err(error) if error.is_shard_lost() => _ = result.lost.insert(key.stripe),
+            Err(error) if error.is_shard_lost() => _ = result.damaged_stripes.insert(key.stripe),
             Err(StoreError::NotFound) => {}
             Err(error) => return Err(error),
         }
@@ -155,28 +155,28 @@ impl<'a> Scrubber<'a> {
         if !lock(&self.store.table).is_current(header) {
             return Ok(());
         }
-        result.bytes += header.extent();
+        result.bytes += header.record_len();
         if self.verify_record(header).is_ok() {
             return Ok(());
         }
         if header.kind.is_fact() {
-            result.facts.insert((header.kind, header.key));
+            result.damaged_metadata.insert((header.kind, header.key));
             return Ok(());
         }
         tracing::warn!(segment = header.segment, offset = header.offset, "rewriting a damaged record");
         // The record changes a shard's state or deletes the shard, so it is copied under the shard's key.
         let key = header.shard_key();
         match RecordCopier::new(self.store, header.segment).copy_key(RecordKey::shard(key)) {
-            Ok(()) => result.rewritten += 1,
+            Ok(()) => result.rewritten_count += 1,
             // The shard itself is unreadable too. Carry on with the rest of the disk.
-            Err(CompactError::Unreadable(..)) => _ = result.lost.insert(key.stripe),
+            Err(CompactError::Unreadable(..)) => _ = result.damaged_stripes.insert(key.stripe),
             Err(error) => return Err(StoreError::Io(std::io::Error::other(error))),
         }
         Ok(())
     }
 
     fn verify_record(&self, header: &RecordHeader) -> Result<(), ReadError> {
-        let bytes = self.store.reader.read_exact(header.segment, header.offset..header.offset + header.extent())?;
+        let bytes = self.store.reader.read_exact(header.segment, header.offset..header.offset + header.record_len())?;
         Record::decode(&bytes, self.store.id, header.segment, header.offset)?;
         Ok(())
     }

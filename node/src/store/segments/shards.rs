@@ -47,8 +47,11 @@ impl SegmentStore {
         };
         let _key_lock = self.locks.lock(RecordKey::shard(key));
         if let Some(entry) = readable_entry(self, &key) {
-            let revived =
-                ShardInfo { state: ShardState::Live, touched: entry.info.touched.max(seen_live_set), ..entry.info };
+            let revived = ShardInfo {
+                state: ShardState::Live,
+                protected_through_live_set: entry.info.protected_through_live_set.max(seen_live_set),
+                ..entry.info
+            };
             match StateWriter::new(self, key).write_if_needed(RecordKind::Restore, &entry, revived) {
                 // The old copy is lost after all, so store the new one.
                 Err(StoreError::Corrupt(_) | StoreError::Unreadable(_)) => {}
@@ -59,14 +62,14 @@ impl SegmentStore {
         let record_header = RecordHeader {
             scheme: (header.scheme.k() as u8, header.scheme.m() as u8),
             vault: VaultTag::from(&header.vault),
-            touched: seen_live_set,
-            header_len: header.bytes().len() as u32,
+            protected_through_live_set: seen_live_set,
+            stripe_header_len: header.bytes().len() as u32,
             tree_len: tree.as_bytes().len() as u32,
             payload_len: shard.len() as u32,
-            payload: *hash,
+            payload_hash: *hash,
             ..RecordHeader::about_shard(RecordKind::Shard, key)
         };
-        self.space.check_put(record_header.extent())?;
+        self.space.check_put(record_header.record_len())?;
         let record = PendingRecord::sharing(&*self.disk, record_header, header.bytes(), tree.as_bytes(), shard);
         match self.log.append(record) {
             Ok(_) => Ok(true),
@@ -132,8 +135,8 @@ impl SegmentStore {
     }
 
     /// Like `stripes`, but also returns each stripe's readable shards.
-    pub(crate) fn page(&self, after: Option<StripeId>, limit: usize) -> StripePage {
-        lock(&self.table).page(after, limit)
+    pub(crate) fn stripe_page(&self, after: Option<StripeId>, limit: usize) -> StripePage {
+        lock(&self.table).stripe_page(after, limit)
     }
 
     /// Starts recording which stripes gain or lose live shards, and notifies `watcher` of each change.

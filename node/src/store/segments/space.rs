@@ -379,7 +379,7 @@ mod tests {
         assert_eq!(choose(&segments, None, SpacePressure::None, 400), Some(2));
         assert_eq!(choose(&segments, Some(2), SpacePressure::None, 400), Some(3));
         assert_eq!(choose(&segments, Some(2), SpacePressure::Urgent, 399), Some(1));
-        segments.insert(3, SegmentStats { keep: true, ..stats(1000, 0) });
+        segments.insert(3, SegmentStats { has_unreadable_parts: true, ..stats(1000, 0) });
         assert_eq!(choose(&segments, Some(2), SpacePressure::None, 400), None);
         assert_eq!(choose(&segments, Some(2), SpacePressure::Moderate, 400), Some(1));
         segments.insert(1, stats(100, 80));

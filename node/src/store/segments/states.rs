@@ -4,7 +4,8 @@
 //! The in-memory *table* then shows the new state.
 //!
 //! A shard is *protected* from the live sets that existed when it was last written or reused, since those cannot list
-//! it yet. `ShardInfo::touched` is the number of the newest of them. Times are the node's running time.
+//! it yet. `ShardInfo::protected_through_live_set` is the number of the newest of them. Times are the node's running
+//! time.
 
 use std::cell::Cell;
 
@@ -33,18 +34,23 @@ impl SegmentStore {
     }
 
     /// Revives a shard, and protects it from all live sets up to number `live_set`.
-    pub(crate) fn touch(&self, key: ShardKey, live_set: u64) -> Result<(), StoreError> {
+    pub(crate) fn revive_and_protect(&self, key: ShardKey, live_set: u64) -> Result<(), StoreError> {
         StateWriter::new(self, key).update(RecordKind::Restore, |info| {
             info.state = ShardState::Live;
-            info.touched = info.touched.max(live_set);
+            info.protected_through_live_set = info.protected_through_live_set.max(live_set);
         })
     }
 
     /// Trashes a live shard that `live_set` omits, unless it is protected from that live set. Returns whether it did.
-    pub(crate) fn trash_if_untouched(&self, key: ShardKey, live_set: u64, since_ms: u64) -> Result<bool, StoreError> {
+    pub(crate) fn trash_unless_protected(
+        &self,
+        key: ShardKey,
+        live_set: u64,
+        since_ms: u64,
+    ) -> Result<bool, StoreError> {
         let was_trashed = Cell::new(false);
         StateWriter::new(self, key).update(RecordKind::Trash, |info| {
-            was_trashed.set(info.state == ShardState::Live && info.touched < live_set);
+            was_trashed.set(info.state == ShardState::Live && info.protected_through_live_set < live_set);
             if was_trashed.get() {
                 info.state = ShardState::Trash { since_ms };
             }

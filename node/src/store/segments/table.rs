@@ -42,7 +42,7 @@ pub(crate) use self::queries::StripePage;
 use self::shards::ShardMap;
 use self::tombstones::Tombstones;
 use super::changes::{ChangeFeed, ShardChange};
-use super::format::{RECORD_LEN, RecordHeader, RecordKind};
+use super::format::{RECORD_HEADER_LEN, RecordHeader, RecordKind};
 use crate::store::{ShardKey, ShardState};
 
 /// Whether the disk can read a shard.
@@ -136,9 +136,9 @@ impl LogTable {
     fn apply_fact(&mut self, header: &RecordHeader) {
         let fact = FactEntry { location: RecordLocation::of(header), len: header.payload_len };
         if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
-            self.sizes.sub_live_bytes(older.location.segment, older.extent());
+            self.sizes.sub_live_bytes(older.location.segment, older.record_len());
         }
-        self.sizes.add_live_bytes(header.segment, fact.extent());
+        self.sizes.add_live_bytes(header.segment, fact.record_len());
     }
 
     /// Notes records whose write or sync failed. They may be on disk, but are never relied on.
@@ -195,9 +195,9 @@ impl LogTable {
     /// Stores an entry, adds it to all counters, and reports any change to the change feed. To update an entry, call
     /// `uncount` on the old one first.
     fn store_and_count(&mut self, key: ShardKey, entry: ShardEntry) {
-        self.sizes.add_live_bytes(entry.location.segment, entry.extent());
+        self.sizes.add_live_bytes(entry.location.segment, entry.record_len());
         if let Some(state_record) = entry.state_record {
-            self.sizes.add_live_bytes(state_record.segment, RECORD_LEN as u64);
+            self.sizes.add_live_bytes(state_record.segment, RECORD_HEADER_LEN as u64);
         }
         self.usage.add(&entry);
         if let ShardState::Trash { since_ms } = entry.info.state {
@@ -213,9 +213,9 @@ impl LogTable {
 
     /// Subtracts an entry from all counters. The entry itself stays.
     fn uncount(&mut self, key: &ShardKey, entry: &ShardEntry) {
-        self.sizes.sub_live_bytes(entry.location.segment, entry.extent());
+        self.sizes.sub_live_bytes(entry.location.segment, entry.record_len());
         if let Some(state_record) = entry.state_record {
-            self.sizes.sub_live_bytes(state_record.segment, RECORD_LEN as u64);
+            self.sizes.sub_live_bytes(state_record.segment, RECORD_HEADER_LEN as u64);
         }
         self.usage.subtract(entry);
         self.trash.remove(key);

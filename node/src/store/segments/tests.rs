@@ -19,7 +19,7 @@ use potluck_sys::buffers::BufferPool;
 use super::checkpointing::Checkpointer;
 use super::disk::FolderDisk;
 use super::disk::faults::{Faults, FaultyDisk};
-use super::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind, TrashTime};
+use super::format::{BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind, TrashTime};
 use super::log::{PendingRecord, segment_name};
 use super::losses::quarantine::Quarantine;
 use super::*;
@@ -55,7 +55,7 @@ pub(super) fn options(segment_bytes: u64) -> StoreOptions {
         capacity: 1 << 40,
         segment_bytes,
         new_id: StoreId([7; 16]),
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock: Arc::new(|| 1_700_000_000_000),
         threaded: false,
         index: None,
@@ -115,7 +115,7 @@ fn put_read_range_and_again_after_a_restart() {
         assert!(matches!(store.read(key_of(1), 0..1 << 40, VerifyBy::Store), Err(StoreError::Range)));
         assert!(matches!(store.read(key_of(0), 0..0, VerifyBy::Store), Err(StoreError::NotFound)));
         let held = store.shards_of(&long.0.id());
-        assert_eq!((held.len(), held[0].touched, held[0].scheme), (1, 3, long.0.scheme));
+        assert_eq!((held.len(), held[0].protected_through_live_set, held[0].scheme), (1, 3, long.0.scheme));
         assert_eq!(store.usage().shards, 2);
         let mut stripes = vec![long.0.id(), short.0.id()];
         stripes.sort();
@@ -234,7 +234,7 @@ fn a_failed_sync_abandons_its_segment_and_fails_its_callers() {
     disk.set_faults(Faults::default());
     assert!(put(&store, &second, 0).unwrap());
     assert_eq!(store.with_table(|table| table.segments().len()), before + 1);
-    assert_eq!(store.failures(), 1);
+    assert_eq!(store.write_failures(), 1);
     drop(store);
     let store = open(&disk);
     for key in [key(&first, 0), key(&second, 0)] {
@@ -256,7 +256,7 @@ fn a_state_change_after_a_failed_write_always_wins() {
         disk.set_faults(Faults::default());
         assert!(!put(&store, &stripe, 0).unwrap());
         assert!(!put(&store, &stripe, 0).unwrap());
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         let store = open(&disk);
         assert_eq!(store.shards_of(&stripe.0.id())[0].state, ShardState::Live, "seed {seed}");
@@ -281,7 +281,7 @@ fn a_failed_copy_does_not_outlive_the_shards_deletion() {
         assert!(store.revive(key(&stripe, 0)).is_err());
         disk.set_faults(Faults::default());
         assert!(store.delete(key(&stripe, 0), 5).unwrap());
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         assert_eq!(open(&disk).shards_of(&stripe.0.id()), [], "seed {seed}");
     }
@@ -301,7 +301,7 @@ fn trashed_shards_count_as_live_after_a_gap() {
     store.revive(key(&first, 0)).unwrap();
     let word = store.with_table(|table| table.entry(&key(&first, 0)).unwrap().state_record.unwrap());
     store.set_complete(key(&last, 0)).unwrap();
-    disk.crash();
+    disk.power_cycle();
     drop(store);
     disk.open(&segment_name(word.segment)).unwrap().write_at(word.offset, &[&[0xa5; BLOCK]]).unwrap();
     let store = open(&disk);
@@ -337,7 +337,7 @@ fn a_failed_write_does_not_resurrect_a_shard() {
         put(&store, &fill, 0).unwrap();
         while store.compact().unwrap().is_some() {}
         assert!(disk.has(&segment_name(1)));
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         let store = SegmentStore::open(Arc::new(disk.clone()), options(32 << 10)).unwrap();
         assert_eq!(store.shards_of(&goes.0.id()), [], "seed {seed}");
@@ -514,7 +514,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
             disk.set_faults(Faults { write: 0.1, sync: 0.1, ..Faults::default() });
         }
         if seed % 3 < 2 {
-            disk.crash_at(disk.syncs() + 5 + seed);
+            disk.cut_power_at_sync(disk.syncs() + 5 + seed);
         }
         // Each shard is deleted, held, or unknown after a failed call.
         let known: Vec<Vec<(ShardKey, Option<bool>)>> = std::thread::scope(|scope| {
@@ -535,7 +535,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
             workers.into_iter().map(|worker| worker.join().unwrap()).collect()
         });
         disk.set_faults(Faults::default());
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         let store = SegmentStore::open(Arc::new(disk), options).unwrap();
         for (key, is) in known.into_iter().flatten() {
@@ -615,13 +615,15 @@ fn an_old_trash_record_keeps_its_expiry() {
     };
     store.log.append(PendingRecord::new(&*store.disk, header, &[], &[], &[])).unwrap();
     drop(store);
-    for trash_ms in [300, 500, 900] {
+    for trash_retention_ms in [300, 500, 900] {
         let disk = disk.copy();
-        let store = SegmentStore::open(Arc::new(disk), StoreOptions { trash_ms, ..options(1 << 20) }).unwrap();
-        // Ask as upkeep does: was it trashed at least `trash_ms` ago?
-        let over = |now_ms: u64| now_ms.checked_sub(trash_ms).is_some_and(|since| store.delete(key, since).unwrap());
-        assert!(!over(699), "{trash_ms}");
-        assert!(over(700.max(trash_ms)), "{trash_ms}");
+        let store =
+            SegmentStore::open(Arc::new(disk), StoreOptions { trash_retention_ms, ..options(1 << 20) }).unwrap();
+        // Ask as upkeep does: was it trashed at least `trash_retention_ms` ago?
+        let over =
+            |now_ms: u64| now_ms.checked_sub(trash_retention_ms).is_some_and(|since| store.delete(key, since).unwrap());
+        assert!(!over(699), "{trash_retention_ms}");
+        assert!(over(700.max(trash_retention_ms)), "{trash_retention_ms}");
     }
 }
 
@@ -691,9 +693,9 @@ fn unknown_version_stays(version: u8, advice: &str) {
     let bytes = file.read_at(0..file.len().unwrap()).unwrap();
     let contents = recovery::read_segment(&*file, StoreId([7; 16]), 1).unwrap();
     for at in contents.records.iter().map(|header| header.offset as usize) {
-        let mut header = bytes[at..at + RECORD_LEN].to_vec();
+        let mut header = bytes[at..at + RECORD_HEADER_LEN].to_vec();
         header[8] = version;
-        let (checked, checksum) = header.split_at_mut(RECORD_LEN - 32);
+        let (checked, checksum) = header.split_at_mut(RECORD_HEADER_LEN - 32);
         checksum.copy_from_slice(blake3::hash(checked).as_bytes());
         file.write_at(at as u64, &[&header]).unwrap();
     }
@@ -718,7 +720,7 @@ fn bad_blocks_affect_only_their_own_records() {
         let disk = double(1);
         let stripe = stripe(1, 1_000);
         put(&open(&disk), &stripe, 0).unwrap();
-        disk.spoil(name, 10);
+        disk.make_unreadable(name, 10);
         open(&disk).verify(key(&stripe, 0)).unwrap();
     }
 }
@@ -735,12 +737,12 @@ fn a_loss_gives_the_store_another_lineage_and_a_torn_end_does_not() {
     let first = at(0);
     let last = at(2);
     // Without a footer.
-    disk.crash();
+    disk.power_cycle();
     drop(store);
     let starts = || [(); 2].map(|()| open(&disk).lineage());
-    assert!(disk.damage(&segment_name(1), last + 20));
+    assert!(disk.corrupt_byte(&segment_name(1), last + 20));
     assert_eq!(starts(), [before.clone(), before.clone()]);
-    assert!(disk.damage(&segment_name(1), first + 20));
+    assert!(disk.corrupt_byte(&segment_name(1), first + 20));
     let [lost, again] = starts();
     assert!(lost == again && lost != before);
 }

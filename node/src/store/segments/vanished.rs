@@ -50,14 +50,14 @@ impl FolderWatch {
         !may_skip
     }
 
-    /// Like `SegmentStore::vanished`, but usually skips the listing if the folders are unchanged and the last listing
-    /// found nothing.
+    /// Like `SegmentStore::detect_vanished`, but usually skips the listing if the folders are unchanged and the last
+    /// listing found nothing.
     pub(crate) fn detect_vanished_if_due(&mut self, store: &SegmentStore) -> io::Result<Vec<u64>> {
         let segment_count = lock(&store.table).segments().len();
         if !self.is_due(segment_count, store.disk.folder_mtimes()) {
             return Ok(Vec::new());
         }
-        let vanished = store.vanished();
+        let vanished = store.detect_vanished();
         if !vanished.as_ref().is_ok_and(Vec::is_empty) {
             self.mtimes = None;
         }
@@ -69,18 +69,18 @@ impl FolderWatch {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Salvaged {
     /// Bytes that were copied out of it.
-    pub(crate) copied: u64,
+    pub(crate) copied_bytes: u64,
     /// The number of shards that were lost with it.
-    pub(crate) lost: u64,
+    pub(crate) lost_shards: u64,
     /// The heads, member records and live sets that were lost with it. The caller has them in memory, and stores them
     /// again.
-    pub(crate) facts: BTreeSet<(RecordKind, [u8; 32])>,
+    pub(crate) lost_metadata: BTreeSet<(RecordKind, [u8; 32])>,
 }
 
 impl SegmentStore {
     /// Returns the segments that are in the table but no longer in the folder, and stops writing to such a segment. If
     /// the folder itself is gone, marks their shards as unreadable instead, and returns none.
-    pub fn vanished(&self) -> io::Result<Vec<u64>> {
+    pub fn detect_vanished(&self) -> io::Result<Vec<u64>> {
         // Lock out compaction, which unlinks a segment before the table forgets it. New segments cause no such race,
         // since they are created before the table lists them.
         let _compaction_lock = lock(&self.compaction);
@@ -167,7 +167,7 @@ impl Salvager<'_> {
         }
         let rewritable_keys = self.forget_lost_records();
         self.copy_all(rewritable_keys);
-        if self.result.lost > 0 {
+        if self.result.lost_shards > 0 {
             store.renew_lineage(store.lost_count());
         }
         if self.live_keys().is_empty() {
@@ -197,12 +197,12 @@ impl Salvager<'_> {
             let location = lock(&store.table).entry(&shard).map(|entry| entry.location);
             lock(&store.table).forget_damaged_in(&shard, segment);
             if record_key.kind.is_fact() {
-                self.result.facts.insert((record_key.kind, record_key.id));
+                self.result.lost_metadata.insert((record_key.kind, record_key.id));
             } else if let Some(location) = location.filter(|location| location.segment == segment) {
                 let _key_lock = store.locks.lock(record_key);
                 lock(&store.table).forget(shard, location);
                 store.losses.add(shard);
-                self.result.lost += 1;
+                self.result.lost_shards += 1;
             } else {
                 rewritable_keys.push_back(record_key);
             }
@@ -219,7 +219,7 @@ impl Salvager<'_> {
             let batch_len = batch.len();
             // `copy_some` removes from `batch` the keys that it has handled.
             match copier.copy_some(&mut batch) {
-                Ok(bytes) => self.result.copied += bytes,
+                Ok(bytes) => self.result.copied_bytes += bytes,
                 Err(CompactError::Append(_)) => return false,
                 // One bad record has failed the whole batch, so continue one by one.
                 Err(_) if batch_size > 1 => {

@@ -25,7 +25,7 @@ pub(super) fn load_replicas(store: &SegmentStore, view: &View) -> io::Result<BTr
     for vault in store.fact_keys(RecordKind::Head).into_iter().map(VaultId).filter(|key| key.0 != me.0) {
         replicas.insert(vault, load_replica(store, vault, me)?);
     }
-    let has_lost_records = !store.recovery_report().lacking.is_empty();
+    let has_lost_records = !store.recovery_report().incomplete_segments.is_empty();
     if has_lost_records {
         // A vault's only record may be among the lost ones.
         for vault in view.table.vaults().map(|cert| cert.vault()) {
@@ -67,8 +67,9 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let Some(location) = fact.map(|fact| fact.location) else { return true };
     // `lacking` lists the segments that have lost records, in order. `gaps` has the positions of damage within
     // segments.
-    let has_loss_in_later_segment = report.lacking.last().is_some_and(|segment| *segment > location.segment);
-    let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.lacking.contains(&gap.segment));
+    let has_loss_in_later_segment =
+        report.incomplete_segments.last().is_some_and(|segment| *segment > location.segment);
+    let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.incomplete_segments.contains(&gap.segment));
     has_loss_in_later_segment
         || gaps_with_loss.any(|gap| (gap.segment, gap.offset) > (location.segment, location.offset))
 }

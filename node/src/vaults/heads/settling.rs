@@ -160,7 +160,8 @@ impl HeadReplicas {
         // because its shards still count as redundancy, and are useless without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
         // So does a former replica that was pushed off the list by nodes that are too new to be trusted (vetted).
-        let is_displaced = || has_heads && view.has_vetted_nodes() && list.members().any(|node| !view.is_vetted(&node));
+        let is_displaced =
+            || has_heads && view.can_avoid_new_nodes() && list.members().any(|node| !view.is_vetted(&node));
         // A replica that is stalled, waiting for a node that is down, pauses between its attempts.
         let may_settle = !is_settled && (round == Round::Refresh || !self.stalls.lock().is_pausing(view, &vault));
         if may_settle || (is_refresh_due && (list.contains(&view.me) || is_leaving || is_displaced())) {
@@ -282,7 +283,8 @@ impl VaultExchange<'_> {
 
     /// Returns whether these answers suffice to settle, if `unanswered_count` nodes that are up have not answered.
     fn would_settle(&self, answers: &BTreeMap<NodeId, ReplicaAnswer>, unanswered_count: usize) -> bool {
-        let progress = self.before.settling(self.view.me, answers, |node| self.view.is_gone(node), unanswered_count);
+        let progress =
+            self.before.settle_progress(self.view.me, answers, |node| self.view.is_gone(node), unanswered_count);
         !matches!(progress, SettleProgress::Missing { .. })
     }
 
@@ -295,7 +297,7 @@ impl VaultExchange<'_> {
             // The replica has changed meanwhile, and needs answers from more nodes.
             return;
         }
-        let is_behind = match replica.settling(view.me, answers, |node| view.is_gone(node), unanswered_count) {
+        let is_behind = match replica.settle_progress(view.me, answers, |node| view.is_gone(node), unanswered_count) {
             SettleProgress::Done => false,
             SettleProgress::Behind => {
                 tracing::warn!(%vault, "too many of its replicas were lost at once: acknowledged heads may be missing");
@@ -320,7 +322,7 @@ impl VaultExchange<'_> {
     /// are.
     async fn fetch_history(&self, nodes: impl Iterator<Item = NodeId>) {
         let Self { replicas, endpoint, view, vault, .. } = *self;
-        let skips_new_nodes = view.has_vetted_nodes();
+        let skips_new_nodes = view.can_avoid_new_nodes();
         let sources = nodes.filter(|node| !skips_new_nodes || view.is_vetted(node));
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), history: true, ..Default::default() };

@@ -89,7 +89,7 @@ async fn a_node_whose_disk_has_lost_heads_says_that_it_has_forgotten() {
         // After a clean shutdown the footer lists every record. After a crash only readable ones are known.
         let disk = if is_read_first { disk } else { disk.copy() };
         drop((heads, membership, store));
-        let spoil = || assert!(disk.damage(&segment_name(place.segment), place.offset + 250));
+        let spoil = || assert!(disk.corrupt_byte(&segment_name(place.segment), place.offset + 250));
         if !is_read_first {
             spoil();
         }

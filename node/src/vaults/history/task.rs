@@ -30,7 +30,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         for (vault, timeline) in vaults.heads.history.timelines.lock().iter_mut() {
             let has_changed = timeline.expire(
                 vaults.ctx.running_ms(),
-                vaults.live_sets.delay_elapsed(vault),
+                vaults.live_sets.newest_past_grace_period(vault),
                 vaults.ctx.config.trash_time,
             );
             unsaved.extend(has_changed.then_some(*vault));

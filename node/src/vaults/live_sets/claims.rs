@@ -39,12 +39,12 @@ impl QuorumAnswer {
 
     /// Returns whether a number is too far ahead of the quorum's.
     pub(crate) fn refuses(&self, number: u64) -> bool {
-        self.newest.is_some_and(|newest| is_ahead(number, newest))
+        self.newest.is_some_and(|newest| is_far_ahead(number, newest))
     }
 }
 
 /// Returns whether a claimed `number` is implausibly far beyond the `newest` known live set.
-pub(crate) fn is_ahead(number: u64, newest: u64) -> bool {
+pub(crate) fn is_far_ahead(number: u64, newest: u64) -> bool {
     number > newest.saturating_add(MAX_LEAD)
 }
 

@@ -34,7 +34,7 @@ const MAX_DATES: usize = 512;
 #[derive(Debug, Clone)]
 pub(crate) struct FollowedLiveSet {
     /// The stripe that contains the live set.
-    pub(crate) list: StripeId,
+    pub(crate) stripe: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
     /// All local shards that it makes garbage are in the trash.
     pub(crate) is_applied: bool,
@@ -44,7 +44,7 @@ pub(crate) struct FollowedLiveSet {
     grace_ended_through: u64,
     /// The same number on most other nodes. Repair leaves alone what is garbage there, since those nodes would refuse
     /// its shards.
-    pub(crate) delay_elapsed_elsewhere: u64,
+    pub(crate) grace_ended_elsewhere_through: u64,
     /// The live sets that are still in their grace period, oldest first.
     grace_periods: Vec<GracePeriod>,
     /// Set until the raised `last_needed` numbers are on disk.
@@ -77,7 +77,7 @@ pub(crate) enum Liveness {
 
 impl FollowedLiveSet {
     /// Begins to follow a live set, in place of the `previous` one. `stripe` contains the live set.
-    pub(crate) fn after(previous: Option<&Self>, stripe: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
+    pub(crate) fn follow(previous: Option<&Self>, stripe: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
         let number = live_set.number();
         // A different live set with the same number must wait for a whole grace period of its own, so `last_needed` is
         // at least the number of the previous one.
@@ -88,12 +88,12 @@ impl FollowedLiveSet {
         grace_periods.truncate(MAX_DATES - 1);
         grace_periods.push(GracePeriod { live_set: number, since: now });
         Self {
-            list: stripe,
+            stripe,
             live_set: Arc::new(live_set),
             is_applied: false,
             bytes_in_grace_period: 0,
-            grace_ended_through: previous.map_or(0, Self::delay_elapsed),
-            delay_elapsed_elsewhere: previous.map_or(0, |previous| previous.delay_elapsed_elsewhere),
+            grace_ended_through: previous.map_or(0, Self::newest_past_grace_period),
+            grace_ended_elsewhere_through: previous.map_or(0, |previous| previous.grace_ended_elsewhere_through),
             grace_periods,
             pending_raise: Some(PendingRaise { applied, last_needed }),
         }
@@ -109,7 +109,7 @@ impl FollowedLiveSet {
 
     /// Returns the number of the newest live set whose grace period is over. Without a grace period, that is the
     /// followed one.
-    pub(crate) fn delay_elapsed(&self) -> u64 {
+    pub(crate) fn newest_past_grace_period(&self) -> u64 {
         self.grace_ended_through.min(self.live_set.number())
     }
 
@@ -147,7 +147,7 @@ impl FollowedLiveSet {
 
     /// Returns a value that changes whenever the liveness of some stripe may change.
     pub(crate) fn version(&self) -> (StripeId, u64) {
-        (self.list, self.grace_ended_through)
+        (self.stripe, self.grace_ended_through)
     }
 
     /// Records that the live set is applied to all local stripes.
@@ -182,7 +182,7 @@ impl FollowedLiveSet {
             return None;
         }
         let mut encoder = Encoder::new();
-        encoder.raw(self.list.as_bytes());
+        encoder.raw(self.stripe.as_bytes());
         if self.is_in_grace_period() {
             encoder.raw(TAG_WITH_DATES).u64(self.grace_ended_through).varint(self.grace_periods.len() as u64);
             for period in &self.grace_periods {
@@ -221,12 +221,12 @@ impl FollowedLiveSet {
         }
         // The bytes in their grace period are not stored, so the live set is applied again to count them.
         Ok(Self {
-            list: stripe,
+            stripe,
             live_set,
             is_applied: grace_ended_through == NO_GRACE_PERIOD,
             bytes_in_grace_period: 0,
             grace_ended_through,
-            delay_elapsed_elsewhere: 0,
+            grace_ended_elsewhere_through: 0,
             grace_periods,
             pending_raise: None,
         })
@@ -275,9 +275,9 @@ mod tests {
             let list = StripeId([self.live_sets.len() as u8; ID_LEN]);
             let (number, lists) = self.newest();
             let now = DualTimestamp { wall_ms: None, running_ms: self.now };
-            if number > 0 && self.followed.as_ref().is_none_or(|followed| followed.list != list) {
+            if number > 0 && self.followed.as_ref().is_none_or(|followed| followed.stripe != list) {
                 let live_set = LiveSet::new(number, lists.then_some(&STRIPE));
-                self.followed = Some(FollowedLiveSet::after(self.followed.as_ref(), list, live_set, now));
+                self.followed = Some(FollowedLiveSet::follow(self.followed.as_ref(), list, live_set, now));
             }
             self.followed.iter_mut().for_each(|it| _ = it.advance_grace_period(Duration::from_millis(DELAY), 0, now));
         }
@@ -337,7 +337,7 @@ mod tests {
         let mut followed = FollowedLiveSet::decode(&record).unwrap();
         let delay_elapsed = [100, 109, 110].map(|running_ms| {
             followed.advance_grace_period(Duration::from_millis(10), 0, DualTimestamp { wall_ms: None, running_ms });
-            followed.delay_elapsed()
+            followed.newest_past_grace_period()
         });
         assert_eq!(delay_elapsed, [2, 2, 5]);
     }

@@ -33,7 +33,7 @@ use crate::membership::View;
 use crate::metrics::label::Loop;
 use crate::store::{ShardKey, StoreError, VerifyBy};
 use crate::vaults::live_sets::agreed_on;
-use crate::vaults::live_sets::claims::{QuorumAnswer, is_ahead};
+use crate::vaults::live_sets::claims::{QuorumAnswer, is_far_ahead};
 use crate::vaults::{Vaults, head_reads};
 
 /// The delay after a start before checking for missed live sets.
@@ -157,7 +157,7 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut trashed_count = 0;
     let mut bytes_in_grace_period = BTreeMap::new();
     loop {
-        let is_disk_idle = vaults.throttle.seek_pause(1).is_zero();
+        let is_disk_idle = vaults.throttle.idle_time_after_seeks(1).is_zero();
         let stripes = vaults.store.stripes(after, if is_disk_idle { BATCH_SIZE } else { BUSY_BATCH_SIZE });
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
@@ -169,7 +169,7 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
         vaults.throttle.yield_disk(batch.headers_read + 2 * batch.trashed).await;
         vaults.ctx.metrics.swept_shards.inc_by(batch.trashed);
         trashed_count += batch.trashed;
-        for (vault, bytes) in batch.waiting {
+        for (vault, bytes) in batch.bytes_in_grace_period {
             *bytes_in_grace_period.entry(vault).or_default() += bytes;
         }
     }
@@ -224,7 +224,7 @@ fn follow_if_valid(
         && !view.table.vault_states().is_revoked(device);
     match LiveSet::decode(data) {
         Ok(live_set) if is_authorized && live_set.number() == number => {
-            vaults.live_sets.follow(vault, agreed.stripe, live_set, vaults.stamp())
+            vaults.live_sets.follow(vault, agreed.stripe, live_set, vaults.timestamp())
         }
         Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
         Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
@@ -236,15 +236,15 @@ fn follow_if_valid(
 async fn advance_grace_period(vaults: &Arc<Vaults>, vault: VaultId, ended_elsewhere: u64) {
     let table = vaults.membership.view().table.clone();
     let policy = table.vault_states().vault_policy(&vault);
-    let grace_period = policy.map_or(Duration::ZERO, |policy| policy.delay);
+    let grace_period = policy.map_or(Duration::ZERO, |policy| policy.grace_period);
     let mut waived_through = policy.map_or(0, |policy| policy.exempt_up_to);
     // A leaving node cannot hand over the stripes that the others have deleted, so it adopts their progress.
-    if vaults.record.is_leaving() {
+    if vaults.own_record.is_leaving() {
         waived_through = waived_through.max(ended_elsewhere);
     }
-    let now = vaults.stamp();
-    let must_save = vaults.live_sets.with(&vault, |followed| {
-        followed.delay_elapsed_elsewhere = ended_elsewhere;
+    let now = vaults.timestamp();
+    let must_save = vaults.live_sets.with_followed(&vault, |followed| {
+        followed.grace_ended_elsewhere_through = ended_elsewhere;
         followed.advance_grace_period(grace_period, waived_through, now)
     });
     if must_save && let Ok(Err(error)) = vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await {
@@ -338,7 +338,7 @@ async fn fetch_any_shard(
 }
 
 /// Answers a `FollowLiveSet` call: accepts a device's hint of a new live set, and returns this node's progress.
-pub(crate) async fn follow_live_set(
+pub(crate) async fn answer_hint(
     vaults: &Arc<Vaults>,
     vault: VaultId,
     number: u64,
@@ -352,11 +352,11 @@ pub(crate) async fn follow_live_set(
         .table
         .vault_states()
         .vault_policy(&vault)
-        .map(|vault_policy| vault_policy.delay)
+        .map(|vault_policy| vault_policy.grace_period)
         .unwrap_or_default();
-    let now = vaults.stamp();
+    let now = vaults.timestamp();
     Ok(wire::FollowLiveSetReply {
-        waits_s: vaults.live_sets.with(&vault, |followed| followed.grace_period_left(delay, now)).as_secs(),
+        waits_s: vaults.live_sets.with_followed(&vault, |followed| followed.grace_period_left(delay, now)).as_secs(),
         ..progress
     })
 }
@@ -368,7 +368,7 @@ pub(crate) async fn check_claimed_live_set(
     vault: VaultId,
     number: u64,
 ) -> Result<(), wire::Error> {
-    if !is_ahead(number, vaults.live_sets.number(&vault)) {
+    if !is_far_ahead(number, vaults.live_sets.number(&vault)) {
         return Ok(());
     }
     // If the cache is full, the claim is accepted unchecked.

@@ -45,7 +45,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let live_sets = LiveSets::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
     live_sets.follow(vaults[0], StripeId([7; 32]), LiveSet::new(1, &stripes[0][3..]), DualTimestamp::default());
-    live_sets.with(&vaults[0], |followed| {
+    live_sets.with_followed(&vaults[0], |followed| {
         followed.advance_grace_period(std::time::Duration::ZERO, 0, DualTimestamp::default())
     });
     // The other live set was applied long ago, and its vault has many newer stripes.
@@ -60,7 +60,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     assert!((3..=6).contains(&reads), "{reads} reads for 3 of {} stripes", 2 * STRIPES);
     let trashed = store.trashed_by(5, None, usize::MAX);
     assert!(trashed.iter().map(|key| key.stripe).eq(stripes[0][..3].iter().copied().collect::<BTreeSet<_>>()));
-    assert!(trashed.iter().all(|key| live_sets.has_condemned(&key.stripe)));
+    assert!(trashed.iter().all(|key| live_sets.was_trashed_as_garbage(&key.stripe)));
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub(crate) struct UsageSample {
 struct Growth {
     bytes: u64,
     daily: i64,
-    /// The days that `daily` is the mean of.
+    /// The days that `daily_growth` is the mean of.
     days: u64,
 }
 
@@ -55,7 +55,7 @@ impl UsageHistory {
     }
 
     /// Raises each member's contribution in `earned` to its floor.
-    pub(crate) fn raise(&self, earned: &mut BTreeMap<u64, u64>) {
+    pub(crate) fn raise_to_floors(&self, earned: &mut BTreeMap<u64, u64>) {
         for (member, floor) in &self.floors {
             let bytes = earned.entry(*member).or_default();
             *bytes = (*floor).max(*bytes);
@@ -63,13 +63,13 @@ impl UsageHistory {
     }
 
     /// Returns a vault's mean growth in bytes per day.
-    pub(crate) fn daily(&self, vault: u64) -> i64 {
+    pub(crate) fn daily_growth(&self, vault: u64) -> i64 {
         self.taken.get(&vault).map_or(0, |growth| growth.daily)
     }
 
     /// Returns the history after one more sample. A vault's size at its first sample is its first backup, and not
     /// growth.
-    pub(crate) fn next(&self, UsageSample { taken, mut earned }: UsageSample, at_ms: u64) -> Self {
+    pub(crate) fn after_sample(&self, UsageSample { taken, mut earned }: UsageSample, at_ms: u64) -> Self {
         let elapsed_days = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
         // The daily growth is a moving average, in which this sample is weighted by the days that it covers.
         let grown = |(vault, bytes): (u64, u64)| {
@@ -86,7 +86,7 @@ impl UsageHistory {
                 },
             )
         };
-        self.raise(&mut earned);
+        self.raise_to_floors(&mut earned);
         let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(MAX_FALL_DIVISOR)));
         Self { at_ms, taken: taken.into_iter().map(grown).collect(), floors: floors.filter(|it| it.1 > 0).collect() }
     }
@@ -140,11 +140,11 @@ mod tests {
             let taken = [(7, 1_000_000 + 500 * day)].into();
             let earned = (day == 1).then_some((9, 1_000_000));
             let sample = UsageSample { taken, earned: earned.into_iter().collect() };
-            UsageHistory::read(folder.path()).unwrap().next(sample, day * DAY_MS).write(folder.path()).unwrap();
+            UsageHistory::read(folder.path()).unwrap().after_sample(sample, day * DAY_MS).write(folder.path()).unwrap();
         }
         let history = UsageHistory::read(folder.path()).unwrap();
         let mut earned = BTreeMap::new();
-        history.raise(&mut earned);
-        assert_eq!((earned[&9] / 10_000, history.daily(7)), (49, 500));
+        history.raise_to_floors(&mut earned);
+        assert_eq!((earned[&9] / 10_000, history.daily_growth(7)), (49, 500));
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::membership::View;
 use crate::vaults::Vaults;
-use crate::vaults::shares::{PAUSE, ShareBalance};
+use crate::vaults::shares::{ROUND_INTERVAL, ShareBalance};
 
 /// The time that a node has to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,10 +28,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let rounds = async {
         loop {
-            vaults.shares.wanted.notified().await;
+            vaults.shares.round_requested.notified().await;
             let balances = compute_balances(&vaults, &vaults.membership.view()).await;
             *vaults.shares.balances.lock() = balances;
-            sleep(PAUSE).await;
+            sleep(ROUND_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -52,15 +52,23 @@ pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId
 
 /// Returns the balance of each vault whose member has a limited allowance.
 async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, ShareBalance> {
-    let at = Instant::now();
+    let measured_at = Instant::now();
     let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
     let reports = collect_reports(vaults, view).await;
     let reports = reports.iter().map(|(node, report)| (*node, report));
     let mut balances = BTreeMap::new();
-    for account in Shares::of(&view.table, &view.layout().disks(), reports).accounts() {
-        let Some(allowed) = account.allowed_bytes else { continue };
+    for account in Shares::of(&view.table, &view.capacity_model().disks(), reports).accounts() {
+        let Some(member_limit) = account.allowed_bytes else { continue };
         for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
-            balances.insert(*vault, ShareBalance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });
+            balances.insert(
+                *vault,
+                ShareBalance {
+                    local_bytes: *here,
+                    member_used: account.stored_bytes.max(*here),
+                    member_limit,
+                    measured_at,
+                },
+            );
         }
     }
     balances

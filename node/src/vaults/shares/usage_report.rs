@@ -27,8 +27,8 @@ impl Vaults {
         let history = self.shares.history.lock();
         // The history lets a contribution fall only slowly. `raised` is the part that remains only for that reason.
         let mut smoothed = measured.clone();
-        history.raise(&mut smoothed);
-        let usage = usage.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
+        history.raise_to_floors(&mut smoothed);
+        let usage = usage.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily_growth(vault) });
         let contributions = smoothed.into_iter().map(|(member, bytes)| Earned {
             member,
             bytes,
@@ -47,7 +47,7 @@ impl Vaults {
         if before.is_due(now_ms)
             && let Some(sample) = self.sample(&self.membership.view())
         {
-            let next = before.next(sample, now_ms);
+            let next = before.after_sample(sample, now_ms);
             next.write(&self.ctx.identity.folder)?;
             *self.shares.history.lock() = next;
         }
@@ -56,15 +56,15 @@ impl Vaults {
 
     /// Measures the current usage and contributions. Returns `None` while shares are off.
     fn sample(&self, view: &View) -> Option<UsageSample> {
-        if !view.table.admin_records().has_shares() {
+        if !view.table.admin_records().are_shares_enforced() {
             return None;
         }
-        let disks = view.layout().disks();
+        let disks = view.capacity_model().disks();
         // This node has one shard of each of its stripes. A peer should hold some of those stripes in proportion to its
         // size.
         let stripes_per_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
-        let own_uptime = self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0);
-        let mean_uptime = self.scores.usual_uptime(own_uptime);
+        let own_uptime = self.own_record.uptime_percent().map(|percent| f64::from(percent) / 100.0);
+        let mean_uptime = self.scores.mean_uptime(own_uptime);
         let mut contributions: BTreeMap<u64, u64> = BTreeMap::new();
         for record in view.table.members() {
             let usable = disks.usable(&record.node());

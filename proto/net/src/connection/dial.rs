@@ -68,7 +68,7 @@ pub(crate) async fn connect(
             result_receiver
         }
         PoolDecision::Dial(result_receiver) => {
-            start(context, peer.clone());
+            start_in_background(context, peer.clone());
             result_receiver
         }
     };
@@ -100,7 +100,7 @@ fn dial_interrupted() -> CallError {
 }
 
 /// Dials in the background and reports the result to the pool.
-pub(crate) fn start(context: &Arc<EndpointContext>, peer: Peer) {
+pub(crate) fn start_in_background(context: &Arc<EndpointContext>, peer: Peer) {
     let hints = context.route_hints(peer.key);
     spawn_dial(context.clone(), peer, hints);
 }
@@ -119,7 +119,7 @@ fn preconnect_rendezvous_node(context: &Arc<EndpointContext>, peer: &Peer) {
 fn spawn_dial(context: Arc<EndpointContext>, peer: Peer, hints: RouteHints) {
     if hints.is_behind_nat && hints.is_up {
         // Such a dial takes longer, which the pool must not take for a sign that the peer is offline.
-        context.pool().expect_rendezvous(peer.key);
+        context.pool().mark_dial_needs_rendezvous(peer.key);
     }
     tokio::spawn(async move {
         let mut reporter = DialReporter { context: &context, peer: &peer, result: None };

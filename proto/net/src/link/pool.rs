@@ -134,7 +134,7 @@ impl Pool {
     }
 
     /// Records that the dial to `key` needs a rendezvous node and will take longer.
-    pub(crate) fn expect_rendezvous(&mut self, key: PublicKey) {
+    pub(crate) fn mark_dial_needs_rendezvous(&mut self, key: PublicKey) {
         if let Some(dial) = self.peers.get_mut(&key).and_then(|entry| entry.dial.as_mut()) {
             dial.needs_rendezvous = true;
         }

@@ -228,7 +228,7 @@ async fn serve(
             if matches!(link.caller.role, PeerRole::Device(_)) && !link.caller.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
-            let taken = context.response_budget.take(&link.answer_shares, bytes).await;
+            let taken = context.response_budget.take(&link.response_shares, bytes).await;
             Some(taken.ok_or_else(|| overloaded("bytes of answers"))?)
         }
     };

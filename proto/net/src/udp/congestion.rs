@@ -145,7 +145,7 @@ impl Controller for CompoundController {
         if let Some(newest) = ack.newest_sent_at {
             ack.return_delay = self.shared.stamps.lock().on_ack(now);
             let was_slow_start = self.delay_window.in_slow_start();
-            let busy_connections = self.uplink_handle.count(now, !app_limited);
+            let busy_connections = self.uplink_handle.record_and_count_busy(now, !app_limited);
             let load = ConnectionLoad {
                 is_idle: app_limited || self.is_paused,
                 competing_window: self.competing_window(),

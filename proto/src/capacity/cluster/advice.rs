@@ -16,10 +16,10 @@ impl CapacityModel {
     pub fn safer_scheme(&self) -> Option<Scheme> {
         let current = self.scheme();
         let planner = self.without_unvetted_nodes().planner();
-        let changes_automatically = self.is_recorded && !self.is_chosen();
+        let changes_automatically = self.is_decided_by_votes && !self.is_manually_chosen();
 
         let mut candidates = if current.m() < 2 { self.better_schemes() } else { Vec::new() };
-        let recommended = planner.goal();
+        let recommended = planner.recommended_scheme();
         if changes_automatically && planner.capped_availability(recommended) > planner.capped_availability(current) {
             candidates.push(recommended);
         }
@@ -30,7 +30,7 @@ impl CapacityModel {
 
     /// Whether the nodes could tolerate two failures, but will stay with a weaker scheme that nobody has chosen.
     #[must_use]
-    pub fn misses_goal(&self) -> bool {
+    pub fn could_tolerate_two_failures(&self) -> bool {
         self.scheme().m() < 2 && self.has_better_scheme() && self.is_scheme_stable()
     }
 
@@ -45,7 +45,7 @@ impl CapacityModel {
     /// limit or usage. It never gives up tolerating two failures.
     #[must_use]
     pub fn scheme_with_more_capacity(&self, vault: &VaultId) -> Option<Scheme> {
-        if !self.is_recorded {
+        if !self.is_decided_by_votes {
             return None;
         }
         let member_index = self.members.iter().position(|member| member.account.vaults.contains(vault))?;
@@ -57,14 +57,14 @@ impl CapacityModel {
             self.limits().long_term(new.into())[member_index] >= wanted_bytes * overhead_growth
         };
         let min_parity = self.scheme().m().min(2);
-        let mut safest_first = self.choices().into_iter().rev();
+        let mut safest_first = self.schemes_to_offer().into_iter().rev();
         safest_first.find(|new| new.m() >= min_parity && gives_wanted_bytes(*new))
     }
 
     /// Whether doubling the disks of a vault's member would raise their share by more than a quarter. A node holds only
     /// one shard of each stripe, so a disk that is far larger than all others cannot be filled, and adds nothing.
     #[must_use]
-    pub fn gains_by_giving(&self, vault: &VaultId) -> bool {
+    pub fn would_larger_disk_raise_share(&self, vault: &VaultId) -> bool {
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
         let Some(zone) = member.and_then(|member| member.zone.as_deref()) else { return false };
         let mut enlarged_model = self.clone();
@@ -76,10 +76,10 @@ impl CapacityModel {
 
     /// Returns the schemes that are worth showing to a person, the weakest first.
     #[must_use]
-    pub fn choices(&self) -> Vec<Scheme> {
+    pub fn schemes_to_offer(&self) -> Vec<Scheme> {
         let planner = self.planner();
         let max_parity = self.scheme().m().max(planner.target_parity()) + 1;
-        let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_for(min_parity)));
+        let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_with_parity(min_parity)));
         schemes.push(self.scheme());
         schemes.extend(self.safer_scheme());
         schemes.sort_by_key(|scheme| (scheme.m(), scheme.k()));

@@ -102,7 +102,7 @@ impl Budgets<'_> {
     fn cluster_budget(&self, space: &UsableSpace) -> Budget {
         let on_fullest_node = self.model.nodes.values().map(|node| node.stored_bytes).max().unwrap_or(0);
         Budget {
-            limit: SHARE_FRACTION * space.shared_fraction * space.total() as f64,
+            limit: SHARE_FRACTION * space.fillable_fraction * space.total() as f64,
             used: self.without_third_copies(self.model.stored_bytes(), on_fullest_node),
         }
     }
@@ -127,7 +127,7 @@ impl Budgets<'_> {
     ///
     /// Repair may have added third copies already. They must not count here, because the checks add their cost.
     fn without_third_copies(&self, total_bytes: f64, on_fullest_node: u64) -> f64 {
-        let awaits_third_copy = self.model.decision.reserve == CapacityReserve::ForThree;
+        let awaits_third_copy = self.model.decision.reserve == CapacityReserve::ForThreeCopies;
         if awaits_third_copy && on_fullest_node > 0 {
             total_bytes.min(2.0 * on_fullest_node as f64)
         } else {

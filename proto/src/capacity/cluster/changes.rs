@@ -82,7 +82,7 @@ impl ModelEditor<'_> {
             }
             ClusterChange::Choose(scheme) => {
                 model.decision = (*scheme).into();
-                model.choice = Some(SchemeChoice { number: 0, scheme: *scheme, nodes: model.nodes.len() });
+                model.choice = Some(SchemeChoice { number: 0, scheme: *scheme, node_count: model.nodes.len() });
                 0.0
             }
         }
@@ -95,7 +95,7 @@ impl ModelEditor<'_> {
         // Two nodes store two copies, but sign headers for three, so that repair gives a third node the last copy.
         let gets_third_copy = model.signed_scheme() != model.scheme();
         let profile = NodeProfile { capacity, zone: zone.into(), uptime: model.planner().uptime() };
-        let is_first_node_of_member = model.ring().all(|(disk, _)| disk.profile.zone != zone);
+        let is_first_node_of_member = model.ring_nodes().all(|(disk, _)| disk.profile.zone != zone);
         model.disks.push(MemberDisk { node: id, profile, is_on_ring: true });
         model.nodes.insert(id, ModelNode { is_behind_nat: true, ..ModelNode::default() });
         model.is_founding = false;
@@ -144,7 +144,7 @@ impl ModelEditor<'_> {
         }
         // Every other node has a shard of each stripe already. So the node's shards are dropped, and usage shrinks.
         for member in &mut model.members {
-            member.account.taken_bytes -= member.account.taken_bytes / (remaining_count + 1);
+            member.account.stored_bytes -= member.account.stored_bytes / (remaining_count + 1);
             // If the node held more than any other, the excess has no other copy. The fullest node takes that over.
             let on_removed_node = member.bytes_by_node.remove(id).unwrap_or(0);
             if let Some(on_fullest_node) = member.bytes_by_node.values_mut().max() {

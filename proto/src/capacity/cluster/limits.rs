@@ -29,7 +29,7 @@ impl MemberLimits<'_> {
 
     /// Returns the limits while the members still have all that they earned before the last change.
     pub(super) fn right_after_change(&self) -> Vec<f64> {
-        self.compute(self.model.decision, |member| member.earned.unwrap_or(0.0))
+        self.compute(self.model.decision, |member| member.earned_bytes.unwrap_or(0.0))
     }
 
     /// Returns the limits under `decision`, where each member counts as having earned at least `min_earned` bytes.
@@ -43,10 +43,10 @@ impl MemberLimits<'_> {
                 && contribution.usable > 0.0
             {
                 let long_term_earned = contribution.usable * self.model.earned_fraction(zone);
-                member.earned = Some(min_earned(member).max(long_term_earned));
+                member.earned_bytes = Some(min_earned(member).max(long_term_earned));
             } else {
                 // A member whose nodes are all lost has only what they have earned so far.
-                member.earned.get_or_insert(0.0);
+                member.earned_bytes.get_or_insert(0.0);
             }
         }
         let limit_of = |(member, share): (&AccountDraft, Option<f64>)| {

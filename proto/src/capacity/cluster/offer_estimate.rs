@@ -14,13 +14,17 @@ use crate::member::{AgedNodes, MemberTable};
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct OfferEstimate {
     /// The bytes that are offered.
-    pub given: u64,
+    #[serde(rename = "given")]
+    pub offered_bytes: u64,
     /// Bytes of files that the member could keep without borrowing.
-    pub files: u64,
+    #[serde(rename = "files")]
+    pub file_bytes: u64,
     /// How many node failures the cluster would tolerate.
-    pub losses: usize,
+    #[serde(rename = "losses")]
+    pub tolerated_failures: usize,
     /// The disk that keeps a part of the offer from being used, such as `the 32 GB of "attic"`.
-    pub limit: Option<String>,
+    #[serde(rename = "limit")]
+    pub limiting_disk: Option<String>,
 }
 
 impl OfferEstimate {
@@ -30,7 +34,7 @@ impl OfferEstimate {
         let copies = 3.0;
         // A newcomer's share is the fraction `INITIAL_CREDIT` of the space that their node can fill with shards.
         let share_bytes = INITIAL_CREDIT * shard_space(offered_bytes) as f64;
-        Self { given: offered_bytes, files: (share_bytes / copies) as u64, losses: 2, limit: None }
+        Self { offered_bytes, file_bytes: (share_bytes / copies) as u64, tolerated_failures: 2, limiting_disk: None }
     }
 
     /// Estimates an offer, perhaps of 0 bytes, by the member with this `zone`. A `quota` of 0 means none.
@@ -39,7 +43,7 @@ impl OfferEstimate {
         let mut model = CapacityModel::of(table, &AgedNodes::default());
         assume_even_usage(&mut model);
         let joining_node = model.next_joining_id();
-        let smallest_disk = model.ring().map(|(disk, _)| (disk.profile.capacity, disk.node)).min();
+        let smallest_disk = model.ring_nodes().map(|(disk, _)| (disk.profile.capacity, disk.node)).min();
         if offered_bytes > 0 {
             model.apply(&[ClusterChange::Join { zone: zone.into(), capacity: offered_bytes }]);
         } else {
@@ -48,23 +52,23 @@ impl OfferEstimate {
         }
 
         let space = model.disks();
-        // `shared_fraction` leaves out the space that a very small cluster keeps free for further copies.
+        // `fillable_fraction` leaves out the space that a very small cluster keeps free for further copies.
         let shard_bytes = if quota > 0 {
-            space.shared_fraction * quota.min(space.total()) as f64
+            space.fillable_fraction * quota.min(space.total()) as f64
         } else if model.has_shares {
             model.limits().fully_earned_share(zone)
         } else {
             // Without a quota and without shares, the member may fill the cluster.
-            space.shared_fraction * space.total() as f64
+            space.fillable_fraction * space.total() as f64
         };
         // If a part of the offer cannot be used, the smallest other disk is the reason.
         let is_partly_unusable = shard_space(offered_bytes) > space.usable(&joining_node);
         let limiting_disk = if is_partly_unusable { smallest_disk } else { None };
         Self {
-            given: offered_bytes,
-            files: (shard_bytes / overhead(model.scheme())) as u64,
-            losses: model.scheme().m(),
-            limit: limiting_disk.and_then(|(size, node)| {
+            offered_bytes,
+            file_bytes: (shard_bytes / overhead(model.scheme())) as u64,
+            tolerated_failures: model.scheme().m(),
+            limiting_disk: limiting_disk.and_then(|(size, node)| {
                 Some(format!("the {} of {}", format_size(size), table.names().labels().get(&node)?))
             }),
         }
@@ -77,7 +81,7 @@ fn assume_even_usage(model: &mut CapacityModel) {
     let limits = model.limits().long_term(model.decision);
     let filled_fraction = model.stored_bytes() / limits.iter().sum::<f64>().max(1.0);
     for (member, limit) in model.members.iter_mut().zip(limits) {
-        member.account.taken_bytes = (filled_fraction * limit) as u64;
+        member.account.stored_bytes = (filled_fraction * limit) as u64;
     }
     model.has_usage = true;
 }

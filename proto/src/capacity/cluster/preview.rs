@@ -23,14 +23,18 @@ pub struct ChangePreview {
     /// figures are uncertain: usage is an estimate while a node is down or new, and one holiday distorts a young node's
     /// uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub later_scheme: Option<String>,
+    #[serde(rename = "later_scheme")]
+    pub scheme_if_conditions_improve: Option<String>,
     /// The scheme that applies instead if the stored data grows by an eighth during the weeks of vetting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fuller_scheme: Option<String>,
+    #[serde(rename = "fuller_scheme")]
+    pub scheme_if_more_data: Option<String>,
     /// How many node failures new data tolerates.
-    pub losses: usize,
+    #[serde(rename = "losses")]
+    pub tolerated_failures: usize,
     /// How many it tolerated before the change.
-    pub losses_before: usize,
+    #[serde(rename = "losses_before")]
+    pub tolerated_failures_before: usize,
     /// The capacities of the members who still back up.
     pub members: Vec<MemberCapacity>,
     /// An estimate of the bytes that the nodes send each other.
@@ -39,7 +43,8 @@ pub struct ChangePreview {
     #[serde(default)]
     pub overfills: bool,
     /// Whether the change removes the last publicly reachable node.
-    pub loses_way_in: bool,
+    #[serde(rename = "loses_way_in")]
+    pub loses_last_public_node: bool,
     /// Whether the change removes the last node that can invite.
     pub loses_inviter: bool,
 }
@@ -53,11 +58,14 @@ pub struct MemberCapacity {
     #[serde(skip)]
     pub vaults: Vec<VaultId>,
     /// The capacity before the change; `None` for a newcomer.
-    pub(crate) room_before: Option<u64>,
+    #[serde(rename = "room_before")]
+    pub(crate) capacity_before: Option<u64>,
     /// The capacity after the change, in the long run.
-    pub room: u64,
+    #[serde(rename = "room")]
+    pub capacity: u64,
     /// The capacity right after the change. A share falls only slowly.
-    pub room_at_first: u64,
+    #[serde(rename = "room_at_first")]
+    pub initial_capacity: u64,
     /// Whether the capacity falls below what the member stores.
     pub is_crowded_out: bool,
     /// Whether the member has a share, but no node that earns it.
@@ -68,7 +76,8 @@ pub struct MemberCapacity {
 /// A number of additional nodes, and the bytes that each must offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct NeededDisks {
-    pub(crate) machines: usize,
+    #[serde(rename = "machines")]
+    pub(crate) node_count: usize,
     pub(crate) bytes: u64,
 }
 
@@ -76,7 +85,7 @@ impl ChangePreview {
     /// Whether somebody's backups may stop, or the cluster loses something that it cannot do without.
     #[must_use]
     pub fn is_harmful(&self) -> bool {
-        self.loses_way_in || self.loses_inviter || self.members.iter().any(|member| member.is_crowded_out)
+        self.loses_last_public_node || self.loses_inviter || self.members.iter().any(|member| member.is_crowded_out)
     }
 }
 
@@ -89,25 +98,29 @@ impl CapacityModel {
         let later_scheme = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
         let fuller_scheme = scheme_with_more_data(self, changes);
         let stored_data_fits_on = |model: &Self| {
-            shards_fit(model.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.stored_bytes() as u64)
+            shards_fit(
+                model.ring_nodes().map(|(disk, _)| disk.shard_capacity()),
+                self.scheme().n(),
+                self.stored_bytes() as u64,
+            )
         };
         ChangePreview {
             scheme: after.scheme().to_string(),
-            later_scheme: later_scheme.map(|scheme| scheme.to_string()),
-            fuller_scheme: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
-            losses: after.scheme().m(),
-            losses_before: self.scheme().m(),
+            scheme_if_conditions_improve: later_scheme.map(|scheme| scheme.to_string()),
+            scheme_if_more_data: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
+            tolerated_failures: after.scheme().m(),
+            tolerated_failures_before: self.scheme().m(),
             members: compare_capacities(self, &after),
             moved_bytes: moved_bytes as u64,
             overfills: stored_data_fits_on(self) && !stored_data_fits_on(&after),
-            loses_way_in: self.has_reachable_node() && !after.has_reachable_node(),
+            loses_last_public_node: self.has_reachable_node() && !after.has_reachable_node(),
             loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
         }
     }
 
     /// Returns the median size of the nodes' disks, in bytes.
     #[must_use]
-    pub fn usual_capacity(&self) -> u64 {
+    pub fn median_disk_size(&self) -> u64 {
         let sizes = sorted_disk_sizes(self);
         sizes.get(sizes.len() / 2).copied().unwrap_or(0)
     }
@@ -119,13 +132,13 @@ impl CapacityModel {
         let mut sizes = sorted_disk_sizes(self);
         sizes.dedup();
         let mut offers =
-            (1..=3).flat_map(|count| sizes.iter().map(move |&bytes| NeededDisks { machines: count, bytes }));
+            (1..=3).flat_map(|count| sizes.iter().map(move |&bytes| NeededDisks { node_count: count, bytes }));
         offers.find(|offer| {
             // Each new node gets a zone of its own. The line break keeps its name apart from all real zones.
             let join = |number| ClusterChange::Join { zone: format!("\n{number}"), capacity: offer.bytes };
             let mut after = self.clone();
-            after.apply(&Vec::from_iter((0..offer.machines).map(join)));
-            self.is_recorded && after.scheme().m() > self.scheme().m()
+            after.apply(&Vec::from_iter((0..offer.node_count).map(join)));
+            self.is_decided_by_votes && after.scheme().m() > self.scheme().m()
         })
     }
 }
@@ -145,13 +158,13 @@ fn compare_capacities(before: &CapacityModel, after: &CapacityModel) -> Vec<Memb
             continue;
         }
         let limit_falls = old_limit.is_some_and(|old_limit| new_limit < old_limit);
-        let has_node = after.ring().any(|(disk, _)| Some(&disk.profile.zone) == member.zone.as_ref());
+        let has_node = after.ring_nodes().any(|(disk, _)| Some(&disk.profile.zone) == member.zone.as_ref());
         capacities.push(MemberCapacity {
             name: member.account.name.clone(),
             vaults: member.account.vaults.clone(),
-            room_before: old_limit.map(|limit| (limit / overhead(before.scheme())) as u64),
-            room: (new_limit / overhead(after.scheme())) as u64,
-            room_at_first: (initial_limits[index] / overhead(after.scheme())) as u64,
+            capacity_before: old_limit.map(|limit| (limit / overhead(before.scheme())) as u64),
+            capacity: (new_limit / overhead(after.scheme())) as u64,
+            initial_capacity: (initial_limits[index] / overhead(after.scheme())) as u64,
             is_crowded_out: limit_falls && new_limit < member.uncapped_bytes(),
             gives_nothing: member.has_share && !has_node,
         });
@@ -204,7 +217,7 @@ fn scheme_with_more_data(original: &CapacityModel, changes: &[ClusterChange]) ->
 /// Applies `scale` to every count of stored bytes in a model.
 fn scale_data(model: &mut CapacityModel, scale: fn(u64) -> u64) {
     for member in &mut model.members {
-        member.account.taken_bytes = scale(member.account.taken_bytes);
+        member.account.stored_bytes = scale(member.account.stored_bytes);
         for bytes in member.bytes_by_node.values_mut() {
             *bytes = scale(*bytes);
         }
@@ -215,7 +228,7 @@ fn scale_data(model: &mut CapacityModel, scale: fn(u64) -> u64) {
 }
 
 fn sorted_disk_sizes(model: &CapacityModel) -> Vec<u64> {
-    let mut sizes = Vec::from_iter(model.ring().map(|(disk, _)| disk.profile.capacity));
+    let mut sizes = Vec::from_iter(model.ring_nodes().map(|(disk, _)| disk.profile.capacity));
     sizes.sort_unstable();
     sizes
 }

@@ -21,8 +21,8 @@ impl MemberCapacity {
     /// Describes the new capacity against the old one, for example "300 GB instead of 450 GB".
     #[must_use]
     pub fn describe_change(&self) -> String {
-        let room = format_size(self.room);
-        match self.room_before.map(format_size) {
+        let room = format_size(self.capacity);
+        match self.capacity_before.map(format_size) {
             None => room,
             Some(before) if before == room => format!("{room}, as now"),
             Some(before) => format!("{room} instead of {before}"),
@@ -32,19 +32,19 @@ impl MemberCapacity {
 
 impl fmt::Display for ChangePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.losses {
+        match self.tolerated_failures {
             0 => write!(f, "  New data has no spare copy.")?,
             losses => {
                 let machines = pluralize(losses as u64, "machine", "machines");
-                let before = self.losses_before;
+                let before = self.tolerated_failures_before;
                 let change = if losses == before { ", as now".into() } else { format!(" instead of {before}") };
                 write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
             }
         }
-        if let Some(fuller) = &self.fuller_scheme {
+        if let Some(fuller) = &self.scheme_if_more_data {
             write!(f, "\n  If the members store somewhat more by then, the scheme is {fuller} instead.")?;
         }
-        if let Some(later) = &self.later_scheme {
+        if let Some(later) = &self.scheme_if_conditions_improve {
             write!(f, "\n  If less is stored, or the machines are on more, the club moves on to {later} by itself.")?;
         }
         let mut members = Vec::from_iter(&self.members);
@@ -55,8 +55,8 @@ impl fmt::Display for ChangePreview {
                 continue;
             }
             write!(f, "\n  {:?} has room for {}.", member.name, member.describe_change())?;
-            if member.room_at_first.abs_diff(member.room) > member.room / 10 {
-                write!(f, " At first it is {}, as shares change slowly.", format_size(member.room_at_first))?;
+            if member.initial_capacity.abs_diff(member.capacity) > member.capacity / 10 {
+                write!(f, " At first it is {}, as shares change slowly.", format_size(member.initial_capacity))?;
             }
             if member.is_crowded_out {
                 write!(f, " What is stored takes more, so new backups MAY STOP.")?;
@@ -68,8 +68,11 @@ impl fmt::Display for ChangePreview {
         if self.moved_bytes > 0 {
             write!(f, "\n  About {} move between the machines.", format_size(self.moved_bytes))?;
         }
-        let warnings =
-            [(self.overfills, OVERFULL), (self.loses_way_in, NO_REACHABLE_NODE), (self.loses_inviter, NO_INVITER)];
+        let warnings = [
+            (self.overfills, OVERFULL),
+            (self.loses_last_public_node, NO_REACHABLE_NODE),
+            (self.loses_inviter, NO_INVITER),
+        ];
         for (applies, text) in warnings {
             if applies {
                 write!(f, "\n  {text}")?;
@@ -81,7 +84,7 @@ impl fmt::Display for ChangePreview {
 
 impl fmt::Display for NeededDisks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let machines = pluralize(self.machines as u64, "more machine", "more machines");
+        let machines = pluralize(self.node_count as u64, "more machine", "more machines");
         write!(f, "With {machines} of {}, data would survive one more loss.", format_size(self.bytes))
     }
 }

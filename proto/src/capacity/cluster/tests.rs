@@ -34,8 +34,8 @@ fn scheme(text: &str) -> Scheme {
 
 /// A vote that follows on no ring, as version 0.5 casts it.
 fn vote_for(text: &str, reserve: CapacityReserve) -> Option<SchemeVote> {
-    let current = RingDecision { decision: SchemeDecision { scheme: scheme(text), reserve }, ring: 0 };
-    Some(SchemeVote { current, former: None, choice: 0 })
+    let current = RingDecision { decision: SchemeDecision { scheme: scheme(text), reserve }, ring_hash: 0 };
+    Some(SchemeVote { current, former: None, choice_number: 0 })
 }
 
 struct VotingCluster(MemberTable);
@@ -71,7 +71,7 @@ impl VotingCluster {
         self.0.add_vault(VaultCert::issue(issuer, vault(number), 0, 0));
         let belongs = RecordedDecision::AssignVault(vault(number), VaultOwner { zone, node: Some(node(number)) });
         self.0.merge(
-            &self.0.admin_records().sign_decisions((&key(99)).into(), [belongs, RecordedDecision::Shares(true)]),
+            &self.0.admin_records().sign_decisions((&key(99)).into(), [belongs, RecordedDecision::EnforceShares(true)]),
         );
     }
 
@@ -89,7 +89,7 @@ impl VotingCluster {
             model.improve_if_harmless();
             let is_there = self.0.members().any(|record| record.node() == node(number));
             if is_there && self.0.delegations().is_confirmed(&node(number)) {
-                self.cast(number, model.vote(&self.0, node(number)));
+                self.cast(number, model.vote_to_cast(&self.0, node(number)));
             }
         }
     }
@@ -112,7 +112,7 @@ fn equal_machines_stay_near_two_bytes_for_one_with_good_odds() {
     for (count, expected) in (1..).zip("1+0 1+1 1+2 2+2 2+2 3+3 3+3 4+4 4+4 5+5 5+5 6+6 6+6 7+7".split(' ')) {
         signed.join(2000, NEW);
         let model = signed.model();
-        assert_eq!([model.scheme(), model.planner().goal()], [scheme(expected); 2], "{count}");
+        assert_eq!([model.scheme(), model.planner().recommended_scheme()], [scheme(expected); 2], "{count}");
         let full = StatusReply { used: 2000 * GB, ..StatusReply::default() };
         let odds = SchemePlanner::estimate_for_cluster(&signed.0, [&full].into_iter(), model.scheme());
         assert!(count < 6 || odds.yearly_loss < 1.0 / 2000.0, "{count}: {odds:?}");
@@ -123,7 +123,7 @@ fn equal_machines_stay_near_two_bytes_for_one_with_good_odds() {
 
 /// Bytes given for a byte kept, with the 4.7 % of padding that photos have.
 fn price(model: &CapacityModel) -> f64 {
-    1.047 * (2000 * GB) as f64 / model.preview(&[]).members[0].room as f64
+    1.047 * (2000 * GB) as f64 / model.preview(&[]).members[0].capacity as f64
 }
 
 #[test]
@@ -142,16 +142,16 @@ fn two_nodes_name_a_third_copy_and_keep_their_capacity_when_a_third_joins() {
     for (capacity, expected) in [(900 * GB, "1+2"), (2000 * GB, "1+2"), (20 * GB, "1+1")] {
         let after = signed.model().preview(&[ClusterChange::Join { zone: "new".into(), capacity }]);
         assert_eq!(after.scheme, expected);
-        assert!(after.members[0].room + 1 >= OfferEstimate::of_founder(900 * GB).files, "{after}");
+        assert!(after.members[0].capacity + 1 >= OfferEstimate::of_founder(900 * GB).file_bytes, "{after}");
     }
-    assert_eq!(OfferEstimate::of(&VotingCluster::of(&[900]).0, "new", 0, 900 * GB).files / GB, 239);
+    assert_eq!(OfferEstimate::of(&VotingCluster::of(&[900]).0, "new", 0, 900 * GB).file_bytes / GB, 239);
 }
 
 #[test]
 fn small_disks_move_nothing_until_a_person_has_chosen() {
     let mut signed = VotingCluster::of(&[1600, 1600, 100, 100]);
     assert_eq!((signed.model().scheme().m(), signed.model().safer_scheme().map(Scheme::m)), (1, Some(2)));
-    assert_eq!(signed.model().disks_for_more_parity(), Some(NeededDisks { machines: 1, bytes: 1600 * GB }));
+    assert_eq!(signed.model().disks_for_more_parity(), Some(NeededDisks { node_count: 1, bytes: 1600 * GB }));
     for chosen in ["2+2", "1+1"].map(scheme) {
         signed.0.merge(&signed.0.admin_records().choose_scheme(&key(99), chosen));
         assert_eq!(signed.model().scheme(), chosen);
@@ -170,7 +170,7 @@ fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin
         let thief = Issuer { key: &stolen, delegation: delegation.as_ref() };
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
         signed.0.merge(&signed.0.admin_records().sign_decisions(thief, [RecordedDecision::Scheme(scheme(wish), 20)]));
-        (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, CapacityReserve::ForThree)));
+        (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, CapacityReserve::ForThreeCopies)));
         assert_eq!(signed.model().scheme(), scheme("2+2"));
         signed.all_vote();
         assert_eq!(signed.model().scheme(), scheme("2+2"));
@@ -198,7 +198,7 @@ fn the_first_vote_after_an_upgrade_decides_nothing() {
         (0..6).for_each(|number| signed.run(number, 100, software, (&key(99)).into()));
     }
     signed.cast(0, vote_for("1+1", CapacityReserve::None));
-    assert!(!signed.model().is_recorded());
+    assert!(!signed.model().is_decided_by_votes());
     assert_eq!(signed.model().scheme(), scheme("2+4"));
 }
 
@@ -216,7 +216,7 @@ fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
 fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
     let mut model = VotingCluster::of(&[120, 360, 240, 240, 160]).model();
     model.apply(&[ClusterChange::Choose(scheme("2+3"))]);
-    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 110 * GB);
+    model.members.iter_mut().for_each(|member| member.account.stored_bytes = 110 * GB);
     assert_eq!(model.scheme_with_more_capacity(&vault(1)), Some(scheme("2+2")));
 }
 
@@ -224,10 +224,10 @@ fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
 fn no_advice_gives_up_tolerating_two_failures() {
     let mut model = VotingCluster::of(&[100, 400, 400, 400]).model();
     model.apply(&[ClusterChange::Choose(scheme("2+2"))]);
-    assert!(model.choices().contains(&scheme("1+1")), "a person can still choose it");
-    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 79 * GB);
+    assert!(model.schemes_to_offer().contains(&scheme("1+1")), "a person can still choose it");
+    model.members.iter_mut().for_each(|member| member.account.stored_bytes = 79 * GB);
     assert_eq!(model.scheme_with_more_capacity(&vault(1)), Some(scheme("1+2")));
-    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 190 * GB);
+    model.members.iter_mut().for_each(|member| member.account.stored_bytes = 190 * GB);
     assert_eq!(model.scheme_with_more_capacity(&vault(1)), None);
 }
 
@@ -236,16 +236,18 @@ fn a_preview_warns_when_the_last_reachable_node_or_inviter_leaves() {
     let mut model = VotingCluster::of(&[100; 4]).model();
     model.nodes.iter_mut().for_each(|(id, machine)| machine.is_behind_nat = *id != node(0));
     let [founder, friend] = [0, 1].map(|number| model.preview(&[ClusterChange::Leave(node(number))]));
-    assert!(founder.loses_way_in && founder.loses_inviter && !friend.is_harmful());
+    assert!(founder.loses_last_public_node && founder.loses_inviter && !friend.is_harmful());
 }
 
 #[test]
 fn a_newcomer_sees_which_disk_limits_the_offer_and_what_a_quota_holds() {
     let table = VotingCluster::of(&[100, 101, 102, 103]).0;
     let [small, large, larger] = [20, 536, 4000].map(|given| OfferEstimate::of(&table, "new", 0, given * GB));
-    assert!(small.files < large.files && large.files == larger.files && small.limit.is_none());
-    assert!(large.limit.unwrap().contains(&node(0).short()));
-    let files = |(zone, quota)| OfferEstimate::of(&table, zone, quota, 0).files / GB;
+    assert!(
+        small.file_bytes < large.file_bytes && large.file_bytes == larger.file_bytes && small.limiting_disk.is_none()
+    );
+    assert!(large.limiting_disk.unwrap().contains(&node(0).short()));
+    let files = |(zone, quota)| OfferEstimate::of(&table, zone, quota, 0).file_bytes / GB;
     assert_eq!([("new", 0), ("new", 40 * GB), ("0", 0)].map(files), [0, 20, 39]);
 }
 
@@ -332,13 +334,13 @@ fn no_move_counts_on_a_machine_that_was_not_heard_since_the_join() {
     signed.run(3, 100, NEW, (&key(99)).into());
     assert_eq!(signed.model().scheme(), scheme("1+2"));
     for number in 1..4 {
-        signed.cast(number, signed.model().vote(&signed.0, node(number)));
+        signed.cast(number, signed.model().vote_to_cast(&signed.0, node(number)));
     }
     assert!(
         !signed.model().has_seen_all_voters(|up| *up != node(0))
             && signed.model().has_seen_all_voters(|up| *up == node(0))
     );
-    signed.cast(0, signed.model().vote(&signed.0, node(0)));
+    signed.cast(0, signed.model().vote_to_cast(&signed.0, node(0)));
     assert!(signed.model().has_seen_all_voters(|_| false));
 }
 
@@ -355,9 +357,9 @@ fn without_usage_reports_a_change_must_suit_full_shares() {
 
 #[test]
 fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
-    for (taken, reserve) in [(200, CapacityReserve::Kept), (450, CapacityReserve::None)] {
+    for (taken, reserve) in [(200, CapacityReserve::KeptAfterThirdNode), (450, CapacityReserve::None)] {
         let mut model = VotingCluster::of(&[900, 900]).model();
-        model.members[0].account.taken_bytes = taken * GB;
+        model.members[0].account.stored_bytes = taken * GB;
         model.apply(&[ClusterChange::Join { zone: "new".into(), capacity: 200 * GB }]);
         assert_eq!(model.decision, SchemeDecision { scheme: scheme("1+1"), reserve });
         assert!(model.limits().long_term(model.decision)[0] > 1.5 * (taken * GB) as f64);
@@ -368,11 +370,15 @@ fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
 fn third_copies_that_repair_has_made_before_the_vote_do_not_count_twice() {
     for third in [0, 125, 250] {
         let mut model = VotingCluster::of(&[1500, 1500]).model();
-        model.members[0].account.taken_bytes = (500 + third) * GB;
+        model.members[0].account.stored_bytes = (500 + third) * GB;
         model.members[0].bytes_by_node =
             BTreeMap::from([(node(0), 250 * GB), (node(1), 250 * GB), (node(2), third * GB)]);
         model.apply(&[ClusterChange::Join { zone: "new".into(), capacity: 400 * GB }]);
-        assert_eq!(model.decision, SchemeDecision { scheme: scheme("1+1"), reserve: CapacityReserve::Kept }, "{third}");
+        assert_eq!(
+            model.decision,
+            SchemeDecision { scheme: scheme("1+1"), reserve: CapacityReserve::KeptAfterThirdNode },
+            "{third}"
+        );
     }
 }
 
@@ -393,7 +399,7 @@ fn unevenly_spread_data_is_no_free_space_for_a_recode() {
     let free_after_recode = |gigabytes: u64| {
         let model = with_single_copies(&signed, gigabytes, 0..3);
         let own = model.members.iter().find(|member| member.account.vaults.contains(&vault(0))).unwrap();
-        (model.lasting_share(&vault(0)) - own.account.taken_bytes, own.account.taken_bytes)
+        (model.long_term_share(&vault(0)) - own.account.stored_bytes, own.account.stored_bytes)
     };
     let (free_before, counted_before) = free_after_recode(100);
     let (free, counted) = free_after_recode(200);
@@ -457,7 +463,7 @@ fn an_upgraded_cluster_with_two_copies_keeps_its_shares() {
     let mut model = signed.model();
     let before = model.limits().long_term(model.decision);
     assert_eq!(before[0] as u64 / GB, 799);
-    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 790 * GB);
+    model.members.iter_mut().for_each(|member| member.account.stored_bytes = 790 * GB);
     assert!(model.improve_if_harmless());
     assert_eq!((model.scheme(), model.limits().long_term(model.decision)), (scheme("2+2"), before));
 }
@@ -479,7 +485,7 @@ fn a_larger_disk_does_not_stand_against_the_scheme_that_it_allows() {
     let mut signed = VotingCluster::of(&[240, 240, 240, 20]);
     let previewed = signed.model().preview(&[ClusterChange::Resize { node: node(3), capacity: 2000 * GB }]);
     signed.run(3, 2000, NEW, (&key(99)).into());
-    signed.cast(3, signed.model().vote(&signed.0, node(3)));
+    signed.cast(3, signed.model().vote_to_cast(&signed.0, node(3)));
     signed.all_vote();
     assert_eq!([signed.model().scheme(), scheme(&previewed.scheme)], [scheme("2+2"); 2]);
 }
@@ -512,9 +518,9 @@ fn a_member_without_a_machine_is_shown_no_room() {
 fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
     let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     let mut foresee = |gigabytes| {
-        model.members[0].account.taken_bytes = gigabytes * GB;
+        model.members[0].account.stored_bytes = gigabytes * GB;
         let after = model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 120 * GB }]);
-        (after.scheme, after.later_scheme)
+        (after.scheme, after.scheme_if_conditions_improve)
     };
     assert_eq!(foresee(100), ("2+2".into(), None));
     assert_eq!(foresee(150), ("1+2".into(), Some("2+2".into())));
@@ -524,12 +530,12 @@ fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
 fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
     let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     let previews = Vec::from_iter((80..160).map(|gigabytes| {
-        model.members[0].account.taken_bytes = gigabytes * GB;
+        model.members[0].account.stored_bytes = gigabytes * GB;
         model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 120 * GB }])
     }));
     let turn = previews.windows(2).find(|pair| pair[0].scheme != pair[1].scheme).unwrap();
-    assert_eq!(turn[0].fuller_scheme.as_ref(), Some(&turn[1].scheme));
-    assert_eq!(previews[0].fuller_scheme, None);
+    assert_eq!(turn[0].scheme_if_more_data.as_ref(), Some(&turn[1].scheme));
+    assert_eq!(previews[0].scheme_if_more_data, None);
 }
 
 #[test]
@@ -537,7 +543,7 @@ fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
     let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     model.nodes.values_mut().take(2).for_each(|machine| machine.is_full = true);
     let after = model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 120 * GB }]);
-    assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
+    assert_eq!((after.scheme, after.scheme_if_conditions_improve), ("1+2".into(), Some("2+2".into())));
 }
 
 #[test]
@@ -546,5 +552,5 @@ fn a_preview_names_a_scheme_that_waits_only_for_a_holiday_to_fade() {
     model.decision = replication_scheme(3).into();
     model.disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.profile.uptime = uptime);
     let after = model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 360 * GB }]);
-    assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
+    assert_eq!((after.scheme, after.scheme_if_conditions_improve), ("1+2".into(), Some("2+2".into())));
 }

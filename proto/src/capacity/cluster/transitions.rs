@@ -8,9 +8,10 @@
 //! - The *planner* ranks schemes by the nodes' capacities and uptime. It decides alone if the nodes do not vote.
 //! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. Only those nodes vote.
 //!
-//! For example, two nodes store two copies (1+1). Their stripe headers name three, and the reserve `ForThree` keeps
-//! space for the third. When a third node joins, repair adds that copy, and the cluster normally moves to 1+2. If 1+2
-//! would harm somebody, the scheme stays, and the reserve becomes `Kept`, or is given up if space is short.
+//! For example, two nodes store two copies (1+1). Their stripe headers name three, and the reserve `ForThreeCopies`
+//! keeps space for the third. When a third node joins, repair adds that copy, and the cluster normally moves to 1+2. If
+//! 1+2 would harm somebody, the scheme stays, and the reserve becomes `KeptAfterThirdNode`, or is given up if space is
+//! short.
 
 use super::CapacityModel;
 use super::budgets::{MIN_CAPACITY_KEPT, NEARLY_ALL};
@@ -30,16 +31,16 @@ impl CapacityModel {
     /// comes back. A scheme with more shards than the ring has nodes is narrowed, and one without parity gets a second
     /// copy.
     pub(crate) fn adapt_scheme_to_ring(&mut self) {
-        if !self.is_recorded {
-            self.decision = self.planner().scheme().into();
+        if !self.is_decided_by_votes {
+            self.decision = self.planner().best_scheme().into();
             return;
         }
-        let current = RingDecision { decision: self.decision, ring: self.ring_hash };
-        let old_vote = SchemeVote { current, former: self.former, choice: 0 };
+        let current = RingDecision { decision: self.decision, ring_hash: self.ring_hash };
+        let old_vote = SchemeVote { current, former: self.previous_decision, choice_number: 0 };
         let vote = old_vote.adjusted_to_ring(self.hash_of_ring(), self.voters().count());
         self.decision = vote.current.decision;
-        self.ring_hash = vote.current.ring;
-        self.former = vote.former;
+        self.ring_hash = vote.current.ring_hash;
+        self.previous_decision = vote.former;
 
         let node_count = self.nodes.len();
         let old = self.decision;
@@ -48,10 +49,10 @@ impl CapacityModel {
         } else if old.scheme.m() == 0 && node_count > 1 {
             self.decision.scheme = replication_scheme(2);
         }
-        let had_third_copy = old.scheme.n() > 2 || old.reserve == CapacityReserve::Kept;
+        let had_third_copy = old.scheme.n() > 2 || old.reserve == CapacityReserve::KeptAfterThirdNode;
         if node_count < 3 && had_third_copy {
             // Keep space free for the third copy, which repair adds again when a third node joins.
-            self.decision.reserve = CapacityReserve::ForThree;
+            self.decision.reserve = CapacityReserve::ForThreeCopies;
         }
     }
 
@@ -63,11 +64,14 @@ impl CapacityModel {
         while let Some(scheme) = self.best_harmless_scheme() {
             self.decision = scheme.into();
         }
-        let stays_at_two_copies = self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThree;
+        let stays_at_two_copies = self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThreeCopies;
         if self.has_usage && stays_at_two_copies {
             // Repair still adds a third copy to the older stripes. Keep space for it, unless that would use up a share.
-            self.decision.reserve =
-                if self.budgets().third_copy_fits() { CapacityReserve::Kept } else { CapacityReserve::None };
+            self.decision.reserve = if self.budgets().third_copy_fits() {
+                CapacityReserve::KeptAfterThirdNode
+            } else {
+                CapacityReserve::None
+            };
         }
         self.decision != before
     }
@@ -79,13 +83,13 @@ impl CapacityModel {
     }
 
     /// Whether the current scheme is a person's choice. A choice stands until the number of nodes changes.
-    pub(crate) fn is_chosen(&self) -> bool {
-        self.choice.is_some_and(|choice| choice.scheme == self.scheme() && choice.nodes == self.nodes.len())
+    pub(crate) fn is_manually_chosen(&self) -> bool {
+        self.choice.is_some_and(|choice| choice.scheme == self.scheme() && choice.node_count == self.nodes.len())
     }
 
     /// Returns the schemes that would improve on the current one, the best first.
     pub(crate) fn better_schemes(&self) -> Vec<Scheme> {
-        if self.is_chosen() || !self.is_recorded {
+        if self.is_manually_chosen() || !self.is_decided_by_votes {
             return Vec::new();
         }
         let old = self.scheme();
@@ -93,7 +97,7 @@ impl CapacityModel {
         // vetted nodes alone may be too few for the scheme that suits the whole cluster.
         let vetted_planner = self.without_unvetted_nodes().planner();
         let full_planner = self.planner();
-        let mut schemes = vetted_planner.ranked();
+        let mut schemes = vetted_planner.ranked_schemes();
         schemes.retain(|new| is_improvement(&vetted_planner, old, *new) && is_improvement(&full_planner, old, *new));
         self.choice_to_restore().into_iter().chain(schemes).collect()
     }
@@ -102,7 +106,7 @@ impl CapacityModel {
     /// only the previous ring, so after several changes of the ring it cannot bring that scheme back.
     fn choice_to_restore(&self) -> Option<Scheme> {
         let choice = self.choice.filter(|choice| choice.scheme.m() > self.scheme().m())?;
-        let is_as_large_again = choice.nodes == self.nodes.len() && choice.nodes == self.voters().count();
+        let is_as_large_again = choice.node_count == self.nodes.len() && choice.node_count == self.voters().count();
         is_as_large_again.then_some(choice.scheme)
     }
 
@@ -130,7 +134,7 @@ impl CapacityModel {
 
 /// Returns the planner's best scheme that tolerates `failure_count` failures, or else plain copies that do.
 fn best_scheme_tolerating(planner: &SchemePlanner, failure_count: usize) -> Scheme {
-    let best = planner.ranked().into_iter().find(|scheme| scheme.m() >= failure_count);
+    let best = planner.ranked_schemes().into_iter().find(|scheme| scheme.m() >= failure_count);
     let plain_copies = Scheme::new(1, failure_count).ok();
     best.or(plain_copies).unwrap_or(replication_scheme(1))
 }

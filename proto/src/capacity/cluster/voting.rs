@@ -45,9 +45,9 @@ pub(crate) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 impl SchemeVote {
     /// Translates this vote to the ring with `ring_hash`, which has `vetted_count` vetted nodes.
     pub(crate) fn adjusted_to_ring(self, ring_hash: u64, vetted_count: usize) -> Self {
-        let unchanged = RingDecision { ring: ring_hash, ..self.current };
-        let for_previous_ring = if self.current.ring == ring_hash { None } else { Some(self.current) };
-        let Some(remembered) = self.former.filter(|former| former.ring == ring_hash) else {
+        let unchanged = RingDecision { ring_hash, ..self.current };
+        let for_previous_ring = if self.current.ring_hash == ring_hash { None } else { Some(self.current) };
+        let Some(remembered) = self.former.filter(|former| former.ring_hash == ring_hash) else {
             // Nothing is remembered for this ring, so the current decision carries over.
             return Self { current: unchanged, former: for_previous_ring.or(self.former), ..self };
         };
@@ -76,8 +76,8 @@ impl CapacityModel {
 
     /// Whether the nodes' votes decide. If not, the planner does.
     #[must_use]
-    pub fn is_recorded(&self) -> bool {
-        self.is_recorded
+    pub fn is_decided_by_votes(&self) -> bool {
+        self.is_decided_by_votes
     }
 
     /// Fails unless a person may choose this scheme.
@@ -96,7 +96,7 @@ impl CapacityModel {
 
     /// Hashes the nodes' zones and capacities, but not their ids. So replacing a node by an equal one changes nothing.
     pub(crate) fn hash_of_ring(&self) -> u64 {
-        let mut disks = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.profile.zone, disk.profile.capacity)));
+        let mut disks = Vec::from_iter(self.ring_nodes().map(|(disk, _)| (&disk.profile.zone, disk.profile.capacity)));
         disks.sort_unstable();
         let mut hasher = blake3::Hasher::new();
         for (zone, capacity) in disks {
@@ -111,17 +111,17 @@ impl CapacityModel {
     #[must_use]
     pub fn has_seen_all_voters(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
         let mut voters = self.nodes.iter().filter(|(_, node)| !node.is_unvetted);
-        self.is_recorded && voters.all(|(id, node)| node.last_voted_ring == Some(self.ring_hash) || is_up(id))
+        self.is_decided_by_votes && voters.all(|(id, node)| node.last_voted_ring == Some(self.ring_hash) || is_up(id))
     }
 
     /// Returns a node's vote as it applies to the current ring. A person's later choice replaces it.
     fn counted_vote(&self, table: &MemberTable, node: &NodeId) -> Option<SchemeVote> {
         let vote = vote_of(table, node)?;
         Some(match self.choice {
-            Some(choice) if choice.number != vote.choice => SchemeVote {
-                current: RingDecision { decision: choice.scheme.into(), ring: self.ring_hash },
+            Some(choice) if choice.number != vote.choice_number => SchemeVote {
+                current: RingDecision { decision: choice.scheme.into(), ring_hash: self.ring_hash },
                 former: None,
-                choice: choice.number,
+                choice_number: choice.number,
             },
             _ => vote.adjusted_to_ring(self.ring_hash, self.voters().count()),
         })
@@ -149,9 +149,9 @@ impl CapacityModel {
 
     /// Returns the vote that `node` should cast for the current scheme; `None` if the cluster is too large to vote.
     #[must_use]
-    pub fn vote(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
+    pub fn vote_to_cast(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
         let record = table.record(&node)?;
-        if !self.is_recorded && self.voters().count() > VOTERS_LIMIT {
+        if !self.is_decided_by_votes && self.voters().count() > VOTERS_LIMIT {
             return None;
         }
         let previous_vote = self.counted_vote(table, &node);
@@ -168,12 +168,12 @@ impl CapacityModel {
         let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         if has_scheme_changed {
             // The new scheme supersedes a decision that was waiting to come back on this very ring.
-            former = former.filter(|former| former.ring != self.ring_hash);
+            former = former.filter(|former| former.ring_hash != self.ring_hash);
         }
         Some(SchemeVote {
-            current: RingDecision { decision, ring: self.ring_hash },
+            current: RingDecision { decision, ring_hash: self.ring_hash },
             former,
-            choice: self.choice.map_or(0, |choice| choice.number),
+            choice_number: self.choice.map_or(0, |choice| choice.number),
         })
     }
 }
@@ -181,8 +181,8 @@ impl CapacityModel {
 /// Returns the reserve of a founder whose disk has this many sixteenths in use.
 fn founder_reserve(used_sixteenths: u8) -> CapacityReserve {
     if used_sixteenths < SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES {
-        CapacityReserve::ForThree
+        CapacityReserve::ForThreeCopies
     } else {
-        CapacityReserve::ForTwo
+        CapacityReserve::ForTwoCopies
     }
 }

@@ -40,7 +40,8 @@ const SAMPLE_VAULT_BYTES: u64 = 1 << 40;
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct DurabilityEstimate {
     /// The fraction of the time for which all of a file of 1 GiB can be read.
-    pub readable: f64,
+    #[serde(rename = "readable")]
+    pub availability: f64,
     /// The probability that a vault loses any data within a year, if 2 % of the nodes fail and are replaced each month.
     pub yearly_loss: f64,
     /// The assumed milliseconds from the failure of a node until its shards are rebuilt.
@@ -117,7 +118,7 @@ impl SchemePlanner {
         let replacement_ms = if has_spare_node { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
         let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
         let certain_loss =
-            DurabilityEstimate { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
+            DurabilityEstimate { availability: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
         let Some(scheme) = self.narrowed_to_node_count(scheme) else { return certain_loss };
 
         // Take the lower of two upper bounds: any m + 1 nodes of the cluster fail, or the holders of any one stripe do.
@@ -125,7 +126,7 @@ impl SchemePlanner {
         let stripe_rate = annual_loss_rate(scheme.n(), scheme.m(), rebuild_ms);
         let loss_rate = cluster_rate.min(stripe_rate * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
         DurabilityEstimate {
-            readable: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
+            availability: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
             // This is 1 - e^(-rate), the probability of at least one loss.
             yearly_loss: -(-loss_rate).exp_m1(),
             ..certain_loss

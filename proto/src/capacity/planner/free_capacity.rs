@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use crate::human::format_size;
 use crate::id::NodeId;
 use crate::member::{MemberRecord, MemberTable, SignedRecord};
-use crate::placement::ring::points_of;
+use crate::placement::ring::point_count_for;
 use crate::stripe::Scheme;
 use crate::wire::StatusReply;
 
@@ -32,7 +32,7 @@ pub struct FreeCapacity {
     /// Bytes of files that fit with all their parity.
     pub bytes: u64,
     /// A sentence about the small nodes that keep the other disks from being used, if there are any.
-    pub limit: Option<String>,
+    pub bottleneck_message: Option<String>,
 }
 
 impl FreeCapacity {
@@ -49,9 +49,10 @@ impl FreeCapacity {
         let column_with_ring = if nodes.len() > MAX_SIMULATED_NODES {
             ideal_column
         } else {
-            let disks = nodes
-                .iter()
-                .map(|node| RingDisk { weight: points_of(node.record.weight()) as f64, free: node.free_bytes as f64 });
+            let disks = nodes.iter().map(|node| RingDisk {
+                weight: point_count_for(node.record.weight()) as f64,
+                free: node.free_bytes as f64,
+            });
             simulate_fill(disks.collect(), scheme.n()).min(ideal_column)
         };
         let bytes = column_with_ring.saturating_mul(scheme.k() as u64);
@@ -61,7 +62,7 @@ impl FreeCapacity {
         // The nodes that would fill up completely are the bottleneck.
         nodes.retain(|node| node.free_bytes <= ideal_column);
         let has_bottleneck = is_space_wasted && !nodes.is_empty();
-        Self { bytes, limit: has_bottleneck.then(|| describe_bottleneck(table, &nodes, status_of)) }
+        Self { bytes, bottleneck_message: has_bottleneck.then(|| describe_bottleneck(table, &nodes, status_of)) }
     }
 }
 
@@ -226,7 +227,7 @@ mod tests {
         for (terabytes, k) in [(&[1, 1, 2, 2, 2][..], 2), (&[2; 6], 3), (&[1, 2, 4, 8], 2), (&[1, 1, 2, 2, 3, 4, 4], 2)]
         {
             let sizes = Vec::from_iter(terabytes.iter().map(|size| size * TB));
-            let disks = sizes.iter().map(|size| RingDisk { weight: points_of(*size) as f64, free: *size as f64 });
+            let disks = sizes.iter().map(|size| RingDisk { weight: point_count_for(*size) as f64, free: *size as f64 });
             let estimated = simulate_fill(disks.collect(), 2 * k);
             let real = fill(&sizes, Scheme::new(k, k).unwrap());
             assert!(estimated.abs_diff(real) < real / 15, "{terabytes:?}: {estimated}, not {real}");

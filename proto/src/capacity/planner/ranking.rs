@@ -2,9 +2,9 @@
 //!
 //! A scheme's parity, m, is the number of node failures that it tolerates. There are three results:
 //!
-//! - `ranked` orders the schemes for automatic changes in a cluster whose nodes vote on the scheme.
-//! - `best_for` picks the schemes that a person is offered, for each amount of parity.
-//! - `goal` is the one of those picks that is recommended.
+//! - `ranked_schemes` orders the schemes for automatic changes in a cluster whose nodes vote on the scheme.
+//! - `best_with_parity` picks the schemes that a person is offered, for each amount of parity.
+//! - `recommended_scheme` is the one of those picks that is recommended.
 //!
 //! Schemes are compared by their *zone-weighted* capacity, which counts for less if one failure domain would have to
 //! hold more than m shards of a stripe.
@@ -31,7 +31,7 @@ const VALUE_PER_PARITY_SHARD: f64 = 1.05;
 
 impl SchemePlanner {
     /// Returns all schemes that fit these nodes, the best first.
-    pub(crate) fn ranked(&self) -> Vec<Scheme> {
+    pub(crate) fn ranked_schemes(&self) -> Vec<Scheme> {
         let mut schemes = Vec::from_iter(self.fitting_schemes(1));
         schemes.sort_by_cached_key(|scheme| Reverse(self.rank(*scheme)));
         schemes
@@ -54,8 +54,8 @@ impl SchemePlanner {
 
     /// Returns the scheme with the most capacity among those that are durable and available enough.
     #[must_use]
-    pub fn goal(&self) -> Scheme {
-        self.best_for(self.target_parity()).first().copied().unwrap_or(replication_scheme(1))
+    pub fn recommended_scheme(&self) -> Scheme {
+        self.best_with_parity(self.target_parity()).first().copied().unwrap_or(replication_scheme(1))
     }
 
     /// Returns the fewest failures that data should tolerate on these nodes.
@@ -72,11 +72,11 @@ impl SchemePlanner {
 
     /// Returns the best schemes that tolerate at least `min_parity` failures. The most available ones come first,
     /// followed by those that only have the most capacity.
-    pub(crate) fn best_for(&self, min_parity: usize) -> Vec<Scheme> {
+    pub(crate) fn best_with_parity(&self, min_parity: usize) -> Vec<Scheme> {
         let mut best = Vec::new();
         // With more nodes than the widest stripe has shards, a file depends on more of them, and needs more parity.
         if self.nodes.len() > 2 * MAX_DATA_SHARDS {
-            let for_large_cluster = self.scheme();
+            let for_large_cluster = self.best_scheme();
             if for_large_cluster.m() >= min_parity {
                 best.push(for_large_cluster);
             }
@@ -102,7 +102,7 @@ impl SchemePlanner {
 
     /// Returns the availability of a file, capped at the target, above which it makes no difference.
     pub(crate) fn capped_availability(&self, scheme: Scheme) -> f64 {
-        self.estimate(scheme).readable.min(TARGET_AVAILABILITY)
+        self.estimate(scheme).availability.min(TARGET_AVAILABILITY)
     }
 
     /// Keeps the schemes with nearly the most capacity, and puts the safest first.

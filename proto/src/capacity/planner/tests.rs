@@ -28,8 +28,9 @@ fn unequal(seed: u64) -> Vec<u64> {
 
 #[test]
 fn without_a_record_equal_machines_get_the_schemes_of_released_versions() {
-    let schemes =
-        (0..=12).chain([16, 20, 30, 300]).map(|count| SchemePlanner::of_equals(count, 0.8).scheme().to_string());
+    let schemes = (0..=12)
+        .chain([16, 20, 30, 300])
+        .map(|count| SchemePlanner::for_identical_nodes(count, 0.8).best_scheme().to_string());
     let expected = "1+0 1+0 1+1 1+2 2+2 2+3 2+4 3+4 3+5 4+5 4+6 5+6 5+7 7+8 7+10 7+11 7+11";
     assert_eq!(schemes.collect::<Vec<_>>().join(" "), expected);
 }
@@ -39,11 +40,12 @@ fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
     for seed in 0..500 {
         let sizes = unequal(seed);
         let planner = disks(&sizes);
-        let chosen = planner.scheme();
+        let chosen = planner.best_scheme();
         assert!(chosen.m() >= if sizes.len() > 3 { 2 } else { 1 }, "{sizes:?}: {chosen}");
         let all = (1..=sizes.len()).flat_map(|n| (1..=n).map(move |k| Scheme::new(k, n - k).unwrap()));
-        let as_good = all
-            .filter(|it| it.m() >= chosen.m() && planner.estimate(*it).readable >= planner.estimate(chosen).readable);
+        let as_good = all.filter(|it| {
+            it.m() >= chosen.m() && planner.estimate(*it).availability >= planner.estimate(chosen).availability
+        });
         let best = as_good.map(|scheme| planner.capacity(scheme)).max().unwrap();
         assert!(planner.capacity(chosen) >= best / 10 * 8, "{sizes:?}: {chosen}");
     }
@@ -51,18 +53,18 @@ fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
 
 #[test]
 fn a_tiny_disk_costs_the_others_no_room() {
-    let room = |sizes: &[u64]| disks(sizes).capacity(disks(sizes).scheme());
+    let room = |sizes: &[u64]| disks(sizes).capacity(disks(sizes).best_scheme());
     for sizes in (0..500).map(unequal).chain((2..=12).map(|count| vec![5000; count])) {
         assert!(room(&[&sizes[..], &[40]].concat()) >= room(&sizes), "{sizes:?}");
     }
-    assert_eq!(disks(&[20, 100, 400]).scheme(), of("1+1"));
-    assert_eq!(disks(&[20, 100, 400, 400]).scheme(), of("1+2"));
+    assert_eq!(disks(&[20, 100, 400]).best_scheme(), of("1+1"));
+    assert_eq!(disks(&[20, 100, 400, 400]).best_scheme(), of("1+2"));
 }
 
 #[test]
 fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
     let with = |uptimes: &[f64]| {
-        SchemePlanner::new(uptimes.iter().map(|&uptime| NodeProfile { uptime, ..machine(1000) })).scheme()
+        SchemePlanner::new(uptimes.iter().map(|&uptime| NodeProfile { uptime, ..machine(1000) })).best_scheme()
     };
     assert_eq!(with(&[1.0; 8]), of("3+5"));
     assert_eq!(with(&[0.4; 8]), of("2+6"));
@@ -70,23 +72,23 @@ fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
     for odd in [0.0, f64::NAN, f64::INFINITY] {
         assert!(with(&[odd; 8]).m() >= 2);
     }
-    assert!(SchemePlanner::new(vec![NodeProfile { capacity: u64::MAX, ..machine(0) }; 6]).scheme().m() >= 2);
+    assert!(SchemePlanner::new(vec![NodeProfile { capacity: u64::MAX, ..machine(0) }; 6]).best_scheme().m() >= 2);
 }
 
 #[test]
 fn data_survives_a_zone_where_that_costs_under_half_of_the_room() {
     let zones = "aaaaaabc".chars().map(|zone| NodeProfile { zone: zone.into(), ..machine(1000) });
-    assert_eq!(SchemePlanner::new(zones).scheme(), of("2+5"));
+    assert_eq!(SchemePlanner::new(zones).best_scheme(), of("2+5"));
 }
 
 #[test]
 fn the_odds_of_equal_machines_have_their_closed_values() {
     for (scheme, nodes) in [("2+2", 4), ("2+2", 8), ("3+5", 8), ("4+4", 30), ("1+0", 1)] {
-        let found = SchemePlanner::of_equals(nodes, 0.8).estimate(of(scheme)).readable;
+        let found = SchemePlanner::for_identical_nodes(nodes, 0.8).estimate(of(scheme)).availability;
         let scheme = of(scheme);
         assert!((found - file_availability(scheme, nodes, 0.8, 64)).abs() < 1e-9, "{scheme} on {nodes}: {found}");
     }
-    let alone = SchemePlanner::of_equals(1, 0.8);
+    let alone = SchemePlanner::for_identical_nodes(1, 0.8);
     assert!((alone.estimate(of("1+0")).yearly_loss - (1.0 - 0.98_f64.powi(12))).abs() < 1e-4);
     assert_eq!(alone.estimate(of("1+2")), alone.estimate(of("1+0")));
     assert_eq!(alone.estimate(of("2+2")).yearly_loss, 1.0);
@@ -94,7 +96,7 @@ fn the_odds_of_equal_machines_have_their_closed_values() {
 
 #[test]
 fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
-    let club = SchemePlanner::of_equals(4, 0.8);
+    let club = SchemePlanner::for_identical_nodes(4, 0.8);
     let scheme = of("2+2");
     let found = |stored, rates: &[u64]| {
         let odds = club.estimate_with_rebuild(scheme, club.transfer_time_ms(scheme, stored, rates.iter().copied()), 0);
@@ -129,7 +131,7 @@ fn a_growing_cluster_does_not_recode_at_every_join() {
     let mut stored = of("1+0");
     let mut recodes = Vec::new();
     for nodes in 1..=12 {
-        let planned = SchemePlanner::of_equals(nodes, 0.8).goal();
+        let planned = SchemePlanner::for_identical_nodes(nodes, 0.8).recommended_scheme();
         if is_worth_recoding(stored, planned, nodes) {
             stored = planned;
             recodes.push(nodes);

@@ -25,9 +25,9 @@ pub(crate) struct AccountDraft {
     /// Whether at least one of the vaults is still in use, rather than ended for good.
     pub(crate) is_active: bool,
     /// The bytes that the member has earned. If the member's nodes serve worse, this falls only slowly.
-    pub(crate) earned: Option<f64>,
-    /// The bytes that `earned` would be if it fell at once.
-    pub(crate) earning: Option<f64>,
+    pub(crate) earned_bytes: Option<f64>,
+    /// The bytes that `earned_bytes` would be if it fell at once.
+    pub(crate) unsmoothed_earned_bytes: Option<f64>,
     /// The average growth, in bytes per day.
     pub(crate) daily_growth: f64,
     /// The bytes stored on each node that has sent a report.
@@ -41,7 +41,7 @@ impl AccountDraft {
     /// the others, and so misses data that has only one copy. That is right for a limit, but not for checking that data
     /// fits.
     pub(crate) fn uncapped_bytes(&self) -> f64 {
-        self.bytes_by_node.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.taken_bytes as f64)
+        self.bytes_by_node.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.stored_bytes as f64)
     }
 
     fn add_vault(&mut self, vault: VaultId, usage: VaultUsage) {
@@ -50,7 +50,7 @@ impl AccountDraft {
             *sum = sum.saturating_add(on_node.bytes);
         }
         self.account.vaults.push(vault);
-        self.account.taken_bytes = self.account.taken_bytes.saturating_add(usage.bytes);
+        self.account.stored_bytes = self.account.stored_bytes.saturating_add(usage.bytes);
         self.daily_growth += usage.daily_growth;
     }
 }
@@ -92,15 +92,15 @@ pub(crate) fn build_drafts(
     for cert in table.vaults() {
         let vault = cert.vault();
         let zone = table.admin_records().owner(&vault).map(|owner| owner.zone.as_str());
-        let has_share = table.admin_records().has_share(&vault);
+        let has_share = table.admin_records().is_limited_by_share(&vault);
         let bytes_of_member = |by_member: &BTreeMap<u64, u64>| Some(*by_member.get(&member_hash(zone?))? as f64);
         let key = AccountKey { zone, separate_vault: (!has_share).then_some(vault) };
         let draft = drafts.entry(key).or_insert_with(|| AccountDraft {
             account: empty_account(table, cert),
             zone: zone.map(String::from),
             has_share,
-            earned: bytes_of_member(&smoothed_earned),
-            earning: bytes_of_member(&unsmoothed_earned),
+            earned_bytes: bytes_of_member(&smoothed_earned),
+            unsmoothed_earned_bytes: bytes_of_member(&unsmoothed_earned),
             ..AccountDraft::default()
         });
         draft.is_active |= !table.vault_states().has_ended(&vault);

@@ -28,7 +28,7 @@ pub struct UsableSpace {
     max_per_disk: u64,
     /// The fraction of the usable space that may be filled now. It is below 1 only in a very small cluster, which
     /// reserves space for the further copies that it will store once more nodes join.
-    pub(crate) shared_fraction: f64,
+    pub(crate) fillable_fraction: f64,
 }
 
 /// A node's disk, as it counts for its member's share.
@@ -64,7 +64,7 @@ impl MemberDisk {
     }
 
     /// Returns the bytes of shards that the disk could hold if the others matched it.
-    pub(crate) fn offered(&self) -> u64 {
+    pub(crate) fn shard_capacity(&self) -> u64 {
         shard_space(self.profile.capacity)
     }
 }
@@ -73,7 +73,7 @@ impl MemberDisk {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Contribution {
     /// The capacity that the nodes on the ring offer.
-    pub(crate) given: u64,
+    pub(crate) offered_bytes: u64,
     /// The part of that capacity that stripes can fill.
     pub(crate) usable: f64,
     /// The most that the member can have earned. This includes their lost nodes.
@@ -87,12 +87,12 @@ impl UsableSpace {
         Self::new(MemberDisk::all(table), scheme, 1.0)
     }
 
-    pub(crate) fn new(disks: Vec<MemberDisk>, scheme: Scheme, shared_fraction: f64) -> Self {
+    pub(crate) fn new(disks: Vec<MemberDisk>, scheme: Scheme, fillable_fraction: f64) -> Self {
         let ring_disks = || disks.iter().filter(|disk| disk.is_on_ring);
-        let max_per_disk = max_column_bytes(ring_disks().map(MemberDisk::offered).collect(), scheme.n());
-        let usable = BTreeMap::from_iter(ring_disks().map(|disk| (disk.node, max_per_disk.min(disk.offered()))));
+        let max_per_disk = max_column_bytes(ring_disks().map(MemberDisk::shard_capacity).collect(), scheme.n());
+        let usable = BTreeMap::from_iter(ring_disks().map(|disk| (disk.node, max_per_disk.min(disk.shard_capacity()))));
         let total = usable.values().copied().fold(0, u64::saturating_add);
-        Self { usable, total, disks, shards_per_stripe: scheme.n(), max_per_disk, shared_fraction }
+        Self { usable, total, disks, shards_per_stripe: scheme.n(), max_per_disk, fillable_fraction }
     }
 
     /// Returns each member's contribution, keyed by zone.
@@ -100,9 +100,9 @@ impl UsableSpace {
         let mut by_zone = BTreeMap::<_, Contribution>::new();
         for disk in &self.disks {
             let contribution = by_zone.entry(disk.profile.zone.as_str()).or_default();
-            contribution.earnable += self.max_per_disk.min(disk.offered()) as f64;
+            contribution.earnable += self.max_per_disk.min(disk.shard_capacity()) as f64;
             if disk.is_on_ring {
-                contribution.given = contribution.given.saturating_add(disk.profile.capacity);
+                contribution.offered_bytes = contribution.offered_bytes.saturating_add(disk.profile.capacity);
                 contribution.usable += self.usable(&disk.node) as f64;
             }
         }
@@ -112,12 +112,12 @@ impl UsableSpace {
     /// Returns the share of a member with this contribution, whose nodes have earned this many bytes.
     pub(crate) fn share(&self, contribution: Contribution, earned_bytes: f64) -> f64 {
         let whole_share = SHARE_FRACTION * contribution.earnable;
-        self.shared_fraction * earned_bytes.min(whole_share)
+        self.fillable_fraction * earned_bytes.min(whole_share)
     }
 
     /// Whether the cluster has only its first node, which keeps space free for future members.
     pub(super) fn is_lone_node_with_reserve(&self) -> bool {
-        self.usable.len() == 1 && self.shared_fraction < 1.0
+        self.usable.len() == 1 && self.fillable_fraction < 1.0
     }
 
     /// Whether the usage reports are only a sample, because there are too many nodes. A missing report then does not
@@ -147,7 +147,7 @@ impl UsableSpace {
         let free_bytes_on = |disk: &MemberDisk| {
             // A silent node is assumed to hold its proportional part.
             let proportional_bytes = (stored_bytes * self.usable(&disk.node) as f64 / self.total.max(1) as f64) as u64;
-            disk.offered().saturating_sub(node_totals.get(&disk.node).copied().unwrap_or(proportional_bytes))
+            disk.shard_capacity().saturating_sub(node_totals.get(&disk.node).copied().unwrap_or(proportional_bytes))
         };
         let ring_disks = self.disks.iter().filter(|disk| disk.is_on_ring);
         let still_fitting_bytes = self.bytes_in_full_stripes(ring_disks.map(free_bytes_on).collect());

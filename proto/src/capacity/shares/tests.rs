@@ -59,10 +59,12 @@ impl TestCluster {
             table.add_vault(VaultCert::issue(&cluster, vault(number), 0, 0));
             let belongs = RecordedDecision::AssignVault(vault(number), VaultOwner { zone, node: Some(node(number)) });
             table.merge(
-                &table.admin_records().sign_decisions((&cluster).into(), [belongs, RecordedDecision::Shares(true)]),
+                &table
+                    .admin_records()
+                    .sign_decisions((&cluster).into(), [belongs, RecordedDecision::EnforceShares(true)]),
             );
         }
-        let disks = UsableSpace::of(&table, SchemePlanner::of(&table).scheme());
+        let disks = UsableSpace::of(&table, SchemePlanner::of(&table).best_scheme());
         Self { table, disks, books: vec![UsageReport::default(); capacities.len()] }
     }
 
@@ -175,11 +177,13 @@ fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
     let delegation = table.delegations().delegation(&node(1)).cloned();
     let issuer = Issuer { key: &delegate, delegation: delegation.as_ref() };
     let belongs = |zone: &str| RecordedDecision::AssignVault(vault(0), VaultOwner { zone: zone.into(), node: None });
-    table.merge(&table.admin_records().sign_decisions(issuer, [belongs("before"), RecordedDecision::Shares(false)]));
+    table.merge(
+        &table.admin_records().sign_decisions(issuer, [belongs("before"), RecordedDecision::EnforceShares(false)]),
+    );
     table.merge(&table.delegations().sign_dismissal(&key(99), node(1)));
     table.merge(&table.admin_records().sign_decisions(issuer, [belongs("after")]));
     assert_eq!(
-        (table.admin_records().owner_name(&vault(0)), table.admin_records().has_shares()),
+        (table.admin_records().owner_name(&vault(0)), table.admin_records().are_shares_enforced()),
         (Some("before"), true)
     );
 }
@@ -210,7 +214,7 @@ fn a_guess_about_an_absent_machine_uses_up_no_share() {
     }
     for _absent in 0..2 {
         let account = fixture.account(1);
-        assert!(Some(account.taken_bytes) < account.allowed_bytes, "{account:?}");
+        assert!(Some(account.stored_bytes) < account.allowed_bytes, "{account:?}");
         fixture.books.pop();
     }
 }
@@ -225,7 +229,7 @@ fn what_repair_has_rebuilt_for_an_absent_machine_counts_once() {
         books.taken.push(Taken { vault: vault_prefix(&vault(1)), bytes: (share - GB) / 4, daily: 0 });
     }
     let account = fixture.account(1);
-    let left = account.allowed_bytes.unwrap().saturating_sub(account.taken_bytes);
+    let left = account.allowed_bytes.unwrap().saturating_sub(account.stored_bytes);
     assert!(left.abs_diff(GB) < GB / 100, "{account:?}");
 }
 
@@ -237,7 +241,7 @@ fn data_beside_the_room_stays_there_while_the_smallest_machine_is_away() {
     for (books, gigabytes) in fixture.books.iter_mut().zip([60, 60, 10, 10]) {
         books.taken.push(Taken { vault: vault_prefix(&vault(0)), bytes: gigabytes * GB, daily: 0 });
     }
-    let left = |account: MemberAccount| account.allowed_bytes.unwrap().saturating_sub(account.taken_bytes);
+    let left = |account: MemberAccount| account.allowed_bytes.unwrap().saturating_sub(account.stored_bytes);
     let before = left(fixture.account(0));
     fixture.books.pop();
     let meanwhile = left(fixture.account(0));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
 
-use super::{NODE_BITS, POINTS_MAX, POINTS_MIN, Ring, RingEntry, points_of, positions};
+use super::{NODE_BITS, POINTS_MAX, POINTS_MIN, Ring, RingEntry, point_count_for, positions};
 use crate::id::{NodeId, StripeId, VaultId};
 use crate::placement::assignment::assign;
 use crate::stripe::{Scheme, SchemeError};
@@ -33,7 +33,9 @@ fn equal(count: u64) -> Vec<RingEntry> {
 fn reference_walk(entries: &[RingEntry], key: &[u8; 32], zone_cap: usize, zone_limit: usize) -> Vec<NodeId> {
     let mut points: Vec<(u64, NodeId)> = entries
         .iter()
-        .flat_map(|entry| positions(&entry.node, points_of(entry.capacity)).map(|position| (position, entry.node)))
+        .flat_map(|entry| {
+            positions(&entry.node, point_count_for(entry.capacity)).map(|position| (position, entry.node))
+        })
         .collect();
     points.sort();
     let mut first = [0; 8];
@@ -221,10 +223,10 @@ fn load_follows_weight() {
 
 #[test]
 fn points_are_absolute_and_bounded() {
-    assert_eq!(points_of(0), POINTS_MIN);
-    assert_eq!(points_of(16 * GIB), 64);
-    assert_eq!(points_of(100 * GIB), 400);
-    assert_eq!(points_of(u64::MAX), POINTS_MAX);
+    assert_eq!(point_count_for(0), POINTS_MIN);
+    assert_eq!(point_count_for(16 * GIB), 64);
+    assert_eq!(point_count_for(100 * GIB), 400);
+    assert_eq!(point_count_for(u64::MAX), POINTS_MAX);
     let ring = Ring::new(equal(3));
     assert!(ring.points.is_sorted());
     assert_eq!(ring.points.len(), 1200);

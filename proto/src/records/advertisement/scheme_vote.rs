@@ -15,11 +15,11 @@ pub(crate) enum CapacityReserve {
     /// Nothing is kept free.
     None = 0,
     /// A third node has joined, but the scheme has stayed at two copies. The space for a third copy stays free.
-    Kept = 1,
+    KeptAfterThirdNode = 1,
     /// The cluster has only its first node, which has stored too much for three copies, and keeps space for two.
-    ForTwo = 2,
+    ForTwoCopies = 2,
     /// The cluster has one or two nodes, and keeps space for three copies.
-    ForThree = 3,
+    ForThreeCopies = 3,
 }
 
 /// The scheme for new data, and the reserve that goes with it.
@@ -34,7 +34,7 @@ pub(crate) struct SchemeDecision {
 pub(crate) struct RingDecision {
     pub(crate) decision: SchemeDecision,
     /// A hash of the nodes' zones and capacities. It is 0 in a stored vote of version 0.5.
-    pub(crate) ring: u64,
+    pub(crate) ring_hash: u64,
 }
 
 /// One node's opinion of the cluster's scheme.
@@ -46,7 +46,7 @@ pub struct SchemeVote {
     pub(crate) former: Option<RingDecision>,
     /// People can also choose a scheme by hand, and those choices are numbered. This is the newest number that the node
     /// has seen, or 0.
-    pub(crate) choice: u64,
+    pub(crate) choice_number: u64,
 }
 
 impl From<Scheme> for SchemeDecision {
@@ -62,8 +62,12 @@ impl SchemeDecision {
 
     fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
         let scheme = Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?;
-        let reserves =
-            [CapacityReserve::None, CapacityReserve::Kept, CapacityReserve::ForTwo, CapacityReserve::ForThree];
+        let reserves = [
+            CapacityReserve::None,
+            CapacityReserve::KeptAfterThirdNode,
+            CapacityReserve::ForTwoCopies,
+            CapacityReserve::ForThreeCopies,
+        ];
         let reserve = *reserves.get(usize::from(decoder.u8("reserve").ok()?))?;
         Some(Self { scheme, reserve })
     }
@@ -73,25 +77,25 @@ impl SchemeVote {
     pub(super) fn encode(self, encoder: &mut Encoder) {
         self.current.decision.encode(encoder);
         // Two filler words follow the choice. Version 0.5 gave them a meaning, and every reader still skips them.
-        encoder.u64(self.choice).u64(u64::MAX).u64(0);
-        encoder.u64(self.current.ring);
+        encoder.u64(self.choice_number).u64(u64::MAX).u64(0);
+        encoder.u64(self.current.ring_hash);
         if let Some(former) = self.former {
             former.decision.encode(encoder);
-            encoder.u64(former.ring);
+            encoder.u64(former.ring_hash);
         }
     }
 
     /// Returns `None` if the advertisement ends before the vote, or if the vote is invalid.
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
         let decision = SchemeDecision::decode(decoder)?;
-        let choice = decoder.u64("choice").ok()?;
+        let choice_number = decoder.u64("choice").ok()?;
         // Skip the two filler words.
         decoder.u64("promised").ok()?;
         decoder.u64("given").ok()?;
-        let ring = decoder.u64("ring").unwrap_or(0);
+        let ring_hash = decoder.u64("ring").unwrap_or(0);
         let former = SchemeDecision::decode(decoder)
-            .and_then(|decision| Some(RingDecision { decision, ring: decoder.u64("former ring").ok()? }));
-        Some(Self { current: RingDecision { decision, ring }, former, choice })
+            .and_then(|decision| Some(RingDecision { decision, ring_hash: decoder.u64("former ring").ok()? }));
+        Some(Self { current: RingDecision { decision, ring_hash }, former, choice_number })
     }
 }
 
@@ -101,9 +105,10 @@ mod tests {
 
     #[test]
     fn the_layout_extends_that_of_version_0_5() {
-        let decision = SchemeDecision { scheme: Scheme::new(1, 1).unwrap(), reserve: CapacityReserve::ForThree };
-        let former = RingDecision { decision: Scheme::new(2, 2).unwrap().into(), ring: 8 };
-        let vote = SchemeVote { current: RingDecision { decision, ring: 9 }, former: Some(former), choice: 7 };
+        let decision = SchemeDecision { scheme: Scheme::new(1, 1).unwrap(), reserve: CapacityReserve::ForThreeCopies };
+        let former = RingDecision { decision: Scheme::new(2, 2).unwrap().into(), ring_hash: 8 };
+        let vote =
+            SchemeVote { current: RingDecision { decision, ring_hash: 9 }, former: Some(former), choice_number: 7 };
         let mut encoder = Encoder::new();
         vote.encode(&mut encoder);
         assert_eq!(SchemeVote::decode(&mut Decoder::new(encoder.as_slice())), Some(vote));
@@ -111,6 +116,9 @@ mod tests {
         let released = [&[1, 1, 3][..], &7_u64.to_le_bytes(), &[0xff; 8], &[0; 8]].concat();
         assert!(encoder.as_slice().starts_with(&released));
         let read = SchemeVote::decode(&mut Decoder::new(&released));
-        assert_eq!(read, Some(SchemeVote { current: RingDecision { decision, ring: 0 }, former: None, choice: 7 }));
+        assert_eq!(
+            read,
+            Some(SchemeVote { current: RingDecision { decision, ring_hash: 0 }, former: None, choice_number: 7 })
+        );
     }
 }

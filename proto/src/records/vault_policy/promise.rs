@@ -19,7 +19,7 @@ use crate::signed::{check, seal, signed_part};
 /// The Paxos prepare request for a rank. The vault's key signs it, because otherwise any device could block every
 /// change by asking for a high rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RankPromise {
+pub struct PrepareRequest {
     /// The vault whose key has signed.
     pub vault: VaultId,
     /// The requested rank, as in [`super::VaultPolicy::rank`].
@@ -28,7 +28,7 @@ pub struct RankPromise {
     pub bytes: Bytes,
 }
 
-impl RankPromise {
+impl PrepareRequest {
     /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
@@ -39,7 +39,7 @@ impl RankPromise {
         let vault: VaultId = decoder.id("vault")?;
         let rank = decoder.u64("rank")?;
         decoder.finish()?;
-        check(bytes, SignatureContext::Promise, vault.into(), "promise")?;
+        check(bytes, SignatureContext::PrepareRequest, vault.into(), "promise")?;
         Ok(Self { vault, rank, bytes: Bytes::copy_from_slice(bytes) })
     }
 }
@@ -66,11 +66,11 @@ impl PolicyTerms {
 
     /// Signs the request that replicas promise the rank of these terms.
     #[must_use]
-    pub fn promise(&self, key: &SecretKey) -> RankPromise {
+    pub fn sign_prepare(&self, key: &SecretKey) -> PrepareRequest {
         let vault = VaultId::from(key.public());
         let mut encoder = Encoder::new();
         encoder.u16(VAULT_POLICY_VERSION).raw(vault.as_bytes()).u64(self.rank());
-        RankPromise { vault, rank: self.rank(), bytes: seal(encoder, SignatureContext::Promise, key) }
+        PrepareRequest { vault, rank: self.rank(), bytes: seal(encoder, SignatureContext::PrepareRequest, key) }
     }
 }
 
@@ -172,15 +172,15 @@ mod tests {
     #[test]
     fn only_the_vaults_key_makes_a_promise() {
         let promise =
-            PolicyTerms { epoch: 2, number: 3, ..PolicyTerms::default() }.promise(&SecretKey::from_seed(&[1; 32]));
+            PolicyTerms { epoch: 2, number: 3, ..PolicyTerms::default() }.sign_prepare(&SecretKey::from_seed(&[1; 32]));
         assert_eq!(
-            (RankPromise::decode(&promise.bytes).unwrap(), RankPromise::LEN),
+            (PrepareRequest::decode(&promise.bytes).unwrap(), PrepareRequest::LEN),
             (promise.clone(), promise.bytes.len())
         );
         for at in 0..promise.bytes.len() {
             let mut changed = promise.bytes.to_vec();
             changed[at] ^= 2;
-            assert!(RankPromise::decode(&changed.into()).is_err(), "byte {at}");
+            assert!(PrepareRequest::decode(&changed.into()).is_err(), "byte {at}");
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
     let relayed = walled(6, open)?;
     for caller in [&punched, &relayed] {
         let rendezvous_node = Peer { key: key(OPEN).public(), addresses: vec![open] };
-        caller.set_directions_source(move |key| RouteHints {
+        caller.set_route_hints_source(move |key| RouteHints {
             is_behind_nat: key != rendezvous_node.key,
             rendezvous_nodes: vec![rendezvous_node.clone()],
             ..RouteHints::default()

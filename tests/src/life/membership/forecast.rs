@@ -26,7 +26,7 @@ impl MembershipLife {
         let node = self.desk.cluster.node(machine).context("the machine does not run")?;
         let file = potluck_sys::durable::read(&node.identity().folder.join("arrivals"))?;
         let arrivals = file.map(|bytes| Arrivals::decode(&bytes)).transpose()?.unwrap_or_default();
-        Ok(arrivals.aged_at(node.context().now_ms()))
+        Ok(arrivals.aged_by_wall_clock(node.context().now_ms()))
     }
 
     /// Returns whether any node is still vetting another. A preview describes the state after vetting.
@@ -34,7 +34,7 @@ impl MembershipLife {
         let table = self.table()?;
         let all: anyhow::Result<Vec<AgedNodes>> =
             self.members.iter().map(|friend| self.aged_for(friend.machine)).collect();
-        Ok(all?.iter().any(|aged| aged.vetted_nodes(&table).is_some()))
+        Ok(all?.iter().any(|aged| aged.vetted_count_if_sufficient(&table).is_some()))
     }
 
     pub(super) async fn scheme(&mut self) -> anyhow::Result<Scheme> {
@@ -100,7 +100,8 @@ impl MembershipLife {
             .get_mut(&self.step)
             .into_iter()
             .for_each(|change| *change += &format!(": {scheme}"));
-        if [&forecast.later_scheme, &forecast.fuller_scheme].contains(&&Some(scheme.to_string())) {
+        if [&forecast.scheme_if_conditions_improve, &forecast.scheme_if_more_data].contains(&&Some(scheme.to_string()))
+        {
             // The preview has no figures for that scheme.
             return Ok(rooms);
         }
@@ -114,8 +115,8 @@ impl MembershipLife {
             self.report.capacities_compared += 1;
             let is_steady = self.members.iter().any(|friend| friend.name == member.name && !friend.has_been_unreliable);
             // The share of a member with an unreliable machine moves from one figure to the other day by day.
-            let at_first = if is_steady { member.room } else { member.room_at_first };
-            let foreseen = room.clamp(member.room.min(at_first), member.room.max(at_first));
+            let at_first = if is_steady { member.capacity } else { member.initial_capacity };
+            let foreseen = room.clamp(member.capacity.min(at_first), member.capacity.max(at_first));
             if room.abs_diff(foreseen) > room / if is_steady { 20 } else { 10 } {
                 self.fault("a forecast has the wrong room", format!("{room} after {member:?}"));
                 self.capacity_model().await?;

@@ -110,7 +110,10 @@ fn segments_that_are_deleted_are_saved_or_rebuilt() {
             disk.sync_folder().unwrap();
             if is_running {
                 sleep(seconds(10)).await;
-                assert!(cluster.store(2).vanished().unwrap().len() <= 1, "only its steps may wait for a rewrite");
+                assert!(
+                    cluster.store(2).detect_vanished().unwrap().len() <= 1,
+                    "only its steps may wait for a rewrite"
+                );
                 heals(&cluster).await;
                 cluster.stop(2).await;
             }
@@ -253,7 +256,7 @@ fn no_answer_right_after_a_commit_is_too_good() {
         let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.status())).collect();
         let verdict =
             ClusterOverview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
-        assert!(matches!(verdict.may_fail, None | Some(1 | 2)), "{verdict:?}");
+        assert!(matches!(verdict.tolerated_failures, None | Some(1 | 2)), "{verdict:?}");
         says_within(seconds(60), &cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
     });
 }
@@ -371,7 +374,7 @@ fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others(
             if was_leaving {
                 let node = cluster.node(2).unwrap();
                 node.leave().await.unwrap();
-                assert!(node.stay().await.unwrap());
+                assert!(node.cancel_leave().await.unwrap());
             } else {
                 // The time of day leaps like this when a laptop wakes.
                 cluster.set_clock(2, 60_000);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::VaultId;
-use potluck_proto::records::vault_policy::{RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{PrepareRequest, VaultPolicy};
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::{HeadClient, StaleReason};
@@ -44,9 +44,9 @@ pub(crate) enum PolicyRound<'a> {
     ///
     /// That is usually the promise's own rank. For a new epoch it is the epoch's lowest rank, so that two attempts
     /// never hand out the same new keys.
-    Reserve(&'a RankPromise, u64),
+    Reserve(&'a PrepareRequest, u64),
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
-    Publish(&'a RankPromise),
+    Publish(&'a PrepareRequest),
 }
 
 impl PolicyRound<'_> {
@@ -64,7 +64,7 @@ impl PolicyRound<'_> {
 /// Returns the rank that a replica has promised for the vault, or 0. A replica may lie, so only a promise that the
 /// recovery phrase has signed counts.
 fn promised_rank(reply: &wire::HeadsReply, vault: VaultId) -> u64 {
-    match RankPromise::decode(&reply.promised) {
+    match PrepareRequest::decode(&reply.promised) {
         Ok(promise) if promise.vault == vault => promise.rank,
         _ => 0,
     }

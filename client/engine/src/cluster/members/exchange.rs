@@ -235,8 +235,11 @@ impl Cluster {
         let mut paging_guard = None;
         loop {
             let view = self.members().view();
-            let call = request::Kind::Members(sync.call(view.digest, view.table.exchange().entry_hashes(&view.digest)));
-            let has_dns_name = view.table.advertisement(&node).is_some_and(|signed| !signed.content.names.is_empty());
+            let call = request::Kind::Members(
+                sync.next_request(view.digest, view.table.exchange().entry_hashes(&view.digest)),
+            );
+            let has_dns_name =
+                view.table.advertisement(&node).is_some_and(|signed| !signed.content.host_names.is_empty());
             let needs_dns_lookup = has_dns_name && !self.calls.is_connected(&node);
             let timeout = if needs_dns_lookup { EXCHANGE_TIMEOUT + LOOKUP_TIMEOUT } else { EXCHANGE_TIMEOUT };
             let began = Instant::now();
@@ -249,7 +252,7 @@ impl Cluster {
             }
             self.members().clocks.record(node, reply.time_ms, began.elapsed());
             let view = self.members().view();
-            if sync.is_over(&view.table, view.digest, &reply)? {
+            if sync.finish_or_advance(&view.table, view.digest, &reply)? {
                 return Ok((node, reply.up));
             }
             // Let only one exchange at a time fetch further pages, so that no page is fetched twice.

@@ -331,7 +331,7 @@ impl Interner {
         let answers = self.resolve(&attempt.answers);
         let is_lost_node = |id: &super::NodeId| is_lost[node_index(id)];
         let replica = self.replica(attempt.replica_at_start);
-        let outcome = match replica.settling(node_id(attempt.node), &answers, is_lost_node, unheard_count) {
+        let outcome = match replica.settle_progress(node_id(attempt.node), &answers, is_lost_node, unheard_count) {
             SettleProgress::Done => SettleOutcome::CaughtUp,
             SettleProgress::Behind => SettleOutcome::Behind,
             SettleProgress::Missing { .. } => SettleOutcome::TooFewAnswers,

@@ -154,7 +154,7 @@ impl CapacityDrop {
             file_bytes,
             scheme: scheme.to_string(),
             disk_bytes: reports.capacity_model.disks().total(),
-            contributed_bytes: account.given_bytes,
+            contributed_bytes: account.offered_bytes,
         };
         let update_result =
             session.folder().change_state(|baseline: &mut CapacityBaseline| baseline.update(current, session.now_ms()));

@@ -211,7 +211,7 @@ fn read_timeout(reports: &NodeReports) -> Duration {
     match verdict.answer {
         SafetyAnswer::Careful if are_nodes_down => AT_RISK_READ_TIMEOUT,
         // While the nodes are still counting their stripes, the verdict is no sign of an outage.
-        SafetyAnswer::No | SafetyAnswer::Unknown if are_nodes_down && !verdict.counting => OUTAGE_READ_TIMEOUT,
+        SafetyAnswer::No | SafetyAnswer::Unknown if are_nodes_down && !verdict.is_count_pending => OUTAGE_READ_TIMEOUT,
         _ => READ_TIMEOUT,
     }
 }

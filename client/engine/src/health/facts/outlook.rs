@@ -145,14 +145,14 @@ impl ClusterFacts {
     pub(super) fn of(reports: &NodeReports, table: &MemberTable, own_vault: VaultId, now_ms: u64) -> Self {
         let view = MemberView { reports, table, own_vault };
         let capacity_model = &reports.capacity_model;
-        let tolerates_only_one_failure = capacity_model.misses_goal();
+        let tolerates_only_one_failure = capacity_model.could_tolerate_two_failures();
         let is_operator = reports.inviters.iter().any(|node| view.is_own(node));
         Self {
             is_operator,
             tolerates_only_one_failure,
             safer_scheme: capacity_model.safer_scheme().and_then(|scheme| view.preview_scheme(scheme)),
             needed_disks: if tolerates_only_one_failure { capacity_model.disks_for_more_parity() } else { None },
-            is_limited_by_others: !capacity_model.gains_by_giving(&own_vault),
+            is_limited_by_others: !capacity_model.would_larger_disk_raise_share(&own_vault),
             higher_capacity_scheme: capacity_model
                 .scheme_with_more_capacity(&own_vault)
                 .and_then(|scheme| view.preview_scheme(scheme)),
@@ -197,7 +197,7 @@ impl MemberView<'_> {
     /// Whether a vault still has a share, although its owner no longer has a node.
     fn has_departed(&self, vault: &VaultId) -> bool {
         self.table.admin_records().has_departed(vault)
-            && self.table.admin_records().has_share(vault)
+            && self.table.admin_records().is_limited_by_share(vault)
             && !self.table.vault_states().has_ended(vault)
     }
 
@@ -215,7 +215,7 @@ impl MemberView<'_> {
         Vec::from_iter(other_accounts.filter_map(|account| {
             let vault =
                 *account.vaults.iter().find(|vault| self.has_departed(vault) && !self.is_recovering(vault, now_ms))?;
-            Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
+            Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.stored_bytes })
         }))
     }
 

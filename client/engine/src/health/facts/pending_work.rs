@@ -15,7 +15,7 @@ use crate::human;
 pub(super) fn offline_node_advice(overview: &ClusterOverview) -> Option<String> {
     let down_nodes: Vec<_> = overview.members.iter().filter(|member| member.state == MemberState::Away).collect();
     // There is no risk, or the nodes are still counting their stripes and cannot tell yet.
-    if overview.verdict.answer == SafetyAnswer::Yes || overview.verdict.counting {
+    if overview.verdict.answer == SafetyAnswer::Yes || overview.verdict.is_count_pending {
         return None;
     }
     let (name, id) = match &down_nodes[..] {
@@ -29,7 +29,8 @@ pub(super) fn offline_node_advice(overview: &ClusterOverview) -> Option<String> 
 /// Returns advice if the network seems partitioned: no publicly reachable node answers, or only a minority does.
 pub(super) fn partition_advice(overview: &ClusterOverview) -> Option<String> {
     let mut reachabilities = overview.members.iter().filter_map(|member| member.reachability.as_deref());
-    let is_split = !overview.majority || reachabilities.any(|reachability| reachability == Reachability::Nobody.name());
+    let is_split =
+        !overview.has_majority || reachabilities.any(|reachability| reachability == Reachability::Nobody.name());
     (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
 }
 

@@ -176,7 +176,7 @@ impl NodeReports {
     /// Returns a sentence about the nodes that limit the free capacity, if any do.
     #[must_use]
     pub fn capacity_limit(&self) -> Option<&str> {
-        self.free_capacity.limit.as_deref()
+        self.free_capacity.bottleneck_message.as_deref()
     }
 
     /// Returns the number of nodes in each state.
@@ -196,7 +196,7 @@ impl NodeReports {
 
 /// Sets the availability, the probability of loss and the repair times in `estimate` to the worse of the two estimates.
 fn keep_worse_figures(estimate: &mut DurabilityEstimate, other_estimate: &DurabilityEstimate) {
-    estimate.readable = estimate.readable.min(other_estimate.readable);
+    estimate.availability = estimate.availability.min(other_estimate.availability);
     estimate.yearly_loss = estimate.yearly_loss.max(other_estimate.yearly_loss);
     estimate.rebuild_ms = estimate.rebuild_ms.max(other_estimate.rebuild_ms);
     estimate.replacement_ms = estimate.replacement_ms.max(other_estimate.replacement_ms);

@@ -12,7 +12,7 @@ use crate::message::capital;
 /// Returns the verdict Unknown, with this reason.
 fn unknown_verdict(reason: &str) -> Verdict {
     let text = format!("Not known: {reason}.");
-    Verdict { answer: SafetyAnswer::Unknown, text, advice: None, may_fail: None, counting: false }
+    Verdict { answer: SafetyAnswer::Unknown, text, advice: None, tolerated_failures: None, is_count_pending: false }
 }
 
 impl HealthStatus {
@@ -38,7 +38,7 @@ impl HealthStatus {
 
     /// Returns the reason for the verdict on this vault, and the advice, as worded for the web UI.
     pub(in crate::health) fn verdict_reason_and_advice(&self) -> (String, Option<&VerdictAdvice>) {
-        match self.verdict_wordings().map(|wordings| &wordings.on_page) {
+        match self.verdict_wordings().map(|wordings| &wordings.in_web_ui) {
             None => ("No machine of your club answers. Check this computer's connection.".into(), None),
             Some(wording) if wording.answer == SafetyAnswer::Yes && self.is_state_unreadable() => {
                 ("The machines miss nothing, but the list of your backups cannot be read now.".into(), None)

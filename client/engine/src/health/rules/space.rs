@@ -100,7 +100,8 @@ impl HealthStatus {
                 disk.names.terminal
             );
         }
-        let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
+        let has_share =
+            self.account().is_some_and(|account| account.share_bytes.is_some() && account.offered_bytes > 0);
         let mut advice =
             String::from(if has_share && (is_limited_by_disks || self.cluster_facts.is_limited_by_others) {
                 "You can keep less, or have the members with the smallest disks give more."

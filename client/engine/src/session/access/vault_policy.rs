@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
-use potluck_proto::records::vault_policy::{DEFAULT_DELAY, PolicyTerms, RankPromise, VaultPolicy};
+use potluck_proto::records::vault_policy::{DEFAULT_GRACE_PERIOD, PolicyTerms, PrepareRequest, VaultPolicy};
 use potluck_proto::wire;
 use rand::RngExt;
 
@@ -133,7 +133,7 @@ impl VaultAccess<'_> {
         let (epoch, grace_period) = table
             .vault_states()
             .vault_policy(&self.session.vault_id())
-            .map(|policy| (policy.epoch, policy.delay))
+            .map(|policy| (policy.epoch, policy.grace_period))
             .unwrap_or_default();
         let was_locked =
             self.session.inner.keyring.load_roster().ok().flatten().is_some_and(|roster| has_locked_computer(&roster));
@@ -213,7 +213,7 @@ impl VaultAccess<'_> {
         let newest_live_set = non_guest_heads.map(|head| head.live_set).max().unwrap_or(0);
         let has_had_policy = self.session.inner.keys.newest_epoch().epoch > 0;
         let exempt_up_to = if has_had_policy { 0 } else { newest_live_set };
-        let serial_number = PolicyTerms::number_for(newest_live_set);
+        let serial_number = PolicyTerms::policy_number_of_live_set(newest_live_set);
         Ok((PolicyTerms { exempt_up_to, number: serial_number, ..PolicyTerms::default() }, roster))
     }
 
@@ -241,7 +241,7 @@ struct PolicyDraft {
     roster: Roster,
     is_new_epoch: bool,
     /// The signed request for the draft's rank.
-    promise: RankPromise,
+    promise: PrepareRequest,
 }
 
 /// The state that the attempts of one `amend_policy` call share.
@@ -274,7 +274,7 @@ impl PolicyIssuer<'_> {
         if terms.epoch > LAST_EPOCH {
             return Err(SessionError::NoEpochLeft);
         }
-        let promise = terms.promise(&self.secret.signing());
+        let promise = terms.sign_prepare(&self.secret.signing());
         Ok(PolicyDraft { base, terms, roster, is_new_epoch, promise })
     }
 
@@ -349,8 +349,8 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
     session.may_remove()?;
     let name = locked_computer_name(session);
     let add_to_roster = |terms: &mut PolicyTerms, roster: &mut Roster| {
-        if terms.delay.is_zero() && !has_locked_computer(roster) {
-            terms.delay = DEFAULT_DELAY;
+        if terms.grace_period.is_zero() && !has_locked_computer(roster) {
+            terms.grace_period = DEFAULT_GRACE_PERIOD;
         }
         if !roster.holders.contains_key(&session.device()) {
             roster.admit(secret, &name, &inner.secrets.device, inner.cert.clone());
@@ -367,7 +367,7 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
 
 /// Implements `VaultAccess::set_grace_period`.
 async fn set_grace_period(session: &Session, grace_period: Duration) -> Result<(), SessionError> {
-    session.access().amend_policy(&[], |terms, _| terms.delay = grace_period).await?;
+    session.access().amend_policy(&[], |terms, _| terms.grace_period = grace_period).await?;
     session.access().lock_out_older_programs().await
 }
 

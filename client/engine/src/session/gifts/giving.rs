@@ -38,7 +38,7 @@ impl Recipient {
         let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
         let vaults = table.vaults().map(|cert| cert.vault());
         let named = vaults.filter_map(|vault| {
-            Some((table.admin_records().serving_zone(&vault)?, table.admin_records().owner_name(&vault)?))
+            Some((table.admin_records().zone_of_active_owner(&vault)?, table.admin_records().owner_name(&vault)?))
         });
         let by_zone = BTreeMap::from_iter(named.filter(|(zone, _)| Some(*zone) != own));
         by_zone.into_iter().map(|(zone, name)| Self { name: name.into(), zone: zone.into() }).collect()

@@ -41,7 +41,7 @@ impl ReceivedGift {
     /// else afterwards.
     pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
         let table = session.cluster().members().table();
-        let own_zone = table.admin_records().serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
+        let own_zone = table.admin_records().zone_of_active_owner(&session.vault_id()).ok_or(GiftError::NoNode)?;
         if session.now_ms() > code.until_ms() {
             return Err(GiftError::Expired(code.until_ms()));
         }
@@ -57,7 +57,7 @@ impl ReceivedGift {
             let vault = table
                 .vaults()
                 .map(|cert| cert.vault())
-                .find(|it| table.admin_records().serving_zone(it) == Some(&list.to));
+                .find(|it| table.admin_records().zone_of_active_owner(it) == Some(&list.to));
             let name = vault.and_then(|vault| table.admin_records().owner_name(&vault)).unwrap_or(&list.to);
             return Err(GiftError::ForAnother(human::name(name.as_bytes())));
         }

@@ -67,9 +67,9 @@ fn fits_cluster(scheme: Scheme, node_count: usize) -> bool {
     availability::check_cluster_size(scheme, node_count).is_ok()
 }
 
-/// Returns whether a scheme is the default for a cluster of this size or a smaller one. Sizes above `COMPUTED_FROM` are
-/// not tried, because their defaults take a computation each.
+/// Returns whether a scheme is the default for a cluster of this size or a smaller one. Sizes above
+/// `MIN_NODES_FOR_COMPUTED_DEFAULT` are not tried, because their defaults take a computation each.
 fn was_default(scheme: Scheme, node_count: usize) -> bool {
-    let mut cluster_sizes = 1..=node_count.min(availability::COMPUTED_FROM);
+    let mut cluster_sizes = 1..=node_count.min(availability::MIN_NODES_FOR_COMPUTED_DEFAULT);
     cluster_sizes.any(|size| scheme == availability::default_scheme(size, ASSUMED_UPTIME))
 }

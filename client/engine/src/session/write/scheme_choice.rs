@@ -82,12 +82,12 @@ fn parse_choice(key: &[u8]) -> Option<Option<Scheme>> {
     if name == AUTO_NAME { Some(None) } else { name.parse().ok().map(Some) }
 }
 
-/// Whether a profile's `scheme` looks like the metadata scheme that an older program has copied, given the `recorded`
-/// choice. For auto, any cluster size up to `nodes` may have been the source.
+/// Whether a profile's `best_scheme` looks like the metadata scheme that an older program has copied, given the
+/// `recorded` choice. For auto, any cluster size up to `nodes` may have been the source.
 fn is_copied_metadata_scheme(scheme: Scheme, recorded: Option<Scheme>, nodes: usize) -> bool {
     let automatic_schemes = |nodes| {
-        let planner = SchemePlanner::of_equals(nodes, ASSUMED_UPTIME);
-        [availability::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
+        let planner = SchemePlanner::for_identical_nodes(nodes, ASSUMED_UPTIME);
+        [availability::default_scheme(nodes, ASSUMED_UPTIME), planner.best_scheme(), planner.recommended_scheme()]
     };
     match recorded {
         Some(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
@@ -180,7 +180,7 @@ impl SchemeChoice<'_> {
         self.session.writer().await?.force_commit().await.map(drop)
     }
 
-    /// Returns the scheme to write into the headers of stripes that are stored with `scheme`.
+    /// Returns the scheme to write into the headers of stripes that are stored with `best_scheme`.
     ///
     /// In a cluster of two, a stripe stored as 1+1 may be signed as 1+2, so that repair can add a third copy once a
     /// third node joins. That does not apply to a vault with a quota, which reserves no space for that copy.

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use potluck_proto::id::StripeId;
-use potluck_proto::placement::ring::stripe_target;
+use potluck_proto::placement::ring::target_stripe_bytes;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme};
 use potluck_proto::sync::Mutex;
 use tokio::sync::Semaphore;
@@ -387,7 +387,7 @@ impl Upload {
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 pub(super) fn stripe_data_limit(scheme: Scheme) -> usize {
-    let max_len = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, stripe_target());
+    let max_len = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, target_stripe_bytes());
     // Round down to a length that needs no padding.
     max_len - max_len % (max_len.next_power_of_two() / 16)
 }

@@ -43,11 +43,12 @@ pub(super) async fn copy_object(request: S3Request<dto::CopyObjectInput>) -> Ope
             load_copy_source(&source_bucket, FileSource::Pending(&transaction), source_key, headers).await?;
         object.notes.retain(|name, _| !is_replaced(name));
         object.notes.extend(replacement_notes);
-        bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
+        bucket.put(&mut transaction, &input.key, object, |old| object::check_write_preconditions(headers, old)).await
     }
     .await;
     let object = transaction.end(result).await?;
-    let result = dto::CopyObjectResult { e_tag: object.etag(), last_modified: object.time(), ..Default::default() };
+    let result =
+        dto::CopyObjectResult { e_tag: object.etag(), last_modified: object.last_modified(), ..Default::default() };
     respond(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
 }
 
@@ -87,7 +88,7 @@ pub(super) async fn upload_part_copy(
     }
     .await;
     let part = transaction.end(result).await?;
-    let result = with_checksums!(part, CopyPartResult { last_modified: part.time() });
+    let result = with_checksums!(part, CopyPartResult { last_modified: part.last_modified() });
     respond(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
 }
 

@@ -12,7 +12,7 @@ use potluck_engine::vault::path;
 use s3s::{S3ErrorCode, S3Request, dto};
 
 use super::{OperationResult, bucket, caller, owner, respond, with_checksums};
-use crate::caller::modified;
+use crate::caller::modified_time;
 use crate::error::GatewayError;
 use crate::s3::bucket::Object;
 use crate::s3::checksums::CHECKSUM_PREFIX;
@@ -36,7 +36,7 @@ pub(super) async fn list_buckets(request: S3Request<dto::ListBucketsInput>) -> O
         let is_requested = name.starts_with(input.prefix.as_deref().unwrap_or_default())
             && Some(&name) > input.continuation_token.as_ref();
         if is_requested && child.key.ends_with(b"/") && s3s::path::check_bucket_name(&name) {
-            bucket_times.insert(name, modified(&child.entry.unwrap_or_else(Entry::dir)));
+            bucket_times.insert(name, modified_time(&child.entry.unwrap_or_else(Entry::dir)));
         }
         // Folders sort differently from bucket names, so all are read and only the lowest names are kept.
         if bucket_times.len() > page_len + 1 {
@@ -123,7 +123,7 @@ pub(super) async fn list_object_versions(
     let version = |(key, object): (_, Object)| dto::ObjectVersion {
         key,
         e_tag: object.etag(),
-        last_modified: object.time(),
+        last_modified: object.last_modified(),
         size: object.size(),
         is_latest: Some(true),
         version_id: Some("null".into()),
@@ -157,7 +157,10 @@ pub(super) async fn list_parts(request: S3Request<dto::ListPartsInput>) -> Opera
     parts.truncate(page_len);
     let is_truncated = Some(has_more && page_len > 0);
     let part = |(number, part): &(i32, Object)| {
-        with_checksums!(part, Part { part_number: Some(*number), size: part.size(), last_modified: part.time() })
+        with_checksums!(
+            part,
+            Part { part_number: Some(*number), size: part.size(), last_modified: part.last_modified() }
+        )
     };
     respond(dto::ListPartsOutput {
         bucket: Some(input.bucket),
@@ -194,7 +197,7 @@ pub(super) async fn list_multipart_uploads(
     let mut prefixes = Vec::new();
     for (ListPosition { key, upload_id }, entry) in entries {
         let key = query.encode_key(&key);
-        let initiated = Some(modified(&entry).into());
+        let initiated = Some(modified_time(&entry).into());
         match upload_id {
             Some(_) => {
                 uploads.push(dto::MultipartUpload { key, upload_id, initiated, owner: owner(), ..Default::default() })
@@ -224,7 +227,7 @@ fn contents(objects: Vec<(Option<String>, Object)>, owner: Option<dto::Owner>) -
     let describe = |(key, object): (_, Object)| dto::Object {
         key,
         e_tag: object.etag(),
-        last_modified: object.time(),
+        last_modified: object.last_modified(),
         size: object.size(),
         owner: owner.clone(),
         storage_class: Some(dto::ObjectStorageClass::from_static(dto::ObjectStorageClass::STANDARD)),

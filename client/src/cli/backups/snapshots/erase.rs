@@ -25,7 +25,7 @@ use crate::operations::erase::EraseOperation;
 use crate::os::NameBytes;
 
 /// Carries out a planned erase, showing a progress bar. Returns the result with the sentences that describe it.
-pub(crate) async fn run(
+pub(crate) async fn execute_plan(
     context: &CommandContext<'_>,
     operation: &EraseOperation<'_>,
     skip_grace_period: bool,
@@ -53,7 +53,7 @@ fn other_computers_advice(operation: &EraseOperation<'_>) -> Option<String> {
 pub(super) struct EraseArgs<'a> {
     /// The path as the user has typed it.
     pub(super) path: &'a Path,
-    /// Limits the erase to this computer's backups.
+    /// The computer whose backups lose the path (`--host`).
     pub(super) host: Option<String>,
     pub(super) skip_grace_period: bool,
     pub(super) dry_run: bool,
@@ -74,7 +74,7 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
         if args.skip_grace_period && has_grace_period {
             context.unlock(&session)?;
         }
-        let (result, sentences) = run(context, &operation, args.skip_grace_period).await?;
+        let (result, sentences) = execute_plan(context, &operation, args.skip_grace_period).await?;
         for sentence in &sentences {
             screen.remark(sentence)?;
         }
@@ -85,7 +85,7 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
     if let Some(advice) = other_computers_advice(&operation) {
         screen.warn(advice);
     }
-    let has_duplicates_elsewhere = !operation.other_places.paths.is_empty();
+    let has_duplicates_elsewhere = !operation.duplicates.paths.is_empty();
     if has_duplicates_elsewhere {
         screen.warn("to erase the same contents at another place too, run 'potluck forget --erase' with that path");
     }
@@ -141,11 +141,11 @@ fn not_found_error(operation: &EraseOperation<'_>, args: &EraseArgs<'_>) -> NotF
     ))
 }
 
-/// Returns the plan as JSON. `other_places` lists other paths with the same contents, which stay. `conflict_copies`
+/// Returns the plan as JSON. `duplicates` lists other paths with the same contents, which stay. `conflict_copies`
 /// lists the versions that were kept when two devices changed the file at once, which are erased too.
 fn preview_json(operation: &EraseOperation<'_>) -> serde_json::Value {
     let mut object = json!(operation.preview);
-    object["other_places"] = operation.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+    object["other_places"] = operation.duplicates.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
     let copies = operation.preview.conflict_copies.iter();
     object["conflict_copies"] = copies.map(|key| format!("/{}", String::from_utf8_lossy(key))).collect();
     object

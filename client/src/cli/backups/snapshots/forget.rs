@@ -217,7 +217,7 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     if args.prune {
         let mut prune_options = PruneOptions::default();
         prune_options.accept_loss.clone_from(&args.accept_loss);
-        code = code.max(prune::run(context, &session, &prune_options).await?);
+        code = code.max(prune::prune_vault(context, &session, &prune_options).await?);
     }
     session.close().await;
     Ok(code)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use potluck_node::identity;
-use potluck_node::parts::{fresh_store, has_store};
+use potluck_node::parts::{has_store, random_store_id};
 use potluck_node::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
 use potluck_node::store::segments::recovery;
 use potluck_node::store::segments::recovery::ReplayProgress;
@@ -14,7 +14,7 @@ use potluck_node::store::segments::table::LogTable;
 use super::require_owner;
 
 /// Creates an empty store in a node's folder. Fails if one exists.
-pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
+pub(super) fn create(data: &Path) -> anyhow::Result<()> {
     if identity::read_certificate(data)?.is_none() {
         bail!("{} holds no node: name the folder of one", data.display());
     }
@@ -29,7 +29,7 @@ pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
     }
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&folder)?);
     // Opening an empty disk with a fresh store id creates the store.
-    recovery::open(&disk, fresh_store()?, None, LogTable::default(), &ReplayProgress::default())
+    recovery::open(&disk, random_store_id()?, None, LogTable::default(), &ReplayProgress::default())
         .with_context(|| format!("cannot create a store in {}", folder.display()))?;
     say!("{} holds a new, empty store. Start the node: the others rebuild what it held.", folder.display());
     Ok(())

@@ -51,7 +51,7 @@ impl DamageCounts {
         for (_, part) in report.parts() {
             let counted = match (part.impact, part.kind) {
                 (DamageImpact::Current, PartKind::Record { kind, .. }) => {
-                    counts.older += u64::from(part.older.is_some());
+                    counts.older += u64::from(part.previous_location.is_some());
                     match kind {
                         RecordKind::Shard => {
                             counts.unreadable += u64::from(part.unreadable);
@@ -166,7 +166,7 @@ fn describe_part(part: &DamagedPart) -> String {
 
 /// Returns a suffix that says how much a damaged part matters.
 fn impact_suffix(part: &DamagedPart) -> String {
-    match (part.impact, part.older) {
+    match (part.impact, part.previous_location) {
         (DamageImpact::Current | DamageImpact::Unknown, None) => String::new(),
         (DamageImpact::Current | DamageImpact::Unknown, Some(older)) => {
             format!(" (an older one is in segment {:016x})", older.segment)
@@ -363,7 +363,7 @@ fn part_json(segment: &SegmentReport, part: &DamagedPart) -> Value {
         "why": part.why,
         "unreadable": part.unreadable,
         "standing": impact,
-        "older_in": part.older.map(|older| format!("{:016x}", older.segment)),
+        "older_in": part.previous_location.map(|older| format!("{:016x}", older.segment)),
     })
 }
 

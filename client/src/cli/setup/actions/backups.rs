@@ -109,8 +109,8 @@ async fn erase_with_duplicates(
     operation: &EraseOperation<'_>,
     frees_immediately: bool,
 ) -> anyhow::Result<Vec<Message>> {
-    let (_, mut messages) = erase::run(ui.context, operation, frees_immediately).await?;
-    let mut duplicate_paths = Vec::from_iter(&operation.other_places.paths);
+    let (_, mut messages) = erase::execute_plan(ui.context, operation, frees_immediately).await?;
+    let mut duplicate_paths = Vec::from_iter(&operation.duplicates.paths);
     while !duplicate_paths.is_empty() {
         let mut form = Form::question("Other files have the same contents").option("Keep them", "");
         for path in &duplicate_paths {
@@ -124,7 +124,7 @@ async fn erase_with_duplicates(
             Message::plain("the first path is removed, but only another computer's backups have this one")
         );
         ui.show(Form::new("Remove from all backups", "Remove it").paragraphs(duplicate.describe()?))?;
-        (_, messages) = erase::run(ui.context, &duplicate, frees_immediately).await?;
+        (_, messages) = erase::execute_plan(ui.context, &duplicate, frees_immediately).await?;
     }
     Ok(messages)
 }
@@ -149,7 +149,7 @@ fn erase_result_form(operation: &EraseOperation<'_>, messages: &[Message], frees
 ///
 /// The health check runs again, so the command comes from the engine's list of problems, never from the browser.
 pub(super) async fn apply_remedy(ui: &FormDialogue<'_>, remedy_name: &str, subject: &str) -> anyhow::Result<()> {
-    let problems = Box::pin(status::unattended(ui.context, None)).await?.problems();
+    let problems = Box::pin(status::unattended_status(ui.context, None)).await?.problems();
     for problem in &problems {
         if problem.subject == subject
             && let Some((name, label, args)) = problem.command()

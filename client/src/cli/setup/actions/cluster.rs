@@ -30,7 +30,7 @@ fn confirm_and_apply(
 /// Asks for a friend's name, previews the effect of their node, and creates an invite.
 pub(crate) fn invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let local_setup = inspect_local_node(ui)?;
-    let mut is_reachable = local_setup.about().is_some_and(setup::has_external_address);
+    let mut is_reachable = local_setup.existing_node().is_some_and(setup::has_external_address);
     if !is_reachable {
         let form = Form::new("No friend can reach this machine yet", "Continue")
             .paragraph("Leave the address empty if your friend is in this house.");
@@ -48,7 +48,7 @@ pub(crate) fn invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
             "That amount is an example: {name} will choose one. The figures below are for today’s members and {name}."
         ))
         .consequences(&forecast.consequences);
-    let invite = ui.ask(form, |_| Ok(inviter.apply(&terms)?))?;
+    let invite = ui.ask(form, |_| Ok(inviter.create(&terms)?))?;
 
     let mut form = Form::result(format!("Send this text to {name} alone"))
         .paragraph("Leave this machine on until it is used.")
@@ -153,7 +153,7 @@ pub(crate) fn remove(
     if is_permanent && admin.nodes_by_id(node_ids).is_empty() {
         return ui.show(Form::result("That machine is shut out already"));
     }
-    let own_vault = ui.context.folder()?.settings()?.vault;
+    let own_vault = ui.context.vault_folder()?.settings()?.vault;
     let plan = admin.plan_removal(node_ids, vault_ids, own_vault, is_permanent)?;
     let name = removed_member_name(&admin, &plan);
     let form = if is_permanent {
@@ -206,11 +206,11 @@ fn confirm_and_remove(
 pub(crate) fn choose_scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let choices = admin.scheme_choices()?;
-    let own_vault = ui.context.folder()?.settings()?.vault;
+    let own_vault = ui.context.vault_folder()?.settings()?.vault;
     let own_name = admin.table.admin_records().owner_name(&own_vault);
     let mut form = Form::question("Safety or room");
     for consequences in choices.iter().map(|choice| &choice.consequences) {
-        let tolerated_failures = consequences.losses as u64;
+        let tolerated_failures = consequences.tolerated_failures as u64;
         let own_space = consequences.members.iter().find(|member| Some(&member.name[..]) == own_name);
         form = form.option(
             format!("Survive the loss of {}", human::count(tolerated_failures, "machine")),

@@ -124,17 +124,24 @@ impl Form {
 
     /// Describes how a change would affect the cluster.
     pub(super) fn consequences(mut self, consequences: &ChangePreview) -> Self {
-        let ChangePreview { losses, losses_before, members, moved_bytes, .. } = consequences;
-        let change = if losses == losses_before { ", as now".into() } else { format!(" instead of {losses_before}") };
-        self = self.paragraph(match losses {
+        let ChangePreview { tolerated_failures, tolerated_failures_before, members, moved_bytes, .. } = consequences;
+        let change = if tolerated_failures == tolerated_failures_before {
+            ", as now".into()
+        } else {
+            format!(" instead of {tolerated_failures_before}")
+        };
+        self = self.paragraph(match tolerated_failures {
             0 => "New backups will have no spare copy.".into(),
-            _ => format!("New backups will survive the loss of {}{change}.", human::count(*losses as u64, "machine")),
+            _ => format!(
+                "New backups will survive the loss of {}{change}.",
+                human::count(*tolerated_failures as u64, "machine")
+            ),
         });
-        let fuller = consequences.fuller_scheme.as_ref();
+        let fuller = consequences.scheme_if_more_data.as_ref();
         self = self.paragraphs(
             fuller.map(|scheme| format!("If somewhat more is stored by then, the scheme is {scheme} instead.")),
         );
-        let later = consequences.later_scheme.as_ref();
+        let later = consequences.scheme_if_conditions_improve.as_ref();
         let condition = "If less is stored, or the machines are on more";
         self = self.paragraphs(later.map(|later| format!("{condition}, the club moves on to the scheme {later}.")));
         for member in members {
@@ -151,7 +158,7 @@ impl Form {
                 (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
             )
             .warn_if(consequences.overfills, "What is stored no longer fits on the disks with all its spare pieces.")
-            .warn_if(consequences.loses_way_in, "No machine can be reached from outside any more.")
+            .warn_if(consequences.loses_last_public_node, "No machine can be reached from outside any more.")
             .warn_if(consequences.loses_inviter, "Nobody can invite any more, until a member takes the club over.")
     }
 }
@@ -183,14 +190,18 @@ impl FormDialogue<'_> {
 
     /// Opens the vault with a device key that needs no passphrase.
     pub(super) async fn session(&self) -> anyhow::Result<Session> {
-        Ok(Box::pin(Session::open(&self.context.environment, unattended_key_folder(&self.context.folder()?)?, None))
-            .await?)
+        Ok(Box::pin(Session::open(
+            &self.context.environment,
+            unattended_key_folder(&self.context.vault_folder()?)?,
+            None,
+        ))
+        .await?)
     }
 
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
     pub(super) fn verify_phrase(&self, typed: &str) -> anyhow::Result<()> {
         let phrase = VaultSecret::from_words(typed)?;
-        phrase_check::check_phrase(&self.context.folder()?, &phrase, now_ms())?;
+        phrase_check::check_phrase(&self.context.vault_folder()?, &phrase, now_ms())?;
         self.context.cached_phrase.get_or_init(|| phrase);
         Ok(())
     }

@@ -32,7 +32,7 @@ use crate::system::join::record_sheet_shown;
 /// it.
 pub(crate) async fn move_to_new_phrase(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let context = ui.context;
-    let old_profile = context.folder()?.settings()?;
+    let old_profile = context.vault_folder()?.settings()?;
     // The name follows from the old vault's id, so that a later run finds the same new vault.
     let new_folder = context.home.vault(&format!("after-{}", old_profile.vault.short()))?;
     ask_for_old_phrase(ui)?;
@@ -72,7 +72,7 @@ fn ask_for_invitation(ui: &FormDialogue<'_>, cluster: &str) -> anyhow::Result<Sh
     })
 }
 
-/// Redeems `token` for a new vault in `folder`, without a passphrase.
+/// Redeems `token` for a new vault in `vault_folder`, without a passphrase.
 async fn create_vault(context: &CommandContext<'_>, folder: &VaultFolder, token: ShortToken) -> anyhow::Result<()> {
     let environment = &context.environment;
     let invitation = Invitation::Short(token.clone());
@@ -85,7 +85,8 @@ async fn create_vault(context: &CommandContext<'_>, folder: &VaultFolder, token:
     Ok(())
 }
 
-/// Shows the sheet of the vault in `folder` until the member has it on paper. Returns the vault's recovery phrase.
+/// Shows the sheet of the vault in `vault_folder` until the member has it on paper. Returns the vault's recovery
+/// phrase.
 async fn show_sheet(ui: &FormDialogue<'_>, folder: &VaultFolder) -> anyhow::Result<VaultSecret> {
     let passphrase = None;
     let session = Session::open(&ui.context.environment, folder.clone(), passphrase).await?;
@@ -104,7 +105,7 @@ fn confirm_move(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(form)
 }
 
-/// Does what `join --lock` does for the vault in `folder`: sets up its nightly backup, and removes its recovery
+/// Does what `join --lock` does for the vault in `vault_folder`: sets up its nightly backup, and removes its recovery
 /// `phrase` from this computer.
 async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: VaultSecret) -> anyhow::Result<()> {
     // Without an address, `via_node` only copies the context.
@@ -118,7 +119,7 @@ async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: Vaul
 
 /// Shows the last form, which warns of whatever the old recovery phrase can still open.
 fn show_result(ui: &FormDialogue<'_>, move_exit_code: ExitCode) -> anyhow::Result<()> {
-    let has_copies = !RegisteredCopies::of(&ui.context.folder()?).all.is_empty();
+    let has_copies = !RegisteredCopies::of(&ui.context.vault_folder()?).all.is_empty();
     let copy_warning =
         "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";
     let undeleted_warning =

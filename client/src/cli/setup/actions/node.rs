@@ -44,15 +44,15 @@ pub(crate) fn inspect_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result
     // These two options apply only to a new node.
     let data_dir = None;
     let no_service = false;
-    let local_setup = Join::survey(host_context(ui.context), Admission::Known, data_dir, no_service)?;
-    let has_node = local_setup.about().is_some();
+    let local_setup = Join::survey(host_context(ui.context), Admission::AlreadyMember, data_dir, no_service)?;
+    let has_node = local_setup.existing_node().is_some();
     ensure!(has_node, Message::plain("this computer gives no space"));
     Ok(local_setup)
 }
 
 /// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
 pub(crate) fn ask_address(ui: &FormDialogue<'_>, local_setup: &Join<'_>, form: Form) -> anyhow::Result<bool> {
-    let node_info = local_setup.about().ok_or(SystemError::NoNode)?;
+    let node_info = local_setup.existing_node().ok_or(SystemError::NoNode)?;
     let port = node_info.listen.port();
     let form = form
         .paragraph(format!("First, {}.", port_forwarding_advice(port)))
@@ -104,12 +104,12 @@ fn offered_space(local_setup: &Join<'_>) -> anyhow::Result<ByteSize> {
 pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let local_setup = inspect_local_node(ui)?;
     let current_offer = local_setup.current_capacity().unwrap_or(0);
-    let max_offer = space::limit(&local_setup, &[])?;
+    let max_offer = space::largest_offer(&local_setup, &[])?;
     let label = format!("How much do you give? The disk has room for {}", human::size(max_offer));
     let form = Form::question("The space that you give").field(label, human::size(current_offer));
     let new_offer = ui.ask(form, |answer| {
         let size = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
-        Ok(space::check(&local_setup, size, max_offer)?)
+        Ok(space::check_offer(&local_setup, size, max_offer)?)
     })?;
 
     let change = SpaceChange { join: &local_setup, space: new_offer };
@@ -135,7 +135,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         )
         .paragraph("Nothing is sent over the internet, and no backup stops.");
     for disk in &disks {
-        let mut shard_folders = local_setup.about().into_iter().flat_map(|node_info| &node_info.disks);
+        let mut shard_folders = local_setup.existing_node().into_iter().flat_map(|node_info| &node_info.disks);
         let is_in_use = shard_folders.any(|folder| folder.parent() == Some(disk.path.as_ref()));
         let note = format!("{} of {} are free.", human::size(disk.free), human::size(disk.total));
         form = form.option(&disk.name, note + if is_in_use { " It is in use for the club." } else { "" });
@@ -154,7 +154,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 
 /// Gives a computer without a node a new one, with an invite or the founder's cluster key.
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let vault = ui.context.folder()?;
+    let vault = ui.context.vault_folder()?;
     let profile = vault.settings()?;
     let may_be_founder = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
@@ -189,7 +189,7 @@ pub(crate) fn parse_invitation(text: &str) -> anyhow::Result<ShortToken> {
 
 /// Runs the setup wizard again. When it only adds a node, the question about the folders is skipped.
 pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, mode: SetupMode, options: SetupOptions) -> anyhow::Result<()> {
-    let folders = Profile::nightly(&ui.context.folder()?)?.folders()?;
+    let folders = Profile::nightly(&ui.context.vault_folder()?)?.folders()?;
     let only_adds_node = matches!(mode, SetupMode::Invited(_)) || options.cluster_key.is_some();
     let keeps_folders = only_adds_node && !folders.is_empty() && folders.iter().all(|folder| folder.exists());
     let options = SetupOptions { is_interactive: true, folders: keeps_folders.then_some(folders), ..options };
@@ -198,20 +198,20 @@ pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, mode: SetupMode, options:
 
 /// Returns whether the node answers, is still a member, and knows of no other node.
 fn is_only_node(node_info: &NodeInfo) -> bool {
-    let member_count = node_info.members.map(|(_reachable, total)| total);
+    let member_count = node_info.member_counts.map(|(_reachable, total)| total);
     !node_info.is_leaving_or_left && member_count.is_some_and(|count| count <= 1)
 }
 
 /// Checks that leaving is possible, and adds its consequences to `form`.
 fn preview_leave<'a>(leave: &'a LeaveOperation<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
-    let is_alone = leave.about.as_ref().is_some_and(is_only_node);
+    let is_alone = leave.node_info.as_ref().is_some_and(is_only_node);
     // The cluster's only node cannot be drained, so the check is skipped and the node is only stopped.
     let force = is_alone;
     let checked = leave.check(force)?;
     let mut form = form
         .paragraph("This computer makes no more backups.")
         .warn_if(is_alone, "This is the club’s only machine. While it is stopped, no backup can be read.");
-    if checked.empties() {
+    if checked.drains() {
         form = form
             .paragraph("It hands the others’ data over first. That can take days: leave it on, and come back here.");
     }
@@ -262,9 +262,9 @@ async fn run_leave(
     };
     // Dropping this set aborts the task. A replaced computer cannot open a session, and leaves without a progress bar.
     let mut progress_task = JoinSet::new();
-    if checked.empties()
+    if checked.drains()
         && backups == Backups::Keep
-        && let Some(node_info) = &leave.about
+        && let Some(node_info) = &leave.node_info
         && let Ok(session) = ui.session().await
     {
         progress_task.spawn(show_drain_progress(session, node_info.node.clone(), context.screen.clone()));
@@ -272,7 +272,8 @@ async fn run_leave(
 
     let is_confirmed = true;
     let delete_vault = async |session| Box::pin(delete_all(context, session, is_confirmed)).await;
-    let flush_mounts = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
+    let flush_mounts =
+        async |vault: &VaultFolder, changes| leaving::upload_before_leaving(context, vault, changes).await;
     let no_passphrase = |_: &VaultFolder| Ok(None);
     Box::pin(checked.run(vault_to_delete, delete_vault, flush_mounts, no_passphrase, Stdio::null())).await?;
     Ok(())
@@ -310,7 +311,7 @@ pub(crate) async fn leave(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 
 /// Leaves the cluster, deletes the vault's local keys and settings, and stops the agent. The backups stay.
 pub(crate) async fn uninstall(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let vault = ui.context.folder()?;
+    let vault = ui.context.vault_folder()?;
     let leave = LeaveOperation::survey(host_context(ui.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
     let form = form
@@ -321,7 +322,7 @@ pub(crate) async fn uninstall(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.ask(form, |answer| ui.verify_phrase(&answer.text))?;
     run_leave(ui, &leave, checked, Backups::Keep).await?;
     // The leave has flushed only the mounts of the vaults in the node's cluster, and this vault may be in another.
-    leaving::settle(ui.context, &vault, StagedChanges::Upload).await?;
+    leaving::upload_before_leaving(ui.context, &vault, StagedChanges::Upload).await?;
     std::fs::remove_dir_all(vault.path())
         .context(Message::plain("this computer has left, but its keys could not be deleted"))?;
     let form = Form::farewell("Potluck no longer starts on this computer")

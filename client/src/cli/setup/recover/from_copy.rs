@@ -45,8 +45,8 @@ pub(super) async fn recover(
         UsageError("a computer can be retired only in the club: leave out --replace".into())
     );
     let must_be_newest = false;
-    let state = context.state(session, must_be_newest).await?;
-    let computers = LostComputer::all(session, &state, &context.snapshots(session, &state).await?).await?;
+    let state = context.read_state_checked(session, must_be_newest).await?;
+    let computers = LostComputer::all(session, &state, &context.list_snapshots(session, &state).await?).await?;
     // Take the computer as it was at the backup that `--backup` names, or else at its last one.
     let computer = as_of(session, &state, choose_computer(&computers, args)?, args.backup.as_deref()).await?;
     let target = create_target(args)?;

@@ -18,11 +18,11 @@ const MAX_UNACKNOWLEDGED_SHARE: f64 = 0.98;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct UploadSample {
     /// Bytes that nodes have acknowledged.
-    pub(super) sent: u64,
+    pub(super) acknowledged: u64,
     /// Bytes that are packed into stripes, but not acknowledged yet.
-    pub(super) waiting: u64,
+    pub(super) unacknowledged: u64,
     /// Whether a stripe is being uploaded.
-    pub(super) putting: bool,
+    pub(super) is_uploading: bool,
 }
 
 /// The running estimate of an upload's unsent bytes.
@@ -40,16 +40,16 @@ pub(super) struct UploadBacklog {
 impl UploadBacklog {
     /// Records a sample. `traffic` bytes crossed the network in the time `elapsed` since the last one.
     pub(super) fn record(&mut self, sample: UploadSample, traffic: u64, elapsed: Duration) {
-        if sample.putting || self.last_sample.putting {
+        if sample.is_uploading || self.last_sample.is_uploading {
             self.record_traffic(traffic, elapsed);
         }
-        let newly_acknowledged = sample.sent.saturating_sub(self.last_sample.sent);
+        let newly_acknowledged = sample.acknowledged.saturating_sub(self.last_sample.acknowledged);
         self.in_flight_estimate = (self.in_flight_estimate - newly_acknowledged as f64).max(0.0);
         // Retransmissions inflate the estimate over hours, so correct it whenever a stripe is queued. Nothing of that
         // stripe is transmitted yet, and as a rough bound, at most half of the unacknowledged bytes are.
-        let has_new_stripe = sample.waiting > self.last_sample.waiting;
+        let has_new_stripe = sample.unacknowledged > self.last_sample.unacknowledged;
         if has_new_stripe {
-            self.in_flight_estimate = self.in_flight_estimate.min(sample.waiting as f64 / 2.0);
+            self.in_flight_estimate = self.in_flight_estimate.min(sample.unacknowledged as f64 / 2.0);
         }
         self.last_sample = sample;
     }
@@ -69,19 +69,19 @@ impl UploadBacklog {
 
     /// Returns the bytes that count as transmitted, though they are not acknowledged.
     pub(super) fn in_flight(&self) -> u64 {
-        self.in_flight_estimate.min(self.last_sample.waiting as f64 * MAX_UNACKNOWLEDGED_SHARE) as u64
+        self.in_flight_estimate.min(self.last_sample.unacknowledged as f64 * MAX_UNACKNOWLEDGED_SHARE) as u64
     }
 
     /// Returns the share of all packed bytes that is still to be transmitted, from 0 to 1.
     pub(super) fn unsent_share(&self) -> f64 {
-        let UploadSample { sent: acknowledged, waiting: unacknowledged, .. } = self.last_sample;
+        let UploadSample { acknowledged, unacknowledged, .. } = self.last_sample;
         unacknowledged.saturating_sub(self.in_flight()) as f64 / (acknowledged + unacknowledged).max(1) as f64
     }
 
     /// Returns the seconds of uploading left, if the link is busy. `unread_ratio` is the bytes still to read, divided
     /// by the bytes read.
     pub(super) fn seconds_left(&self, unread_ratio: f64) -> Option<f64> {
-        let UploadSample { sent: acknowledged, waiting: unacknowledged, putting: is_uploading } = self.last_sample;
+        let UploadSample { acknowledged, unacknowledged, is_uploading } = self.last_sample;
         // Assume that the unread files yield shards in the same proportion as those read so far.
         let future_bytes = unread_ratio * (acknowledged + unacknowledged) as f64;
         let bytes_left = unacknowledged as f64 - self.in_flight_estimate + future_bytes;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{UpnpService, xml_element, xml_text, xml_value};
 use crate::network::mapping::request::{LEASE_S, check_external_ip};
-use crate::network::mapping::{Failure, Protocol};
+use crate::network::mapping::{MappingFailure, Protocol};
 
 /// Most attempts at a mapping. Other nodes behind the router may hold the first ports.
 const MAX_ATTEMPTS: usize = 18;
@@ -56,9 +56,9 @@ enum RouterEntry {
 
 impl UpnpService {
     /// Opens or renews the mapping to `port`, at `external_port` or soon after it.
-    pub(super) async fn forward(&mut self, port: u16, external_port: u16) -> Result<SocketAddr, Failure> {
+    pub(super) async fn forward(&mut self, port: u16, external_port: u16) -> Result<SocketAddr, MappingFailure> {
         let answer = self.call("GetExternalIPAddress", &[]).await?;
-        let ip: Ipv4Addr = xml_value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
+        let ip: Ipv4Addr = xml_value(&answer, "NewExternalIPAddress").ok_or(MappingFailure::Offline)?;
         check_external_ip(ip.into())?;
         if let Some(CreatedMapping { created_at, seconds, .. }) = self.created {
             let is_young = created_at.elapsed().as_secs() < u64::from(LEASE_S / 2);
@@ -77,7 +77,7 @@ impl UpnpService {
 
     /// Adds a mapping at the external port `preferred_port`, or at a later one if that is taken. Returns the port that
     /// the router has accepted.
-    async fn add_mapping(&mut self, port: u16, preferred_port: u16) -> Result<u16, Failure> {
+    async fn add_mapping(&mut self, port: u16, preferred_port: u16) -> Result<u16, MappingFailure> {
         let mut external_port = preferred_port;
         let mut seconds = LEASE_S;
         // The port whose old entry was already deleted once.
@@ -98,10 +98,12 @@ impl UpnpService {
                     return Ok(external_port);
                 }
                 // The router may support only permanent mappings, which have a lifetime of 0.
-                Err(Failure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
-                Err(Failure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => external_port = NODE_PORT,
+                Err(MappingFailure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
+                Err(MappingFailure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => {
+                    external_port = NODE_PORT
+                }
                 // Some routers report a conflict with the very entry that is being renewed.
-                Err(Failure::Refused(_, PORT_TAKEN)) if cleared_port != Some(external_port) => {
+                Err(MappingFailure::Refused(_, PORT_TAKEN)) if cleared_port != Some(external_port) => {
                     let was_ours = self.created.is_some() && external_port == preferred_port;
                     match (self.entry(port, external_port).await?, was_ours) {
                         (entry @ (RouterEntry::Ours(0) | RouterEntry::Manual), _) => {
@@ -116,30 +118,30 @@ impl UpnpService {
                         _ => external_port = next_port,
                     }
                 }
-                Err(Failure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => external_port = next_port,
+                Err(MappingFailure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => external_port = next_port,
                 Err(why) => return Err(why),
             }
         }
-        Err(Failure::Refused(Protocol::Upnp, PORT_TAKEN))
+        Err(MappingFailure::Refused(Protocol::Upnp, PORT_TAKEN))
     }
 
     /// Deletes the mapping, unless the port has gone to another machine.
-    pub(super) async fn remove_forwarding(&self, port: u16, external_port: u16) -> Result<(), Failure> {
+    pub(super) async fn remove_forwarding(&self, port: u16, external_port: u16) -> Result<(), MappingFailure> {
         match self.entry(port, external_port).await? {
             RouterEntry::NotOurs | RouterEntry::Manual => Ok(()),
             RouterEntry::Ours(_) | RouterEntry::Unknown => self.delete(external_port).await,
         }
     }
 
-    async fn delete(&self, external_port: u16) -> Result<(), Failure> {
+    async fn delete(&self, external_port: u16) -> Result<(), MappingFailure> {
         self.call("DeletePortMapping", &[mapping_key(external_port)]).await.map(drop)
     }
 
     /// Reads the router's entry for `external_port`, and classifies it for a node that listens on `port`.
-    async fn entry(&self, port: u16, external_port: u16) -> Result<RouterEntry, Failure> {
+    async fn entry(&self, port: u16, external_port: u16) -> Result<RouterEntry, MappingFailure> {
         let entry = match self.call("GetSpecificPortMappingEntry", &[mapping_key(external_port)]).await {
-            Err(Failure::Refused(_, NO_SUCH_ENTRY)) => return Ok(RouterEntry::NotOurs),
-            Err(Failure::Refused(..) | Failure::Garbled(_)) => return Ok(RouterEntry::Unknown),
+            Err(MappingFailure::Refused(_, NO_SUCH_ENTRY)) => return Ok(RouterEntry::NotOurs),
+            Err(MappingFailure::Refused(..) | MappingFailure::Garbled(_)) => return Ok(RouterEntry::Unknown),
             entry => entry?,
         };
         let is_own = self.created.is_some_and(|created| created.is_own)

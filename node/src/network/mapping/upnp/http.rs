@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
 use super::GARBLED;
-use crate::network::mapping::Failure;
+use crate::network::mapping::MappingFailure;
 use crate::os::route::DefaultRoute;
 
 /// Timeout of a request. Some routers write each change to flash before they answer.
@@ -53,11 +53,16 @@ impl Url {
         }
     }
 
-    pub(super) async fn get(&self, route: DefaultRoute) -> Result<HttpResponse, Failure> {
+    pub(super) async fn get(&self, route: DefaultRoute) -> Result<HttpResponse, MappingFailure> {
         self.request(route, "GET", "\r\n").await
     }
 
-    pub(super) async fn post(&self, route: DefaultRoute, action: &str, body: &str) -> Result<HttpResponse, Failure> {
+    pub(super) async fn post(
+        &self,
+        route: DefaultRoute,
+        action: &str,
+        body: &str,
+    ) -> Result<HttpResponse, MappingFailure> {
         let rest = format!(
             "Content-Type: text/xml; charset=\"utf-8\"\r\nContent-Length: {}\r\nSOAPAction: \"{action}\"\r\n\r\n{body}",
             body.len()
@@ -70,13 +75,13 @@ impl Url {
         format!("{method} /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.path, self.host)
     }
 
-    async fn request(&self, route: DefaultRoute, method: &str, rest: &str) -> Result<HttpResponse, Failure> {
+    async fn request(&self, route: DefaultRoute, method: &str, rest: &str) -> Result<HttpResponse, MappingFailure> {
         let port = self.port;
         let request = self.head(method) + rest;
         let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(route, port, &request)).await;
         let response = response.map_err(io::Error::from).flatten().map_err(|error| {
             tracing::debug!(%error, router = %route.router, port, "no answer by UPnP");
-            Failure::Silent
+            MappingFailure::NoAnswer
         })?;
         response.ok_or(GARBLED)
     }

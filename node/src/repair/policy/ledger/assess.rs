@@ -39,16 +39,16 @@ use crate::repair::policy::{grace, refusals};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shortage {
     /// When the stripe was first found to lack shards.
-    since: Instant,
+    short_since: Instant,
     /// When the grace period ended. The turns of later leaders count from there.
-    ready: Option<Instant>,
+    grace_ended_at: Option<Instant>,
     pub(super) summary: StripeSummary,
     /// Whether this node had a shard outside its trash.
     pub(super) was_live_here: bool,
     /// When the stripe was last assessed.
-    pub(super) asked: Instant,
+    pub(super) assessed_at: Instant,
     /// The first pass over the local stripes after this time assesses the stripe again.
-    pub(super) recheck: Instant,
+    pub(super) recheck_at: Instant,
     /// Bytes that its repair will move, if this node is the first leader.
     pub(super) bytes: u64,
     /// Why it still lacks shards, if this node is the first leader.
@@ -56,18 +56,18 @@ pub(super) struct Shortage {
     /// The number of consecutive repairs that failed.
     failures: u32,
     /// The end of the pause after the last failure.
-    pub(super) retry: Option<Instant>,
+    pub(super) retry_at: Option<Instant>,
 }
 
 impl Shortage {
     /// Returns whether the grace period is over, and no failure has paused the repair.
     pub(super) fn is_due(&self) -> bool {
-        self.ready.is_some() && self.retry.is_none()
+        self.grace_ended_at.is_some() && self.retry_at.is_none()
     }
 
     /// Returns whether the repair has been due for longer than the time between two passes.
-    pub(super) fn stays_due(&self, context: &RepairContext<'_>) -> bool {
-        self.is_due() && self.ready.is_some_and(|ready| context.now - ready > context.config.survey_interval)
+    pub(super) fn is_overdue(&self, context: &RepairContext<'_>) -> bool {
+        self.is_due() && self.grace_ended_at.is_some_and(|ready| context.now - ready > context.config.survey_interval)
     }
 
     /// Returns whether the stripe is at risk, or its repair is stuck for lack of nodes.
@@ -81,9 +81,9 @@ impl Shortage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RepairOutcome {
     /// Every step was done.
-    Whole,
+    Repaired,
     /// Some steps failed. The stripe is tried again after a pause.
-    Partly,
+    Incomplete,
     /// The rebuilt shards do not match the header.
     Malformed,
 }
@@ -201,7 +201,7 @@ impl RepairLedger {
         let context = assessment.context;
         let scheme = census.scheme;
         let preference_list = context.preference_list(&stripe, scheme);
-        let refusing = context.refusals.of(census.vault, census.len, context.now);
+        let refusing = context.refusals.refusing_nodes(census.vault, census.len, context.now);
         let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
         let mut fallbacks: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
         fallbacks.sort_by_key(|node| assessment.distrusted.contains_key(node));
@@ -219,7 +219,7 @@ impl RepairLedger {
             return None;
         }
 
-        self.learn(assessment, stripe, census.len, &facts);
+        self.cache_holders(assessment, stripe, census.len, &facts);
         let is_abandoned_upload = !complete && self.is_abandoned_upload(context, &stripe, census, plan.reachable);
         if is_abandoned_upload {
             // Repair may still complete it, but nothing is at risk.
@@ -232,11 +232,11 @@ impl RepairLedger {
         }
 
         let turn = plan.leaders.iter().position(|node| *node == context.view.me);
-        let first = plan.leaders.first().copied().unwrap_or(context.view.me);
+        let leader = plan.leaders.first().copied().unwrap_or(context.view.me);
         let summary =
-            StripeSummary { condition: plan.condition, first, spare: plan.reachable.saturating_sub(scheme.k()) };
+            StripeSummary { condition: plan.condition, leader, spare: plan.reachable.saturating_sub(scheme.k()) };
         if self.pass.pending.remove(&stripe) && turn == Some(0) {
-            self.count(context, &stripe, summary);
+            self.add_to_counts(context, &stripe, summary);
         }
         if plan.condition.needs_no_repair() {
             self.locations.set_whole(&stripe);
@@ -265,7 +265,7 @@ impl RepairLedger {
     ) -> bool {
         let min_acknowledged_shards = census.scheme.degraded_minimum();
         match census.head_reference {
-            HeadReference::Pending => reachable < min_acknowledged_shards,
+            HeadReference::NotListed => reachable < min_acknowledged_shards,
             HeadReference::NotSeen => {
                 reachable + self.possibly_placed(context, stripe, census.scheme) < min_acknowledged_shards
             }
@@ -285,16 +285,16 @@ impl RepairLedger {
         let candidates = preference_list.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
         let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();
 
-        unresponsive + absent.max(self.locations.away(stripe).count()) + self.locations.lost_count(stripe)
+        unresponsive + absent.max(self.locations.absent_holders(stripe).count()) + self.locations.lost_count(stripe)
     }
 
     /// Stores a stripe's holders in `locations`.
-    fn learn(&mut self, assessment: &Assessment<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
+    fn cache_holders(&mut self, assessment: &Assessment<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
         let context = assessment.context;
         let locations = &mut self.locations;
         let n = facts.scheme.n();
         let position = |node: &NodeId| crate::repair::policy::plan::leader_rank(facts.preference_list, node);
-        locations.learn(stripe, (facts.scheme, len), &holders(facts), &assessment.answered, position);
+        locations.record_assessment(stripe, (facts.scheme, len), &holders(facts), &assessment.answered, position);
 
         // An unresponsive holder is asked again. Otherwise the next pass would count its shard from memory. While some
         // shard's holder is unknown, it may be any unresponsive node.
@@ -343,8 +343,8 @@ impl RepairLedger {
 
     /// Returns how long a stripe has lacked shards.
     #[must_use]
-    pub(crate) fn short_for(&self, stripe: &StripeId, now: Instant) -> Option<Duration> {
-        self.shortages.get(stripe).map(|shortage| now - shortage.since)
+    pub(crate) fn shortage_duration(&self, stripe: &StripeId, now: Instant) -> Option<Duration> {
+        self.shortages.get(stripe).map(|shortage| now - shortage.short_since)
     }
 
     /// Records how a repair ended, and whether it placed any shard. After a failure the next pass finds the
@@ -357,12 +357,12 @@ impl RepairLedger {
         has_placed_shard: bool,
     ) {
         let Some(shortage) = self.shortages.get_mut(&stripe) else { return };
-        shortage.recheck = context.now;
+        shortage.recheck_at = context.now;
         match outcome {
-            RepairOutcome::Whole => self.end_shortage(&stripe),
-            RepairOutcome::Partly => {
+            RepairOutcome::Repaired => self.end_shortage(&stripe),
+            RepairOutcome::Incomplete => {
                 shortage.failures = if has_placed_shard { 1 } else { shortage.failures + 1 };
-                shortage.retry =
+                shortage.retry_at =
                     Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
             }
             RepairOutcome::Malformed => _ = self.malformed.insert(stripe),

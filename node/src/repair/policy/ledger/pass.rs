@@ -34,25 +34,26 @@ impl RepairLedger {
         let departed = &self.up - &up;
 
         let has_gained_space =
-            up.iter().any(|node| context.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
-        let has_shrunk = self.view.ring.nodes().iter().any(|node| !context.view.ring.contains(node));
+            up.iter().any(|node| context.view.table.takes_shards(node) && !self.pass_view.table.takes_shards(node));
+        let has_shrunk = self.pass_view.ring.nodes().iter().any(|node| !context.view.ring.contains(node));
         let has_refusal_ended = context.refusals.forget_improved(&context.view.table, context.now);
         let may_unblock_repairs = has_refusal_ended || has_gained_space || has_shrunk || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
             if may_unblock_repairs {
-                shortage.retry = None;
+                shortage.retry_at = None;
             }
             if may_unblock_repairs || departed.iter().any(|node| self.locations.holds(node, stripe)) {
-                shortage.recheck = context.now;
+                shortage.recheck_at = context.now;
             }
         }
 
         let has_membership_changed = !arrived.is_empty() || !departed.is_empty();
         self.window.begin(context, has_membership_changed);
-        self.window.takers = up.iter().copied().filter(|node| context.view.table.takes_shards(node)).collect();
+        self.window.nodes_with_space =
+            up.iter().copied().filter(|node| context.view.table.takes_shards(node)).collect();
         self.arrivals.extend(arrived);
-        self.refresh.next(context.now, context.config.lost_after, context.config.survey_interval);
-        self.view = context.view.clone();
+        self.refresh.advance(context.now, context.config.lost_after, context.config.survey_interval);
+        self.pass_view = context.view.clone();
         self.up = up;
         self.pass = Pass::default();
         may_unblock_repairs
@@ -61,25 +62,25 @@ impl RepairLedger {
     /// Visits one stripe in a pass: counts it from the cached locations, or puts it on the agenda if they are out of
     /// date.
     pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
-        self.pass.held += 1;
+        self.pass.visited_count += 1;
         let has_new_home = recheck_new_homes(self, &context.view, &stripe);
         let summary = cached_summary(self, context, &stripe);
         let cause =
             cause_to_assess(self, context, &stripe, summary).or(has_new_home.then_some(AssessmentCause::Change));
 
-        let has_reached_limit = self.pass.resume.is_some();
+        let has_reached_limit = self.pass.resume_after.is_some();
         if let Some(cause) = cause
             && !has_reached_limit
         {
             self.agenda.add(stripe, context.now, cause);
             self.pass.pending.insert(stripe);
             if self.pass.pending.len() == MAX_ASSESSED_PER_PASS {
-                self.pass.resume = Some(stripe);
+                self.pass.resume_after = Some(stripe);
             }
             return;
         }
         match summary {
-            Some(summary) if summary.first == context.view.me => self.count(context, &stripe, summary),
+            Some(summary) if summary.leader == context.view.me => self.add_to_counts(context, &stripe, summary),
             // The stripe's leader counts it.
             Some(_) => {}
             None => self.pass.counts.unknown += 1,
@@ -87,10 +88,11 @@ impl RepairLedger {
     }
 
     /// Adds a stripe that this node leads to the pass's counts.
-    pub(super) fn count(&mut self, context: &RepairContext<'_>, stripe: &StripeId, summary: StripeSummary) {
+    pub(super) fn add_to_counts(&mut self, context: &RepairContext<'_>, stripe: &StripeId, summary: StripeSummary) {
         self.pass.counts.count(summary.condition, summary.spare);
         if summary.condition == StripeCondition::Waiting
-            && let Some(deficit) = self.locations.awaited_deficit(stripe, context.config.repair_lazy_after, context.now)
+            && let Some(deficit) =
+                self.locations.deficit_within_grace(stripe, context.config.repair_lazy_after, context.now)
         {
             self.pass.counts.add_deficit(&deficit);
         }
@@ -99,28 +101,30 @@ impl RepairLedger {
     /// Ends the pass, forgets the stripes that are no longer `held`, and returns the counts of the others.
     pub(crate) fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> StripeCounts {
         // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
-        if self.view.has_majority() {
-            let unassessed = if self.has_seen_ring(&self.view) { self.unassessed } else { self.pass.held };
-            self.unassessed = self.pass.resume.map_or(0, |_| unassessed.saturating_sub(MAX_ASSESSED_PER_PASS));
-            self.ring = Some(self.view.ring.clone());
+        if self.pass_view.has_majority() {
+            let unassessed =
+                if self.has_seen_ring(&self.pass_view) { self.unassessed_count } else { self.pass.visited_count };
+            self.unassessed_count =
+                self.pass.resume_after.map_or(0, |_| unassessed.saturating_sub(MAX_ASSESSED_PER_PASS));
+            self.balanced_ring = Some(self.pass_view.ring.clone());
             self.arrivals.clear();
         }
 
         self.shortages.retain(|stripe, _| held(stripe));
         self.malformed.retain(&held);
         // Purge the cache only once it has grown well beyond the number of local stripes.
-        if self.locations.len() > self.pass.held + self.pass.held / 8 + ASSESSMENT_BATCH {
+        if self.locations.len() > self.pass.visited_count + self.pass.visited_count / 8 + ASSESSMENT_BATCH {
             self.locations.retain(held);
         }
         if self.shortages.keys().all(|stripe| self.locations.lost_count(stripe) == 0) {
-            self.locations.losers.clear();
+            self.locations.nodes_with_recent_loss.clear();
         }
 
         let mut counts = StripeCounts { malformed: self.malformed.len() as u64, ..self.pass.counts };
         for deficit in self.shortages.values().flat_map(|shortage| &shortage.deficit) {
             counts.add_deficit(deficit);
         }
-        self.window.set_reason(commonest_assessed_reason(self));
+        self.window.set_assumed_reason(commonest_assessed_reason(self));
         counts
     }
 }
@@ -128,8 +132,8 @@ impl RepairLedger {
 /// Returns a stripe's cached summary, if that can still be trusted.
 fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> Option<StripeSummary> {
     match ledger.shortages.get(stripe) {
-        Some(_) if ledger.is_unsettled(&context.view, stripe) => None,
-        Some(shortage) => (shortage.recheck > context.now).then_some(shortage.summary),
+        Some(_) if ledger.needs_recheck(&context.view, stripe) => None,
+        Some(shortage) => (shortage.recheck_at > context.now).then_some(shortage.summary),
         None => ledger.locations.summarize(stripe, context.config.repair_lazy_after, context.now),
     }
 }
@@ -146,9 +150,9 @@ fn cause_to_assess(
     // home.
     let is_fallback = |scheme| !homes(&context.view.ring, stripe, scheme).contains(&me);
     let is_responsible = || {
-        summary.is_some_and(|summary| summary.first == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)
+        summary.is_some_and(|summary| summary.leader == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)
     };
-    let is_refresh_due = context.leaving || ledger.refresh.has(stripe, is_responsible);
+    let is_refresh_due = context.leaving || ledger.refresh.is_due(stripe, is_responsible);
 
     if let Some(shortage) = ledger.shortages.get(stripe) {
         let was_unreadable = shortage.summary.condition >= StripeCondition::Unreadable;
@@ -166,7 +170,7 @@ fn cause_to_assess(
 /// Marks for a recheck the stripe's homes that have just arrived or become homes, and are not known to hold a shard
 /// of it. Returns whether there are any.
 fn recheck_new_homes(ledger: &mut RepairLedger, view: &View, stripe: &StripeId) -> bool {
-    let old_ring = ledger.ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
+    let old_ring = ledger.balanced_ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
     if ledger.arrivals.is_empty() && old_ring.is_none() {
         return false;
     }

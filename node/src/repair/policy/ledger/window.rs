@@ -44,7 +44,7 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 pub(crate) struct InventoriedStripe {
     pub(crate) stripe: StripeId,
     /// One of its local shards. Its flag `complete` is also set if the inventory lists the stripe.
-    pub(crate) held: ShardInfo,
+    pub(crate) local_shard: ShardInfo,
     /// Whether a shard is known to be lost.
     pub(crate) has_lost: bool,
     /// Each live shard's holder and index.
@@ -90,11 +90,11 @@ struct Tally {
     condition: StripeCondition,
     spare: usize,
     /// Bytes of the shards that it lacks.
-    missing: u64,
+    missing_bytes: u64,
     /// The cost of repairing it now.
     cost: u64,
     /// Why no node can take the missing shards.
-    stuck: Option<Reason>,
+    stuck_reason: Option<Reason>,
     /// When repair stops waiting for the first of its absent holders.
     until: Option<Instant>,
 }
@@ -125,21 +125,21 @@ pub(super) struct Window {
     /// node has stopped answering, and its shards then do not count.
     unreported: BTreeMap<NodeId, bool>,
     /// The nodes that are up and have free space.
-    pub(super) takers: Vec<NodeId>,
+    pub(super) nodes_with_space: Vec<NodeId>,
     /// Whether an assessment in this pass has found a shard to move, or this node is leaving.
     pub(super) has_found_moves: bool,
     /// Since when the passes have left out stripes that need repair.
-    backlog: Option<Instant>,
+    backlog_since: Option<Instant>,
     /// Makes each pass draw a different random sample.
     salt: u64,
     /// When the current `REFILL_INTERVAL` began.
     refill_interval_began: Option<Instant>,
     /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
-    reason: Option<Reason>,
+    assumed_reason: Option<Reason>,
     /// The number of short stripes outside the window whose first holder is this node.
-    pub(super) short: usize,
+    pub(super) untracked_short_count: usize,
     /// The cost of their repair.
-    pub(super) cost: u64,
+    pub(super) untracked_repair_cost: u64,
 }
 
 /// A stripe's condition according to the inventory.
@@ -149,7 +149,7 @@ struct Triage {
     /// Its holders, at most one for each shard.
     picked_holders: InventoryHolders,
     /// Its first holder, if one is up.
-    first: Option<NodeId>,
+    leader: Option<NodeId>,
     /// What it contributes to the counts.
     tally: Tally,
     /// What it needs, or `None` if it is healthy and in place.
@@ -166,7 +166,7 @@ impl Window {
         if is_refill_due {
             self.refill_interval_began = None;
         }
-        self.backlog = if self.has_pending_repairs() { self.backlog.or(Some(context.now)) } else { None };
+        self.backlog_since = if self.has_pending_repairs() { self.backlog_since.or(Some(context.now)) } else { None };
         self.has_found_moves = context.leaving;
         for lane in &mut self.lanes {
             let is_refilling =
@@ -176,8 +176,8 @@ impl Window {
 
         let own_id = context.view.me.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
         self.salt = self.salt.wrapping_add(own_id | 1).wrapping_mul(HASH_MULTIPLIER);
-        self.short = 0;
-        self.cost = 0;
+        self.untracked_short_count = 0;
+        self.untracked_repair_cost = 0;
     }
 
     /// Returns whether the last pass has left out stripes that need a move.
@@ -192,12 +192,12 @@ impl Window {
 
     /// Returns whether repairs have been left out of the window for this long. That stands in for each stripe's own
     /// waiting time, which is forgotten when the window is refilled.
-    pub(super) fn has_waited(&self, time: Duration, now: Instant) -> bool {
-        self.backlog.is_some_and(|since| now - since >= time)
+    pub(super) fn has_had_backlog_for(&self, time: Duration, now: Instant) -> bool {
+        self.backlog_since.is_some_and(|since| now - since >= time)
     }
 
-    pub(super) fn set_reason(&mut self, reason: Option<Reason>) {
-        self.reason = reason;
+    pub(super) fn set_assumed_reason(&mut self, reason: Option<Reason>) {
+        self.assumed_reason = reason;
     }
 }
 
@@ -229,7 +229,7 @@ impl RepairLedger {
     pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
         let triage = self.classify(context, inventoried, is_full);
-        let is_first_holder = triage.first.is_none_or(|first| first == context.view.me);
+        let is_first_holder = triage.leader.is_none_or(|first| first == context.view.me);
         let is_tracked = self.locations.scheme(&stripe).is_some();
         let is_short = self.is_short(&stripe);
         let Some(work) = triage.work else {
@@ -239,10 +239,10 @@ impl RepairLedger {
                 return self.visit(context, stripe);
             }
             if is_tracked {
-                self.locations.forget(&stripe);
+                self.locations.remove(&stripe);
             }
             if is_first_holder {
-                self.tally(triage.tally);
+                self.count_untracked(triage.tally);
             }
             return;
         };
@@ -266,17 +266,17 @@ impl RepairLedger {
             lane.has_overflowed = true;
             lane.would_refill_help |= left_out.can_be_helped;
             if let Some(tally) = left_out.tally {
-                self.tally(tally);
+                self.count_untracked(tally);
             }
         }
         if is_tracked {
             self.end_shortage(&stripe);
-            self.locations.forget(&stripe);
+            self.locations.remove(&stripe);
         }
     }
 
     /// Returns the candidates that fit into the window. The caller must `admit` each of them.
-    pub(crate) fn draw(&mut self) -> Vec<StripeId> {
+    pub(crate) fn select_candidates(&mut self) -> Vec<StripeId> {
         let mut selected = Vec::new();
         let mut left_out = Vec::new();
         for lane in &mut self.window.lanes {
@@ -289,7 +289,7 @@ impl RepairLedger {
             selected.extend(candidates.iter().map(|candidate| candidate.stripe));
         }
         for tally in left_out {
-            self.tally(tally);
+            self.count_untracked(tally);
         }
         selected
     }
@@ -297,23 +297,23 @@ impl RepairLedger {
     /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
     pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
-        let is_inventory_enough = self.remember(context, inventoried, is_full);
+        let is_inventory_enough = self.cache_from_inventory(context, inventoried, is_full);
         // `Change` asks only the nodes whose shards may have changed, while `Verify` asks all holders.
         let cause = if is_inventory_enough { AssessmentCause::Change } else { AssessmentCause::Verify };
         self.agenda.add(stripe, context.now, cause);
         self.pass.pending.insert(stripe);
-        self.pass.held += 1;
+        self.pass.visited_count += 1;
     }
 
     /// Caches a stripe's holders as the inventory describes them. Returns false if all holders must confirm them,
     /// because a shard is to be moved, a shard has two holders, or a holder has two shards.
-    pub(crate) fn remember(
+    pub(crate) fn cache_from_inventory(
         &mut self,
         context: &RepairContext<'_>,
         inventoried: InventoriedStripe,
         is_full: bool,
     ) -> bool {
-        let InventoriedStripe { stripe, held: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
+        let InventoriedStripe { stripe, local_shard: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
         let Triage { preference_list, picked_holders, work, is_one_to_one, .. } =
             self.classify(context, inventoried, is_full);
@@ -323,7 +323,7 @@ impl RepairLedger {
             homes.iter().filter(|home| !has_lost && !context.view.is_up(home) && !holders.contains(home)).count();
         let possibly_absent =
             absent_home_count.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
-        self.locations.remember(stripe, scheme, len, picked_holders, possibly_absent, &preference_list);
+        self.locations.insert_from_inventory(stripe, scheme, len, picked_holders, possibly_absent, &preference_list);
         // The assessment must ask the nodes that have not reported, and wait if they are unresponsive.
         self.locations.mark_for_recheck(
             stripe,
@@ -337,26 +337,26 @@ impl RepairLedger {
     }
 
     /// Adds a stripe outside the ledger to the pass's counts.
-    fn tally(&mut self, Tally { condition, spare, missing, cost, stuck, until }: Tally) {
+    fn count_untracked(&mut self, Tally { condition, spare, missing_bytes, cost, stuck_reason, until }: Tally) {
         self.pass.counts.count(condition, spare);
         let reason = match condition {
             StripeCondition::Whole | StripeCondition::Unconfirmed => return,
             StripeCondition::Unreadable if until.is_none() => Reason::TooFewShards,
             _ if cost == 0 => Reason::Away,
-            _ => stuck.or(self.window.reason).unwrap_or(Reason::Repairing),
+            _ => stuck_reason.or(self.window.assumed_reason).unwrap_or(Reason::Repairing),
         };
-        self.window.short += usize::from(!condition.needs_no_repair());
-        self.window.cost += if reason == Reason::Repairing { cost } else { 0 };
+        self.window.untracked_short_count += usize::from(!condition.needs_no_repair());
+        self.window.untracked_repair_cost += if reason == Reason::Repairing { cost } else { 0 };
         self.pass.counts.add_deficit(&Deficit {
             reason,
-            bytes: missing,
+            bytes: missing_bytes,
             until: until.filter(|_| reason == Reason::Away),
         });
     }
 
     /// Computes a stripe's condition, and the work that it needs, from the inventory alone.
     fn classify(&self, context: &RepairContext<'_>, mut inventoried: InventoriedStripe, is_full: bool) -> Triage {
-        let ShardInfo { scheme, len, complete, .. } = inventoried.held;
+        let ShardInfo { scheme, len, complete, .. } = inventoried.local_shard;
         let lazy_after = context.config.repair_lazy_after;
         let preference_list: SmallVec<[NodeId; 16]> =
             context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
@@ -372,21 +372,21 @@ impl RepairLedger {
         // Each picked holder has one shard, so all reachable shards are on separate nodes.
         let on_separate_nodes = reachable;
         let mut condition =
-            StripeCondition::of(scheme, reachable, on_separate_nodes, absent_for_less_than(lazy_after), complete);
+            StripeCondition::classify(scheme, reachable, on_separate_nodes, absent_for_less_than(lazy_after), complete);
         let rebuild_count =
             if reachable < scheme.k() { 0 } else { scheme.n() - reachable - absent_for_less_than(absence_grace) };
-        let stuck = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
+        let stuck_reason = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
         // A stripe counts as whole if all that it lacks is an optional copy for which there is no node.
-        if stuck.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
+        if stuck_reason.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
             condition = StripeCondition::Whole;
         }
-        let first = self.first_holder(&inventoried, condition, &preference_list);
+        let leader = self.first_holder(&inventoried, condition, &preference_list);
 
         let is_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
 
         let work = if context.leaving && is_here {
             Some(Work::Move)
-        } else if rebuild_count > 0 && stuck.is_none() {
+        } else if rebuild_count > 0 && stuck_reason.is_none() {
             Some(Work::Repair)
         } else if is_here && self.may_move(context, &inventoried, &preference_list, is_one_to_one, is_full) {
             Some(Work::Move)
@@ -398,21 +398,21 @@ impl RepairLedger {
         let tally = Tally {
             condition,
             spare: reachable.saturating_sub(scheme.k()),
-            missing: (scheme.n() - reachable) as u64 * u64::from(len),
+            missing_bytes: (scheme.n() - reachable) as u64 * u64::from(len),
             cost: if rebuild_count > 0 { (shard_cost(len as usize) * (scheme.k() + rebuild_count)) as u64 } else { 0 },
-            stuck,
+            stuck_reason,
             until: picked_holders
                 .within_grace(absence_grace, context.now)
                 .min()
                 .and_then(|since| since.checked_add(absence_grace)),
         };
-        Triage { preference_list, picked_holders, first, tally, work, is_one_to_one }
+        Triage { preference_list, picked_holders, leader, tally, work, is_one_to_one }
     }
 
     /// Returns why no node can take a further shard of a stripe, or `None` if one can.
     fn reason_for_no_target(&self, inventoried: &InventoriedStripe) -> Option<Reason> {
         let has_no_shard = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
-        if self.window.takers.iter().any(has_no_shard) {
+        if self.window.nodes_with_space.iter().any(has_no_shard) {
             None
         } else if self.up.iter().any(has_no_shard) {
             Some(Reason::Full)
@@ -444,14 +444,14 @@ impl RepairLedger {
         is_one_to_one: bool,
         is_full: bool,
     ) -> bool {
-        let homes = &preference_list[..inventoried.held.scheme.n().min(preference_list.len())];
+        let homes = &preference_list[..inventoried.local_shard.scheme.n().min(preference_list.len())];
         let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
-        let has_space = |home: &NodeId| self.window.takers.contains(home);
+        let has_space = |home: &NodeId| self.window.nodes_with_space.contains(home);
         if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
             return false;
         }
         // Simulate the census that an assessment would take.
-        let Some(mut census) = Census::new(context.view.me, &[inventoried.held], false) else { return false };
+        let Some(mut census) = Census::new(context.view.me, &[inventoried.local_shard], false) else { return false };
         census.live.clear();
         census.trash.clear();
         census.homes = homes.iter().copied().collect();
@@ -474,11 +474,11 @@ impl InventoriedStripe {
             let holds_only_one =
                 |node| node == view.me || self.shards.iter().filter(|other| other.0 == node).count() == 1;
             let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && holds_only_one(*node);
-            let first = || view.ring.stripe_preference_list(&self.stripe, self.held.scheme).iter().find(holds);
+            let first = || view.ring.stripe_preference_list(&self.stripe, self.local_shard.scheme).iter().find(holds);
             is_shared && first().is_some_and(|node| node != view.me)
         };
         let copies = self.shards.iter().filter(|(node, index)| *node == view.me && is_copy(*index));
-        copies.count() as u64 * u64::from(self.held.len)
+        copies.count() as u64 * u64::from(self.local_shard.len)
     }
 
     /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns

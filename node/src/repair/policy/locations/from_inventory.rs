@@ -21,13 +21,13 @@ pub(crate) struct InventoryHolders {
     /// How many are up.
     pub(crate) reachable: usize,
     /// When each of the absent ones went down.
-    away: SmallVec<[Instant; 4]>,
+    absent_since: SmallVec<[Instant; 4]>,
 }
 
 impl InventoryHolders {
     /// Returns when each holder went down that has been absent for less than `grace_period`.
     pub(crate) fn within_grace(&self, grace_period: Duration, now: Instant) -> impl Iterator<Item = Instant> {
-        self.away.iter().copied().filter(move |since| now.saturating_duration_since(*since) < grace_period)
+        self.absent_since.iter().copied().filter(move |since| now.saturating_duration_since(*since) < grace_period)
     }
 
     /// Adds a slot, unless its shard already has a holder or its holder already has a shard. Returns whether it did.
@@ -44,29 +44,31 @@ impl LocationCache {
     /// Gives a number to a node that the inventory may name. It counts as absent `since` then, until it reports its
     /// *lineage*, the id of its store.
     pub(crate) fn register(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
-        if !self.numbers.contains_key(&node) {
+        if !self.holder_numbers.contains_key(&node) {
             let since = since();
             // An empty lineage marks a node that has not reported yet. It counts as away, so that repair waits for it.
             let holder =
                 Holder { node, lineage: Some(Bytes::new()), up_since: since, status: HolderStatus::Away(since) };
-            if let Some(number) = self.add(holder) {
-                self.numbers.insert(node, number);
+            if let Some(number) = self.add_holder(holder) {
+                self.holder_numbers.insert(node, number);
             }
         }
     }
 
     /// Returns whether a node is up, and still has its shards.
     pub(crate) fn is_reachable(&self, node: &NodeId) -> bool {
-        self.numbers.get(node).is_some_and(|number| self.holders[usize::from(*number)].status == HolderStatus::Up)
+        self.holder_numbers
+            .get(node)
+            .is_some_and(|number| self.holders[usize::from(*number)].status == HolderStatus::Up)
     }
 
     /// Picks one holder for each of a stripe's `shards`, preferring those that are up, and each holder at most once.
     /// The shards are given as node and index, in preference order.
     pub(crate) fn pick_holders(&self, shards: &[(NodeId, usize)]) -> InventoryHolders {
-        let mut picked = InventoryHolders { slots: SmallVec::new(), reachable: 0, away: SmallVec::new() };
+        let mut picked = InventoryHolders { slots: SmallVec::new(), reachable: 0, absent_since: SmallVec::new() };
         let mut absent = SmallVec::<[(ShardSlot, Instant); 4]>::new();
         for (node, index) in shards {
-            let Some(number) = self.numbers.get(node) else { continue };
+            let Some(number) = self.holder_numbers.get(node) else { continue };
             let slot = ShardSlot::new(*number, *index);
             match self.holders[usize::from(*number)].status {
                 HolderStatus::Up if picked.try_add(slot) => picked.reachable += 1,
@@ -78,7 +80,7 @@ impl LocationCache {
         absent.sort_by_key(|(_, since)| std::cmp::Reverse(*since));
         for (slot, since) in absent {
             if picked.try_add(slot) {
-                picked.away.push(since);
+                picked.absent_since.push(since);
             }
         }
         picked
@@ -86,7 +88,7 @@ impl LocationCache {
 
     /// Caches a stripe with shards of `len` bytes, and with the holders that `pick_holders` has chosen.
     /// `possibly_absent` of its missing shards may be on absent nodes that have not reported them; the others are lost.
-    pub(crate) fn remember(
+    pub(crate) fn insert_from_inventory(
         &mut self,
         stripe: StripeId,
         scheme: Scheme,
@@ -106,11 +108,11 @@ impl LocationCache {
         }
         // The new entry replaces all history of the stripe, including the nodes that were to be asked again.
         self.rechecks.remove(&stripe);
-        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, loser: UNKNOWN, slots });
+        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, last_lost_holder: UNKNOWN, slots });
     }
 
     /// Removes a stripe from the cache.
-    pub(crate) fn forget(&mut self, stripe: &StripeId) {
+    pub(crate) fn remove(&mut self, stripe: &StripeId) {
         self.stripes.remove(stripe);
         self.rechecks.remove(stripe);
     }

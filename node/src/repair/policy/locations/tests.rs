@@ -35,7 +35,7 @@ fn whole(now: Instant) -> (LocationCache, BTreeMap<NodeId, Instant>) {
 fn learn(locations: &mut LocationCache, up: &BTreeMap<NodeId, Instant>) {
     let holders: Vec<(NodeId, usize)> = up.keys().map(|node| (*node, usize::from(node.0[0]) - 1)).collect();
     let answered = up.keys().copied().collect();
-    locations.learn(STRIPE, (Scheme::new(4, 4).unwrap(), 50), &holders, &answered, |node| node.0[0].into());
+    locations.record_assessment(STRIPE, (Scheme::new(4, 4).unwrap(), 50), &holders, &answered, |node| node.0[0].into());
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     let at = |seconds| begin + Duration::from_secs(seconds);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, begin),
-        Some(StripeSummary { condition: StripeCondition::Whole, first: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
     );
     assert_eq!(locations.summarize(&StripeId([8; 32]), LAZY, begin), None, "never seen");
     assert_eq!(locations.scheme(&STRIPE), Some(Scheme::new(4, 4).unwrap()));
@@ -54,11 +54,11 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     assert_eq!(locations.apply_view(&up, |_| false, at(10)), []);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, at(10)),
-        Some(StripeSummary { condition: StripeCondition::Waiting, first: node(2), spare: 3 })
+        Some(StripeSummary { condition: StripeCondition::Waiting, leader: node(2), spare: 3 })
     );
     assert!(locations.within_grace(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
     let lack = Deficit { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
-    assert_eq!([10, 910].map(|seconds| locations.awaited_deficit(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
+    assert_eq!([10, 910].map(|seconds| locations.deficit_within_grace(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
     // Asking the others does not erase where the missing shard is.
     learn(&mut locations, &up);
     assert!(locations.within_grace(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
@@ -75,7 +75,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     assert_eq!(locations.apply_view(&up, |_| false, at(961)), []);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, at(961)),
-        Some(StripeSummary { condition: StripeCondition::Whole, first: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
     );
 }
 
@@ -92,7 +92,7 @@ fn a_home_that_never_reported_is_assumed_to_have_its_shard_until_it_returns() {
     // It is unknown which of the two has which index.
     young.assume_holder(&STRIPE, 7, node(7), begin);
     young.assume_holder(&STRIPE, 6, node(8), begin);
-    let waits = StripeSummary { condition: StripeCondition::Waiting, first: node(1), spare: 2 };
+    let waits = StripeSummary { condition: StripeCondition::Waiting, leader: node(1), spare: 2 };
     assert_eq!((young.summarize(&STRIPE, LAZY, at(10)), young.summarize(&STRIPE, LAZY, at(910))), (Some(waits), None));
     assert!(young.holds(&node(7), &STRIPE) && !young.has_unknown_holder(&STRIPE));
     up.insert(node(7), at(20));
@@ -129,7 +129,8 @@ fn a_lost_shard_is_not_attributed_to_absent_nodes() {
     let without = |lost: u8| up.keys().filter(move |id| **id != node(lost)).map(|id| (*id, usize::from(id.0[0]) - 1));
     let scheme = Scheme::new(4, 4).unwrap();
     for locations in [&mut young, &mut locations] {
-        locations.learn(STRIPE, (scheme, 50), &without(3).collect::<Vec<_>>(), &all, |node| node.0[0].into());
+        locations
+            .record_assessment(STRIPE, (scheme, 50), &without(3).collect::<Vec<_>>(), &all, |node| node.0[0].into());
         locations.record_loss(&STRIPE);
     }
     assert!(young.unknown_indices(&STRIPE).eq([7]) && !locations.has_unknown_holder(&STRIPE));
@@ -164,7 +165,7 @@ fn another_disk_is_another_holder() {
     learn(&mut locations, &up);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, begin),
-        Some(StripeSummary { condition: StripeCondition::Whole, first: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
     );
     locations.mark_for_recheck(STRIPE, [node(3)]);
     assert_eq!(locations.nodes_to_recheck(&STRIPE), Some(BTreeSet::from([node(3)])));

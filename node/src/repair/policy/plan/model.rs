@@ -177,7 +177,7 @@ impl State {
             live: &live,
             absent,
             trash: &none,
-            evicted: &none,
+            uncounted: &none,
             complete: true,
         };
         let considers_itself_home = |home: &NodeId| homes[usize::from(home.0[0])];
@@ -188,7 +188,9 @@ impl State {
             let no_zone = |_: &NodeId| "";
             let shard_move = match shed_action(&facts, id(me), index, no_zone)? {
                 ShedAction::Drop { keeper } => Surplus::Release { home: keeper },
-                ShedAction::Pass { targets } | ShedAction::Move { targets } => Surplus::Send { home: targets[0] },
+                ShedAction::SendFromFallback { targets } | ShedAction::SendFromHome { targets } => {
+                    Surplus::Send { home: targets[0] }
+                }
             };
             Some((index, shard_move))
         });

@@ -50,7 +50,7 @@ impl World {
             live: &self.live,
             absent: &self.asleep,
             trash: &self.trash,
-            evicted: &self.evicted,
+            uncounted: &self.evicted,
             complete: self.complete,
         }
     }

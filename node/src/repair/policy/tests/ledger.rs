@@ -72,8 +72,8 @@ fn a_shard_on_a_fallback_node_is_found_and_not_rebuilt() {
     assert_eq!(world.pass(&mut ledger).whole, 1);
     assert_eq!(world.looks, [(AssessmentCause::Change, vec![9, 19])]);
     assert!(world.look(&mut ledger, AssessmentCause::Repair).plans.is_empty());
-    assert_eq!(world.places(&ledger.to_alert(&world.at(), &STRIPE, None)), [1, 2, 3, 4, 5, 19]);
-    assert_eq!(ledger.to_alert(&world.at(), &numbered(1), None).len(), 19, "nothing is known of that one");
+    assert_eq!(world.places(&ledger.nodes_to_alert(&world.at(), &STRIPE, None)), [1, 2, 3, 4, 5, 19]);
+    assert_eq!(ledger.nodes_to_alert(&world.at(), &numbered(1), None).len(), 19, "nothing is known of that one");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_holder_that_returns_in_time_cancels_the_repair() {
     world.minutes_until_queued(&mut ledger);
     world.set_up(&[3, 4], true);
     assert!(world.look(&mut ledger, AssessmentCause::Repair).plans.is_empty());
-    assert_eq!(ledger.backlog(), 0);
+    assert_eq!(ledger.led_short_stripe_count(), 0);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn failed_repairs_pause_ever_longer_until_a_node_arrives() {
     world.set_up(&[3, 4, 5, 11], false);
     let pauses = [(); 6].map(|()| {
         let minutes = world.minutes_until_queued(&mut ledger);
-        ledger.record_outcome(&world.at(), STRIPE, RepairOutcome::Partly, false);
+        ledger.record_outcome(&world.at(), STRIPE, RepairOutcome::Incomplete, false);
         minutes
     });
     assert_eq!(pauses, [THREE_DAYS / 3, 1, 1, 2, 4, 8]);
@@ -249,12 +249,15 @@ fn a_pass_asks_about_a_bounded_number_of_stripes() {
     (0..MAX_ASSESSED_PER_PASS + 7).for_each(|number| ledger.visit(&world.at(), numbered(number)));
     let batches: Vec<_> = std::iter::from_fn(|| Some(ledger.agenda.take(world.now)?.1.len())).collect();
     assert_eq!(batches, [ASSESSMENT_BATCH; MAX_ASSESSED_PER_PASS / ASSESSMENT_BATCH]);
-    assert_eq!((ledger.end_pass(|_| true).unknown, ledger.resume()), (7, Some(numbered(MAX_ASSESSED_PER_PASS - 1))));
-    assert!(!ledger.is_settled(&world.view));
+    assert_eq!(
+        (ledger.end_pass(|_| true).unknown, ledger.resume_after()),
+        (7, Some(numbered(MAX_ASSESSED_PER_PASS - 1)))
+    );
+    assert!(!ledger.is_rebalanced(&world.view));
     ledger.begin_pass(&world.at());
     (0..MAX_ASSESSED_PER_PASS + 7).rev().for_each(|number| ledger.visit(&world.at(), numbered(number)));
     ledger.end_pass(|_| true);
-    assert!(ledger.is_settled(&world.view), "passes that stay full must not hold up shedding for ever");
+    assert!(ledger.is_rebalanced(&world.view), "passes that stay full must not hold up shedding for ever");
 }
 
 #[test]
@@ -291,11 +294,11 @@ fn an_unreported_new_shard_is_found_by_the_next_assessment() {
     let (mut world, mut ledger) = World::settled(12, 3);
     world.held.remove(&4);
     world.look(&mut ledger, AssessmentCause::Loss);
-    assert!(ledger.has_short());
+    assert!(ledger.has_short_stripes());
     world.held.insert(4, 4);
     world.now += world.config.survey_interval;
     world.pass(&mut ledger);
-    assert_eq!((ledger.has_short(), world.looks), (false, vec![(AssessmentCause::Change, vec![4])]));
+    assert_eq!((ledger.has_short_stripes(), world.looks), (false, vec![(AssessmentCause::Change, vec![4])]));
 }
 
 #[test]
@@ -305,11 +308,11 @@ fn a_fallback_node_that_misses_the_first_search_is_asked_again() {
     world.held.insert(9, 4);
     world.silent.insert(9);
     world.pass(&mut ledger);
-    assert!(ledger.has_short());
+    assert!(ledger.has_short_stripes());
     world.silent.clear();
     world.now += world.config.survey_interval;
     world.pass(&mut ledger);
-    assert!(!ledger.has_short(), "it has asked {:?}", world.looks);
+    assert!(!ledger.has_short_stripes(), "it has asked {:?}", world.looks);
 }
 
 #[test]
@@ -345,7 +348,7 @@ fn a_shard_that_has_left_the_trash_unannounced_is_counted() {
     answers.stripes.get_mut(&STRIPE).unwrap().live.remove(&world.view.me);
     ledger.assess(&world.at(), AssessmentCause::Search, answers);
     assert!(ledger.is_short(&STRIPE));
-    ledger.note_live(&world.at(), STRIPE, &[world.mine()]);
+    ledger.check_for_revived_shard(&world.at(), STRIPE, &[world.mine()]);
     world.pass(&mut ledger);
     assert!(!ledger.is_short(&STRIPE));
 }

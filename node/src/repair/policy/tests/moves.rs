@@ -16,7 +16,7 @@ fn as_fallback() -> (World, RepairLedger) {
 
 fn moves(world: &mut World, ledger: &mut RepairLedger, cause: AssessmentCause, is_full: bool) -> Vec<Surplus> {
     let found = world.look(ledger, cause);
-    ledger.moves(&world.at(), &found, cause, is_full).into_iter().map(|(.., what)| what).collect()
+    ledger.plan_moves(&world.at(), &found, cause, is_full).into_iter().map(|(.., what)| what).collect()
 }
 
 fn table_without(world: &World, place: usize) -> MemberTable {
@@ -80,7 +80,12 @@ fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
 fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
     let (mut world, mut ledger) = as_fallback();
     let mut handoff = |world: &mut World| {
-        world.look(&mut ledger, AssessmentCause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1
+        world
+            .look(&mut ledger, AssessmentCause::Search)
+            .placement(&world.at(), &STRIPE)
+            .departure_handoffs()
+            .remove(0)
+            .1
     };
     assert_eq!(handoff(&mut world), Handoff::Send([4, 6, 7, 9].map(|place| world.walk[place]).into()));
     refuse(&world, 4);
@@ -96,8 +101,12 @@ fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
     let (mut world, mut ledger) = as_fallback();
     [4, 7, 9].into_iter().for_each(|place| refuse(&world, place));
     world.held.insert(6, 0);
-    let handoff =
-        world.look(&mut ledger, AssessmentCause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+    let handoff = world
+        .look(&mut ledger, AssessmentCause::Search)
+        .placement(&world.at(), &STRIPE)
+        .departure_handoffs()
+        .remove(0)
+        .1;
     // The other holder of that shard will do too, in case this one is full.
     assert_eq!(handoff, Handoff::Send(vec![world.walk[6], world.walk[0]]));
 }
@@ -117,10 +126,14 @@ fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
     assert!(table.add_record(guest.sign(key_at(4))));
     world.view = Arc::new(View::new(world.view.me, &table, world.view.ring.clone(), world.view.up.clone()));
     world.held.insert(4, 4);
-    let handoff =
-        world.look(&mut ledger, AssessmentCause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+    let handoff = world
+        .look(&mut ledger, AssessmentCause::Search)
+        .placement(&world.at(), &STRIPE)
+        .departure_handoffs()
+        .remove(0)
+        .1;
     let takers = [6, 7, 9].map(|place| world.walk[place]).into();
-    assert_eq!(handoff, Handoff::Cover { keeper: world.walk[4], takers });
+    assert_eq!(handoff, Handoff::DropAfterVettedCopy { keeper: world.walk[4], takers });
 }
 
 #[test]
@@ -130,9 +143,17 @@ fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
     world.view = Arc::new(View::new(world.view.me, &world.view.table, remaining, world.view.up.clone()));
     for is_forgone in [false, false, true] {
         [4, 6, 7, 9].into_iter().for_each(|place| refuse(&world, place));
-        let handoff =
-            world.look(&mut ledger, AssessmentCause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
-        assert_eq!(is_forgone, matches!(&handoff, Handoff::Forgo(holders) if holders.len() == 5), "{handoff:?}");
+        let handoff = world
+            .look(&mut ledger, AssessmentCause::Search)
+            .placement(&world.at(), &STRIPE)
+            .departure_handoffs()
+            .remove(0)
+            .1;
+        assert_eq!(
+            is_forgone,
+            matches!(&handoff, Handoff::DropWithoutReplacement(holders) if holders.len() == 5),
+            "{handoff:?}"
+        );
     }
 }
 

@@ -20,8 +20,8 @@ impl World {
         let homes = self.view.ring.stripe_preference_list(&stripe, scheme()).take(6).into_iter().zip(0..);
         let shards: Vec<_> = homes.filter(|(home, _)| !lacking.contains(&self.place(home))).collect();
         let (_, index) = *shards.iter().find(|(home, _)| *home == self.view.me)?;
-        let held = ShardInfo { index, ..self.mine() };
-        Some(InventoriedStripe { stripe, held, has_lost: true, shards: shards.into(), unproved: vec![] })
+        let local_shard = ShardInfo { index, ..self.mine() };
+        Some(InventoriedStripe { stripe, local_shard, has_lost: true, shards: shards.into(), unproved: vec![] })
     }
 
     /// Runs a pass up to its assessments. Returns the stripes that were admitted to the window.
@@ -33,7 +33,7 @@ impl World {
         ledger.begin_pass(&self.at());
         let known = |stripe: StripeId| self.known(stripe, &lacking(&stripe));
         (0..STRIPES).map(id).filter_map(known).for_each(|known| ledger.triage(&self.at(), known, false));
-        let drawn = ledger.draw();
+        let drawn = ledger.select_candidates();
         drawn.iter().filter_map(|stripe| known(*stripe)).for_each(|known| ledger.admit(&self.at(), known, false));
         drawn
     }
@@ -67,7 +67,7 @@ fn after_a_loss_the_weakest_fill_the_window_and_all_are_counted() {
     let counts = ledger.end_pass(|_| true);
     let repairing = Reason::ALL.iter().position(|it| *it == Reason::Repairing);
     assert_eq!(
-        [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.backlog() as u64],
+        [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.led_short_stripe_count() as u64],
         [outside as u64; 3]
     );
     assert!(
@@ -83,9 +83,10 @@ fn a_fallback_shard_is_assessed_only_while_its_home_can_take_it() {
         world.set_up(&[5], is_up);
         world.triage(&mut ledger, |_| (0..8).collect());
         let shards = world.held.iter().map(|(place, index)| (world.walk[*place], *index as usize)).collect();
-        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known =
+            InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: false, shards, unproved: vec![] };
         ledger.triage(&world.at(), known, false);
-        assert_eq!(ledger.draw().len(), usize::from(is_up));
+        assert_eq!(ledger.select_candidates().len(), usize::from(is_up));
     }
 }
 
@@ -122,7 +123,8 @@ fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
         let (world, mut ledger) = World::new(6, me);
         world.triage(&mut ledger, |_| (0..6).collect());
         let shards = [(world.walk[0], 5)].into_iter().chain(world.walk.iter().copied().zip(0..)).collect();
-        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known =
+            InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: false, shards, unproved: vec![] };
         ledger.triage(&world.at(), known, false);
         ledger.end_pass(|_| true).whole
     });
@@ -137,7 +139,7 @@ fn only_a_whole_stripe_is_left_to_a_holder_that_has_failed_an_audit() {
         world.triage(&mut ledger, |_| (0..7).collect());
         let shards = (1..7).map(|place| (world.walk[place], place % 6)).collect();
         let unproved = vec![world.walk[0]];
-        let known = InventoriedStripe { stripe: STRIPE, held: world.mine(), has_lost: true, shards, unproved };
+        let known = InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: true, shards, unproved };
         ledger.triage(&world.at(), known, false);
         let counts = ledger.end_pass(|_| true);
         assert_eq!((counts.whole, counts.waiting), (0, asleep.len() as u64));

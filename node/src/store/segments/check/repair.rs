@@ -65,7 +65,7 @@ pub fn repair(
         capacity: u64::MAX,
         segment_bytes: SEGMENT_BYTES,
         new_id: report.store,
-        trash_ms: 0,
+        trash_retention_ms: 0,
         clock,
         threaded: false,
         index: None,

@@ -87,7 +87,7 @@ impl Damage {
     /// Creates the damaged part at `offset`, whose impact is not known yet.
     fn into_part(self, offset: u64, len: u64, kind: PartKind) -> DamagedPart {
         let Self { why, unreadable } = self;
-        DamagedPart { offset, len, kind, why, unreadable, impact: DamageImpact::Unknown, older: None }
+        DamagedPart { offset, len, kind, why, unreadable, impact: DamageImpact::Unknown, previous_location: None }
     }
 
     /// Creates the damaged part for the first `len` bytes of the record with this header.
@@ -129,7 +129,7 @@ impl Checker {
     /// the records that follow the part.
     fn note_damage(&mut self, segment: u64, part: &mut DamagedPart) {
         let PartKind::Record { kind, key, index, generation, sequence } = part.kind else { return };
-        part.older = match kind {
+        part.previous_location = match kind {
             RecordKind::Shard => {
                 let shard = ShardKey { stripe: StripeId(key), index: index.into() };
                 self.table.entry(&shard).map(|entry| entry.location)
@@ -201,7 +201,7 @@ fn check_listed(buffer: &mut ReadAheadBuffer<'_>, store: StoreId, header: &Recor
         Ok(_) => Damage::corrupt("another record than the footer lists"),
         Err(damage) => damage,
     };
-    let mut part = damage.into_record_part(header, header.extent());
+    let mut part = damage.into_record_part(header, header.record_len());
     // Tombstones and state records are only a header, so the footer has a full copy of them.
     if header.kind == RecordKind::Delete || header.kind.is_state() {
         part.impact = DamageImpact::Redundant;
@@ -215,7 +215,7 @@ fn verify_record(
     store: StoreId,
     expected: &RecordHeader,
 ) -> Result<RecordHeader, Damage> {
-    let bytes = buffer.get(expected.offset, expected.extent()).map_err(|error| Damage::unreadable(&error))?;
+    let bytes = buffer.get(expected.offset, expected.record_len()).map_err(|error| Damage::unreadable(&error))?;
     let record = Record::decode(bytes, store, expected.segment, expected.offset).map_err(Damage::corrupt)?;
     Ok(record.header)
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::{BLOCK, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader};
+use crate::store::segments::format::{BLOCK, RECORD_HEADER_LEN, Record, RecordHeader, Seal, SegmentHeader};
 use crate::store::segments::log::segment_name;
 use crate::store::segments::recovery::STORE_NAME;
 use crate::store::segments::tests::{options, stripe};
@@ -94,10 +94,10 @@ fn every_byte_of_a_sealed_segment_is_checked_and_nothing_is_written() {
     let file = disk.open(&segment_name(1)).unwrap();
     let len = file.len().unwrap();
     let seal = Seal::decode(&file.read_at(len - BLOCK as u64..len).unwrap()).unwrap();
-    let footer = file.read_at(seal.footer..len).unwrap();
-    let footer = Record::decode(&footer, seal.store, 1, seal.footer).unwrap().header;
+    let footer = file.read_at(seal.footer_offset..len).unwrap();
+    let footer = Record::decode(&footer, seal.store, 1, seal.footer_offset).unwrap().header;
     // Nothing reads the bytes between the footer and the seal.
-    let idle = seal.footer + footer.extent()..len - BLOCK as u64;
+    let idle = seal.footer_offset + footer.record_len()..len - BLOCK as u64;
     for at in (0..len).step_by(509).chain(len - 4096..len - 4000).filter(|at| !idle.contains(at)) {
         flip(&disk, 1, at);
         let before = bytes(&disk);
@@ -105,7 +105,7 @@ fn every_byte_of_a_sealed_segment_is_checked_and_nothing_is_written() {
         assert!(!report.is_sound(), "byte {at}");
         assert!(report.parts().count() > 0, "byte {at}");
         let (_, part) = report.parts().next().unwrap();
-        assert!((part.offset..part.offset + part.len).contains(&at) || at >= seal.footer, "byte {at}: {part:?}");
+        assert!((part.offset..part.offset + part.len).contains(&at) || at >= seal.footer_offset, "byte {at}: {part:?}");
         assert_eq!(before, bytes(&disk));
         flip(&disk, 1, at);
     }
@@ -118,23 +118,26 @@ fn damage_in_each_part_of_a_record_is_classified() {
     let shards = of_kind(&disk, RecordKind::Shard);
     let short = shards[0];
     let long = shards[1];
-    let tree = u64::from(long.header_len) + RECORD_LEN as u64;
+    let tree = u64::from(long.stripe_header_len) + RECORD_HEADER_LEN as u64;
     for (header, byte, why) in [
         (short, 20, "record header"),
-        (short, RECORD_LEN as u64 + 9, "stripe header"),
+        (short, RECORD_HEADER_LEN as u64 + 9, "stripe header"),
         (short, short.payload_at() + 9, "payload"),
         (long, tree + 3, "chaining values"),
         (long, tree + u64::from(long.tree_len), "zeros before"),
         (long, long.payload_at() + 100_000, "payload"),
-        (long, long.extent() - 1, "zeros behind"),
+        (long, long.record_len() - 1, "zeros behind"),
     ] {
         flip(&disk, 1, header.offset + byte);
         let report = look(&disk);
         let (segment, part) = report.parts().next().unwrap();
-        assert_eq!((segment, report.parts().count(), part.offset, part.len), (1, 1, header.offset, header.extent()));
+        assert_eq!(
+            (segment, report.parts().count(), part.offset, part.len),
+            (1, 1, header.offset, header.record_len())
+        );
         assert!(part.why.contains(why), "{part:?}");
         let key = if header == short { keys[0] } else { keys[1] };
-        assert_eq!((part.shard(), part.impact, part.older), (Some(key), DamageImpact::Current, None));
+        assert_eq!((part.shard(), part.impact, part.previous_location), (Some(key), DamageImpact::Current, None));
         flip(&disk, 1, header.offset + byte);
     }
     // The footer repeats header-only records, but a head is lost.
@@ -144,9 +147,9 @@ fn damage_in_each_part_of_a_record_is_classified() {
         (RecordKind::Head, DamageImpact::Current),
     ] {
         let header = of_kind(&disk, kind)[0];
-        flip(&disk, 1, header.offset + header.extent() - 1);
+        flip(&disk, 1, header.offset + header.record_len() - 1);
         assert_eq!(standings(&look(&disk)), [(Some(kind), standing)]);
-        flip(&disk, 1, header.offset + header.extent() - 1);
+        flip(&disk, 1, header.offset + header.record_len() - 1);
     }
     flip(&disk, 1, 12);
     let report = look(&disk);
@@ -158,9 +161,9 @@ fn damage_in_each_part_of_a_record_is_classified() {
 fn a_damaged_footer_and_a_damaged_seal_lose_nothing() {
     let (disk, _) = filled();
     let len = disk.open(&segment_name(1)).unwrap().len().unwrap();
-    let footer = headers(&disk, 1).last().map(|header| header.offset + header.extent()).unwrap();
+    let footer = headers(&disk, 1).last().map(|header| header.offset + header.record_len()).unwrap();
     let records = headers(&disk, 1).len() as u64;
-    for at in [footer + 9, footer + RECORD_LEN as u64 + 9, len - BLOCK as u64 + 9] {
+    for at in [footer + 9, footer + RECORD_HEADER_LEN as u64 + 9, len - BLOCK as u64 + 9] {
         flip(&disk, 1, at);
         let report = look(&disk);
         assert_eq!((report.segments[0].state.clone(), report.segments[0].records), (SegmentState::Open, records));
@@ -193,7 +196,7 @@ fn a_segment_cut_anywhere_is_read_as_far_as_it_goes() {
         file.set_len(cut).unwrap();
         let before = bytes(&disk);
         let report = look(&disk);
-        let whole = all.iter().filter(|header| header.offset + header.extent() <= cut).count() as u64;
+        let whole = all.iter().filter(|header| header.offset + header.record_len() <= cut).count() as u64;
         assert!(report.segments[0].records >= whole && report.segments[0].records <= whole + 1);
         assert!(report.parts().all(|(_, part)| part.offset + part.len <= cut.max(BLOCK as u64)));
         assert_eq!(before, bytes(&disk));
@@ -234,7 +237,10 @@ fn superseded_records_are_harmless_and_older_copies_are_reported() {
     flip(&disk, 2, newer.offset + newer.payload_at());
     let report = look(&disk);
     assert_eq!(standings(&report), [(Some(RecordKind::Head), DamageImpact::Current)]);
-    assert_eq!(report.parts().next().unwrap().1.older, Some(RecordLocation { segment: 1, offset: head.offset }));
+    assert_eq!(
+        report.parts().next().unwrap().1.previous_location,
+        Some(RecordLocation { segment: 1, offset: head.offset })
+    );
 }
 
 #[test]
@@ -320,7 +326,7 @@ fn a_repair_marks_damaged_shards_and_rewrites_the_id_file() {
     let store = open(&disk);
     assert!(store.verify(keys[0]).is_ok());
     assert!(matches!(store.verify(keys[1]), Err(StoreError::NotFound)));
-    let kept = store.read_damaged(keys[1], 0..0).unwrap();
+    let kept = store.read_impaired(keys[1], 0..0).unwrap();
     assert_eq!(kept.tree.check_range(0, &kept.data).map_err(|mismatch| mismatch.block), Err(0));
     assert_eq!(kept.tree.check_range(1 << 16, &kept.data[1 << 16..]), Ok(()), "the other blocks are kept");
     assert_eq!(put(&store, 2, 300_000), keys[1]);

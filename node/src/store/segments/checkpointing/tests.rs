@@ -130,7 +130,7 @@ fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
     let len = sound.open(&name).unwrap().len().unwrap();
     for offset in (0..40).chain((40..len - BLOCK as u64).step_by(997)) {
         let disk = sound.copy();
-        assert!(disk.damage(&name, offset));
+        assert!(disk.corrupt_byte(&name, offset));
         let store = open(&disk);
         assert_eq!(
             (store.recovery_report().indexed, &store.with_table(LogTable::clone)),
@@ -167,7 +167,7 @@ fn a_finished_file_takes_its_last_segments_and_an_unfinished_one_waits_for_more(
         next_file_to_write(&checkpoint, &all, &all[..6], 5),
         Some((CheckpointFile::of(0), vec![1020, 1021, 1022, 1023]))
     );
-    checkpoint.files.insert(CheckpointFile::of(0), 4);
+    checkpoint.list_counts.insert(CheckpointFile::of(0), 4);
     checkpoint.listed.extend(1020..1024);
     assert_eq!(next_file_to_write(&checkpoint, &all, &all[..8], 5), None);
     assert_eq!(

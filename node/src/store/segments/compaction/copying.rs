@@ -80,7 +80,7 @@ impl<'a> RecordCopier<'a> {
             key_locks.push(key_lock);
             record_keys.pop_front();
             for copy in self.records_to_copy(record_key)? {
-                bytes += copy.header.extent();
+                bytes += copy.header.record_len();
                 copies.push(copy);
             }
         }
@@ -200,13 +200,13 @@ impl<'a> RecordCopier<'a> {
             generation: entry.generation,
             scheme: (entry.info.scheme.k() as u8, entry.info.scheme.m() as u8),
             vault: entry.info.vault,
-            header_len: entry.header_len,
+            stripe_header_len: entry.stripe_header_len,
             tree_len: entry.tree_len,
             payload_len: entry.info.len,
-            payload: damaged_digest(&stripe_and_tree, &payload),
+            payload_hash: damaged_digest(&stripe_and_tree, &payload),
             ..with_state(RecordHeader::about_shard(RecordKind::Shard, key), &entry.info)
         };
-        let hash_tree = stripe_and_tree.split_off(entry.header_len as usize);
+        let hash_tree = stripe_and_tree.split_off(entry.stripe_header_len as usize);
         Ok(RecordCopy { header, stripe_header: stripe_and_tree, hash_tree, payload })
     }
 
@@ -245,7 +245,7 @@ impl<'a> RecordCopier<'a> {
 
     /// Returns whether the record that was just written with this header can be read and verified.
     fn reads_back(&self, header: &RecordHeader) -> bool {
-        let range = header.offset..header.offset + header.extent();
+        let range = header.offset..header.offset + header.record_len();
         let read = self.store.reader.read_exact(header.segment, range);
         read.is_ok_and(|bytes| {
             Record::decode(&bytes, self.store.id, header.segment, header.offset)

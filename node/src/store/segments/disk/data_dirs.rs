@@ -44,7 +44,7 @@ pub fn listed(store: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the data directories that receive new segments.
-pub fn in_use(store: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn writable(store: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(listed(store)?.into_iter().filter(|dir| !is_draining(dir)).collect())
 }
 

@@ -69,7 +69,7 @@ struct State {
     syncs: u64,
     reads: u64,
     /// The number of the sync at which the power fails.
-    crash_at: Option<u64>,
+    power_cut_at_sync: Option<u64>,
     /// Whether bytes were changed by an injected fault.
     corrupted: bool,
 }
@@ -162,7 +162,7 @@ impl FaultyDisk {
             is_powered_off: false,
             syncs: 0,
             reads: 0,
-            crash_at: None,
+            power_cut_at_sync: None,
             corrupted: false,
         };
         Self { state: Arc::new(Mutex::new(state)), pool: BufferPool::new(4 << 20) }
@@ -209,14 +209,14 @@ impl FaultyDisk {
     }
 
     /// Cuts the power just before or after sync number `at`, counted from the disk's creation. Every call then fails
-    /// until [`FaultyDisk::crash`].
-    pub fn crash_at(&self, at: u64) {
-        self.state.lock().crash_at = Some(at);
+    /// until [`FaultyDisk::power_cycle`].
+    pub fn cut_power_at_sync(&self, at: u64) {
+        self.state.lock().power_cut_at_sync = Some(at);
     }
 
     /// Whether the power has failed.
     #[must_use]
-    pub fn is_dead(&self) -> bool {
+    pub fn is_powered_off(&self) -> bool {
         self.state.lock().is_powered_off
     }
 
@@ -257,14 +257,14 @@ impl FaultyDisk {
             is_powered_off: false,
             syncs: 0,
             reads: 0,
-            crash_at: None,
+            power_cut_at_sync: None,
             corrupted: state.corrupted,
         };
         Self { state: Arc::new(Mutex::new(copy)), pool: self.pool.clone() }
     }
 
     /// Corrupts one byte of a file durably. Returns false if there is no such byte.
-    pub fn damage(&self, name: &str, offset: u64) -> bool {
+    pub fn corrupt_byte(&self, name: &str, offset: u64) -> bool {
         let mut state = self.state.lock();
         let state = &mut *state;
         let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) else { return false };
@@ -279,7 +279,7 @@ impl FaultyDisk {
     }
 
     /// Makes every later read fail that includes this byte.
-    pub fn spoil(&self, name: &str, offset: u64) {
+    pub fn make_unreadable(&self, name: &str, offset: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
         if let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) {
@@ -294,7 +294,7 @@ impl FaultyDisk {
     }
 
     /// Simulates a power cycle. A random part of the unsynced state survives.
-    pub fn crash(&self) {
+    pub fn power_cycle(&self) {
         crash::power_cycle(&mut self.state.lock());
     }
 
@@ -369,7 +369,7 @@ impl State {
     /// Counts a sync, and decides whether the power fails at it.
     fn count_sync(&mut self) -> PowerCut {
         self.syncs += 1;
-        if self.crash_at != Some(self.syncs) {
+        if self.power_cut_at_sync != Some(self.syncs) {
             PowerCut::None
         } else if self.rng.random_bool(0.5) {
             PowerCut::AfterSync

@@ -48,11 +48,11 @@ pub struct Seal {
     /// The segment.
     pub segment: u64,
     /// Where the footer's record begins, in bytes.
-    pub footer: u64,
+    pub footer_offset: u64,
     /// Records before the footer.
-    pub count: u32,
+    pub record_count: u32,
     /// BLAKE3 of the footer's payload, which is their concatenated headers.
-    pub headers: Digest,
+    pub footer_hash: Digest,
     /// Length of the segment, this block included, in bytes.
     pub len: u64,
 }
@@ -67,9 +67,9 @@ impl Seal {
             .u16(VERSION)
             .raw(&self.store.0)
             .u64(self.segment)
-            .u64(self.footer)
-            .u32(self.count)
-            .raw(self.headers.as_bytes())
+            .u64(self.footer_offset)
+            .u32(self.record_count)
+            .raw(self.footer_hash.as_bytes())
             .u64(self.len);
         checksummed_block(encoder)
     }
@@ -80,14 +80,15 @@ impl Seal {
         let seal = Self {
             store: StoreId(decoder.array("store")?),
             segment: decoder.u64("segment")?,
-            footer: decoder.u64("footer")?,
-            count: decoder.u32("count")?,
-            headers: decoder.id("headers")?,
+            footer_offset: decoder.u64("footer")?,
+            record_count: decoder.u32("count")?,
+            footer_hash: decoder.id("headers")?,
             len: decoder.u64("length")?,
         };
         let block = BLOCK as u64;
-        let is_well_placed = seal.footer.is_multiple_of(block) && seal.footer >= block && seal.footer < seal.len;
-        if !is_well_placed || !seal.len.is_multiple_of(block) || seal.count as usize > RECORDS_LIMIT {
+        let is_well_placed =
+            seal.footer_offset.is_multiple_of(block) && seal.footer_offset >= block && seal.footer_offset < seal.len;
+        if !is_well_placed || !seal.len.is_multiple_of(block) || seal.record_count as usize > RECORDS_LIMIT {
             return Err(FormatError::Field("a footer outside its segment"));
         }
         Ok(seal)

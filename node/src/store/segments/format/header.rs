@@ -10,7 +10,7 @@ use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{SHARDS_LIMIT, Scheme};
 
 use super::{
-    ALIGNED_FROM, BLOCK, CHECKSUM_LEN, COMPLETE, DAMAGED, FormatError, PAYLOAD_LIMIT, RECORD_LEN, RECORD_MAGIC,
+    ALIGNED_FROM, BLOCK, CHECKSUM_LEN, COMPLETE, DAMAGED, FormatError, PAYLOAD_LIMIT, RECORD_HEADER_LEN, RECORD_MAGIC,
     RECORD_VERSION, RecordKind, STRIPE_HEADER_LIMIT, StoreId, TRASHED,
 };
 use crate::store::{ShardKey, VaultTag};
@@ -78,7 +78,7 @@ pub struct RecordHeader {
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<TrashTime>,
     /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
-    pub touched: u64,
+    pub protected_through_live_set: u64,
     /// Identifies one put of the shard, by that put's sequence number.
     ///
     /// If a shard is put at sequence 10, its copies and state records have generation 10. A tombstone at 20 has
@@ -96,13 +96,13 @@ pub struct RecordHeader {
     /// When it was written, in milliseconds since 1970. Informational only.
     pub time_ms: u64,
     /// Bytes of the stripe header, which follows this header.
-    pub header_len: u32,
+    pub stripe_header_len: u32,
     /// Bytes of the hash tree, which follows the stripe header.
     pub tree_len: u32,
     /// Bytes of payload.
     pub payload_len: u32,
     /// BLAKE3 of the payload. For a shard it equals the hash in the stripe header.
-    pub payload: Digest,
+    pub payload_hash: Digest,
 }
 
 /// BLAKE3 of the empty input.
@@ -112,10 +112,11 @@ pub(super) const EMPTY_DIGEST: Digest = Digest([
 ]);
 
 /// Returns the bytes that a shard's record takes in a segment, given the lengths of its stripe header and its payload.
-pub(crate) fn shard_extent(header_len: usize, shard_len: usize) -> u64 {
+pub(crate) fn shard_record_len(stripe_header_len: usize, shard_len: usize) -> u64 {
     let tree_len = block_count(shard_len as u64) * VALUE_LEN as u64;
-    let [header_len, tree_len, payload_len] = [header_len as u32, tree_len as u32, shard_len as u32];
-    RecordHeader { header_len, tree_len, payload_len, ..RecordHeader::bare(RecordKind::Shard, [0; 32], 0) }.extent()
+    let [stripe_header_len, tree_len, payload_len] = [stripe_header_len as u32, tree_len as u32, shard_len as u32];
+    RecordHeader { stripe_header_len, tree_len, payload_len, ..RecordHeader::bare(RecordKind::Shard, [0; 32], 0) }
+        .record_len()
 }
 
 impl RecordHeader {
@@ -131,17 +132,17 @@ impl RecordHeader {
             complete: false,
             damaged: false,
             trashed: None,
-            touched: 0,
+            protected_through_live_set: 0,
             generation: 0,
             sequence: 0,
             store: StoreId([0; 16]),
             segment: 0,
             offset: 0,
             time_ms: 0,
-            header_len: 0,
+            stripe_header_len: 0,
             tree_len: 0,
             payload_len: 0,
-            payload: EMPTY_DIGEST,
+            payload_hash: EMPTY_DIGEST,
         }
     }
 
@@ -164,13 +165,13 @@ impl RecordHeader {
     /// Returns where the payload begins, in bytes from the start of the record.
     #[must_use]
     pub fn payload_at(&self) -> u64 {
-        let front = RECORD_LEN as u64 + u64::from(self.header_len) + u64::from(self.tree_len);
+        let front = RECORD_HEADER_LEN as u64 + u64::from(self.stripe_header_len) + u64::from(self.tree_len);
         if self.is_aligned() { front.next_multiple_of(BLOCK as u64) } else { front }
     }
 
     /// Returns the length of the whole record. An aligned record also ends at a block boundary.
     #[must_use]
-    pub fn extent(&self) -> u64 {
+    pub fn record_len(&self) -> u64 {
         let end = self.payload_at() + u64::from(self.payload_len);
         if self.is_aligned() { end.next_multiple_of(BLOCK as u64) } else { end }
     }
@@ -186,9 +187,9 @@ impl RecordHeader {
 
     /// Encodes the header.
     #[must_use]
-    pub fn encode(&self) -> [u8; RECORD_LEN] {
-        let mut bytes = [0; RECORD_LEN];
-        let (checked, checksum) = bytes.split_at_mut(RECORD_LEN - CHECKSUM_LEN);
+    pub fn encode(&self) -> [u8; RECORD_HEADER_LEN] {
+        let mut bytes = [0; RECORD_HEADER_LEN];
+        let (checked, checksum) = bytes.split_at_mut(RECORD_HEADER_LEN - CHECKSUM_LEN);
         let mut at = 0;
         let mut append = |field: &[u8]| {
             checked[at..at + field.len()].copy_from_slice(field);
@@ -197,11 +198,11 @@ impl RecordHeader {
         append(&RECORD_MAGIC);
         append(&RECORD_VERSION.to_le_bytes());
         append(&[self.kind as u8, self.index, self.flags(), self.scheme.0, self.scheme.1, 0]);
-        for length in [self.header_len, self.tree_len, self.payload_len] {
+        for length in [self.stripe_header_len, self.tree_len, self.payload_len] {
             append(&length.to_le_bytes());
         }
         let trashed = self.trashed.map_or(0, TrashTime::to_field);
-        for number in [self.touched, trashed, self.generation, self.sequence] {
+        for number in [self.protected_through_live_set, trashed, self.generation, self.sequence] {
             append(&number.to_le_bytes());
         }
         append(&self.vault.0);
@@ -210,7 +211,7 @@ impl RecordHeader {
         }
         append(&self.key);
         append(&self.store.0);
-        append(self.payload.as_bytes());
+        append(self.payload_hash.as_bytes());
         checksum.copy_from_slice(blake3::hash(checked).as_bytes());
         bytes
     }
@@ -225,10 +226,10 @@ impl RecordHeader {
         if flags & !(COMPLETE | TRASHED | DAMAGED) != 0 || decoder.u8("zero")? != 0 {
             return Err(FormatError::Field("unknown flags"));
         }
-        let header_len = decoder.u32("header length")?;
+        let stripe_header_len = decoder.u32("header length")?;
         let tree_len = decoder.u32("tree length")?;
         let payload_len = decoder.u32("payload length")?;
-        let touched = decoder.u64("touched")?;
+        let protected_through_live_set = decoder.u64("touched")?;
         let trash_field = decoder.u64("trashed")?;
         let generation = decoder.u64("generation")?;
         let sequence = decoder.u64("sequence")?;
@@ -243,7 +244,7 @@ impl RecordHeader {
             complete: flags & COMPLETE != 0,
             damaged: flags & DAMAGED != 0,
             trashed: (flags & TRASHED != 0).then(|| TrashTime::from_field(trash_field)),
-            touched,
+            protected_through_live_set,
             generation,
             sequence,
             segment,
@@ -251,10 +252,10 @@ impl RecordHeader {
             time_ms: decoder.u64("time")?,
             key: decoder.array("key")?,
             store: StoreId(decoder.array("store")?),
-            header_len,
+            stripe_header_len,
             tree_len,
             payload_len,
-            payload: decoder.id("payload hash")?,
+            payload_hash: decoder.id("payload hash")?,
         };
         decoder.finish()?;
         if trash_field != 0 && header.trashed.is_none() {
@@ -270,15 +271,15 @@ impl RecordHeader {
             RecordKind::Shard => {
                 let tree_len = block_count(self.payload_len.into()) * VALUE_LEN as u64;
                 let scheme = Scheme::new(self.scheme.0.into(), self.scheme.1.into());
-                self.header_len as usize <= STRIPE_HEADER_LIMIT
+                self.stripe_header_len as usize <= STRIPE_HEADER_LIMIT
                     && u64::from(self.tree_len) == tree_len
                     && scheme.is_ok_and(|scheme| usize::from(self.index) < scheme.n())
             }
             RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => {
-                self.header_len == 0 && self.tree_len == 0 && self.payload_len == 0
+                self.stripe_header_len == 0 && self.tree_len == 0 && self.payload_len == 0
             }
             RecordKind::Head | RecordKind::Member | RecordKind::LiveSet | RecordKind::Padding | RecordKind::Footer => {
-                self.header_len == 0 && self.tree_len == 0
+                self.stripe_header_len == 0 && self.tree_len == 0
             }
         };
         if !are_lengths_valid || self.payload_len as usize > PAYLOAD_LIMIT {
@@ -306,8 +307,8 @@ impl RecordHeader {
 
 /// Checks a header's magic number, checksum and version, and returns a decoder for the fields that follow.
 fn verify_header_bytes(bytes: &[u8]) -> Result<Decoder<'_>, FormatError> {
-    let Some(bytes) = bytes.get(..RECORD_LEN) else { return Err(FormatError::Truncated) };
-    let (checked, checksum) = bytes.split_at(RECORD_LEN - CHECKSUM_LEN);
+    let Some(bytes) = bytes.get(..RECORD_HEADER_LEN) else { return Err(FormatError::Truncated) };
+    let (checked, checksum) = bytes.split_at(RECORD_HEADER_LEN - CHECKSUM_LEN);
     let mut decoder = Decoder::new(checked);
     if decoder.array::<8>("magic")? != RECORD_MAGIC {
         return Err(FormatError::Magic("record"));

@@ -28,22 +28,22 @@ fn shard_record(data_len: usize, offset: u64) -> (RecordHeader, Vec<u8>) {
         vault: VaultTag::from(&signed.vault),
         complete: true,
         trashed: Some(TrashTime::Since(77)),
-        touched: 0x0102_0304_0506_0708,
+        protected_through_live_set: 0x0102_0304_0506_0708,
         generation: 5,
         sequence: (3 << 32) + 6,
         store: STORE,
         segment: 3,
         offset,
         time_ms: 1_700_000_000_000,
-        header_len: signed.bytes().len() as u32,
+        stripe_header_len: signed.bytes().len() as u32,
         tree_len: tree.as_bytes().len() as u32,
         payload_len: shards[1].len() as u32,
-        payload: tree.root(),
+        payload_hash: tree.root(),
         ..RecordHeader::bare(RecordKind::Shard, signed.id().0, 1)
     };
     let mut bytes = encode_front(&header, signed.bytes(), tree.as_bytes());
     bytes.extend_from_slice(&shards[1]);
-    bytes.resize(header.extent() as usize, 0);
+    bytes.resize(header.record_len() as usize, 0);
     (header, bytes)
 }
 
@@ -110,8 +110,14 @@ fn a_segment_is_as_documented() {
         assert!(bytes == expected, "shards of {} bytes", shards[1].len());
     }
 
-    let seal =
-        Seal { store: STORE, segment: 3, footer: 8192, count: 2, headers: Digest([8; 32]), len: 3 * 4096 + 4096 };
+    let seal = Seal {
+        store: STORE,
+        segment: 3,
+        footer_offset: 8192,
+        record_count: 2,
+        footer_hash: Digest([8; 32]),
+        len: 3 * 4096 + 4096,
+    };
     let mut expected = with_checksum(&[
         b"potseald".to_vec(),
         u16s(1),
@@ -144,7 +150,7 @@ fn a_segment_is_as_documented() {
 fn a_record_that_names_another_vault_than_its_stripe_is_refused() {
     let (header, mut bytes) = shard_record(1_000, 8192);
     let wrong = RecordHeader { vault: VaultTag([7; 8]), ..header };
-    bytes[..RECORD_LEN].copy_from_slice(&wrong.encode());
+    bytes[..RECORD_HEADER_LEN].copy_from_slice(&wrong.encode());
     assert!(Record::decode(&bytes, STORE, 3, 8192).is_err());
 }
 
@@ -163,7 +169,14 @@ fn golden_vectors() {
         time_ms: 1,
         ..RecordHeader::bare(RecordKind::Delete, [0xab; 32], 2)
     };
-    let seal = Seal { store: STORE, segment: 3, footer: 8192, count: 2, headers: Digest([8; 32]), len: 16384 };
+    let seal = Seal {
+        store: STORE,
+        segment: 3,
+        footer_offset: 8192,
+        record_count: 2,
+        footer_hash: Digest([8; 32]),
+        len: 16384,
+    };
     let hashes = [hash(&segment), hash(&delete.encode()), hash(&seal.encode())];
     assert_eq!(hashes, GOLDEN);
     assert_eq!(EMPTY_DIGEST, Digest::of(&[]));
@@ -198,7 +211,14 @@ fn every_flipped_bit_of_a_record_is_noticed() {
 
 #[test]
 fn every_flipped_bit_of_a_segment_header_and_a_seal_is_noticed() {
-    let seal = Seal { store: STORE, segment: 3, footer: 8192, count: 2, headers: Digest([8; 32]), len: 16384 };
+    let seal = Seal {
+        store: STORE,
+        segment: 3,
+        footer_offset: 8192,
+        record_count: 2,
+        footer_hash: Digest([8; 32]),
+        len: 16384,
+    };
     for mut block in [SegmentHeader { store: STORE, segment: 3, created_ms: 4 }.encode(), seal.encode()] {
         let whole = |block: &[u8]| SegmentHeader::decode(block).is_ok() || Seal::decode(block).is_ok();
         assert!(whole(&block));
@@ -228,13 +248,16 @@ fn footer() -> (Vec<RecordHeader>, Seal) {
             ..RecordHeader::bare(kind, [number as u8; 32], 0)
         };
         if kind == RecordKind::Padding {
-            header.payload_len = (2 * BLOCK as u64 - offset) as u32 - RECORD_LEN as u32;
+            header.payload_len = (2 * BLOCK as u64 - offset) as u32 - RECORD_HEADER_LEN as u32;
         }
-        offset += header.extent();
+        offset += header.record_len();
         headers.push(header);
     }
     let headers_hash = Digest::of(&encode_footer(&headers));
-    (headers, Seal { store: STORE, segment: 3, footer: 8192, count: 4, headers: headers_hash, len: 16384 })
+    (
+        headers,
+        Seal { store: STORE, segment: 3, footer_offset: 8192, record_count: 4, footer_hash: headers_hash, len: 16384 },
+    )
 }
 
 #[test]
@@ -253,11 +276,11 @@ fn every_flipped_bit_of_a_footer_is_noticed() {
     // The hash is right, but the records are reordered or repeated.
     for wrong in [[0, 1, 3, 2], [1, 0, 2, 3], [0, 0, 2, 3]] {
         let bytes = encode_footer(&wrong.map(|at| headers[at]));
-        let seal = Seal { headers: Digest::of(&bytes), ..seal };
+        let seal = Seal { footer_hash: Digest::of(&bytes), ..seal };
         assert!(decode_footer(&bytes, &seal).is_err(), "{wrong:?}");
     }
     let short = encode_footer(&headers[..3]);
-    assert!(decode_footer(&short, &Seal { headers: Digest::of(&short), count: 3, ..seal }).is_err());
+    assert!(decode_footer(&short, &Seal { footer_hash: Digest::of(&short), record_count: 3, ..seal }).is_err());
 }
 
 fn any_kind(seed: u64) -> RecordKind {
@@ -280,14 +303,14 @@ proptest! {
             complete: flags & 1 != 0,
             damaged: flags & 2 != 0,
             trashed: (flags & 4 != 0).then(|| TrashTime::from_field(numbers[0])),
-            touched: numbers[1],
+            protected_through_live_set: numbers[1],
             generation: segment << 32,
             sequence: (segment << 32) | (seed >> 32),
             store: STORE,
             segment,
             offset: block * BLOCK as u64,
             time_ms: numbers[2],
-            header_len: if is_shard { (seed % 60_000) as u32 } else { 0 },
+            stripe_header_len: if is_shard { (seed % 60_000) as u32 } else { 0 },
             tree_len: if is_shard { (block_count(payload_len.into()) * 32) as u32 } else { 0 },
             payload_len,
             ..RecordHeader::bare(kind, key, if is_shard { index % 8 } else { index })
@@ -297,13 +320,13 @@ proptest! {
         let place = numbers[2] as usize % bytes.len();
         bytes[place] ^= 1 << (seed % 8);
         prop_assert!(RecordHeader::decode(&bytes).is_err());
-        prop_assert!(header.extent() >= header.payload_at() + u64::from(payload_len));
+        prop_assert!(header.record_len() >= header.payload_at() + u64::from(payload_len));
     }
 
     /// This holds even if the checksum is valid.
     #[test]
     fn nonsense_is_refused_and_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), dress in 0u8..4) {
-        if dress > 0 && bytes.len() >= RECORD_LEN {
+        if dress > 0 && bytes.len() >= RECORD_HEADER_LEN {
             bytes[..8].copy_from_slice(b"potrecrd");
             bytes[8..10].copy_from_slice(&[2, 0]);
             if dress > 1 {
@@ -311,13 +334,13 @@ proptest! {
                 bytes[12] &= 7;
                 bytes[15] = 0;
             }
-            let checksum = blake3::hash(&bytes[..RECORD_LEN - CHECKSUM_LEN]);
-            bytes[RECORD_LEN - CHECKSUM_LEN..RECORD_LEN].copy_from_slice(checksum.as_bytes());
+            let checksum = blake3::hash(&bytes[..RECORD_HEADER_LEN - CHECKSUM_LEN]);
+            bytes[RECORD_HEADER_LEN - CHECKSUM_LEN..RECORD_HEADER_LEN].copy_from_slice(checksum.as_bytes());
         }
         let _ = RecordHeader::decode(&bytes);
         prop_assert!(Record::decode(&bytes, STORE, 3, 4096).is_err());
         prop_assert!(SegmentHeader::decode(&bytes).is_err() && Seal::decode(&bytes).is_err());
-        let seal = Seal { store: STORE, segment: 3, footer: 8192, count: 1, headers: Digest::of(&bytes), len: 16384 };
+        let seal = Seal { store: STORE, segment: 3, footer_offset: 8192, record_count: 1, footer_hash: Digest::of(&bytes), len: 16384 };
         prop_assert!(decode_footer(&bytes, &seal).is_err());
     }
 }
@@ -332,7 +355,7 @@ proptest! {
         let dressed: Option<(&[u8; 8], usize)> = match dress {
             0 => Some((b"potsegmt", 42)),
             1 => Some((b"potseald", 86)),
-            2 => Some((b"potrecrd", RECORD_LEN - CHECKSUM_LEN)),
+            2 => Some((b"potrecrd", RECORD_HEADER_LEN - CHECKSUM_LEN)),
             _ => None,
         };
         if let Some((magic, len)) = dressed.filter(|(_, len)| bytes.len() >= len + CHECKSUM_LEN) {
@@ -352,14 +375,14 @@ proptest! {
             prop_assert_eq!(seal.encode(), &bytes[..BLOCK]);
         }
         if let Ok(header) = RecordHeader::decode(&bytes) {
-            prop_assert_eq!(&header.encode()[..], &bytes[..RECORD_LEN]);
+            prop_assert_eq!(&header.encode()[..], &bytes[..RECORD_HEADER_LEN]);
             let _ = decode_front(&header, &bytes);
         }
         let _ = Record::decode(&bytes, STORE, place.0, place.1);
-        let seal = Seal { store: STORE, segment: place.0, footer: place.1, count, headers: Digest::of(&bytes), len: 0 };
+        let seal = Seal { store: STORE, segment: place.0, footer_offset: place.1, record_count: count, footer_hash: Digest::of(&bytes), len: 0 };
         prop_assert!(decode_footer(&bytes, &seal).is_err());
-        let entries = (bytes.len() / RECORD_LEN) as u32;
-        let fitting = Seal { count: entries, ..seal };
+        let entries = (bytes.len() / RECORD_HEADER_LEN) as u32;
+        let fitting = Seal { record_count: entries, ..seal };
         prop_assert!(entries == 0 || decode_footer(&bytes, &fitting).is_err());
     }
 }

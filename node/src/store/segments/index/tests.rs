@@ -27,11 +27,12 @@ fn records(segment: u64, count: u32) -> Vec<RecordHeader> {
         let mut header = RecordHeader::bare(kind, [number as u8; 32], 0);
         (header.store, header.segment, header.offset) = (STORE, segment, offset);
         (header.sequence, header.generation) = (sequence, sequence);
-        header.payload = Digest([0; 32]);
+        header.payload_hash = Digest([0; 32]);
         match kind {
             RecordKind::Shard => {
-                (header.index, header.scheme, header.touched, header.complete) = (7, (5, 3), 1 << 40, true);
-                (header.header_len, header.tree_len, header.payload_len) = (300, 64, 100_000 + number);
+                (header.index, header.scheme, header.protected_through_live_set, header.complete) =
+                    (7, (5, 3), 1 << 40, true);
+                (header.stripe_header_len, header.tree_len, header.payload_len) = (300, 64, 100_000 + number);
                 header.vault = VaultTag([number as u8; 8]);
             }
             RecordKind::Delete => (header.generation, header.damaged) = (sequence - 1, true),
@@ -39,20 +40,20 @@ fn records(segment: u64, count: u32) -> Vec<RecordHeader> {
             RecordKind::Padding => (header.key, header.payload_len) = ([0; 32], 77),
             _ => header.payload_len = 1 + number,
         }
-        offset += header.extent();
+        offset += header.record_len();
         header
     });
     records.collect()
 }
 
 fn mark() -> SegmentFingerprint {
-    SegmentFingerprint { len: 1 << 20, count: 1_000, headers: Digest([9; 32]) }
+    SegmentFingerprint { len: 1 << 20, record_count: 1_000, footer_hash: Digest([9; 32]) }
 }
 
 /// The indexed headers, with the payload hash zeroed.
 fn given(index: &SegmentIndex, segment: u64) -> Option<Vec<RecordHeader>> {
     let rows = index.get(segment, mark())?;
-    Some(rows.headers().map(|header| RecordHeader { payload: Digest([0; 32]), ..header }).collect())
+    Some(rows.headers().map(|header| RecordHeader { payload_hash: Digest([0; 32]), ..header }).collect())
 }
 
 #[test]
@@ -71,8 +72,8 @@ fn an_entry_is_returned_only_for_a_matching_segment() {
     assert!(given(&index, 3).is_none());
     let other = |mark| assert!(index.get(2, mark).is_none());
     other(SegmentFingerprint { len: 1, ..mark() });
-    other(SegmentFingerprint { count: 999, ..mark() });
-    other(SegmentFingerprint { headers: Digest([8; 32]), ..mark() });
+    other(SegmentFingerprint { record_count: 999, ..mark() });
+    other(SegmentFingerprint { footer_hash: Digest([8; 32]), ..mark() });
     other(SegmentFingerprint::unsealed(1 << 20));
     assert_eq!(index.refused(), 4);
     // A shorter entry replaces the old one completely.
@@ -192,10 +193,10 @@ fn an_entry_is_as_documented() {
             &record.payload_len.to_le_bytes(),
             &record.key,
             &[record.index, flags, record.scheme.0, record.scheme.1],
-            &record.header_len.to_le_bytes(),
+            &record.stripe_header_len.to_le_bytes(),
             &record.tree_len.to_le_bytes(),
             &record.generation.to_le_bytes(),
-            &record.touched.to_le_bytes(),
+            &record.protected_through_live_set.to_le_bytes(),
             rest,
         ]
         .concat()

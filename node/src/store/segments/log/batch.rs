@@ -11,7 +11,7 @@ use potluck_proto::id::Digest;
 use potluck_sys::buffers::{BufferPool, PooledBuffer};
 
 use crate::store::segments::disk::Disk;
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind};
+use crate::store::segments::format::{BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind};
 
 /// How much is written with one sync.
 #[derive(Debug, Clone, Copy)]
@@ -111,8 +111,8 @@ impl<'a> PendingRecord<'a> {
         if !header.is_aligned() {
             return Self { header, body: Body::Short { stripe, tree, payload: rest }, updates_table: true };
         }
-        let mut buffer = disk.pool().take(header.extent() as usize - shared.len());
-        let front = concat_into(&mut buffer[RECORD_LEN..], &[stripe, tree]) + RECORD_LEN;
+        let mut buffer = disk.pool().take(header.record_len() as usize - shared.len());
+        let front = concat_into(&mut buffer[RECORD_HEADER_LEN..], &[stripe, tree]) + RECORD_HEADER_LEN;
         let payload_at = header.payload_at() as usize;
         let end = payload_at + rest.len();
         buffer[front..payload_at].fill(0);
@@ -129,7 +129,7 @@ impl<'a> PendingRecord<'a> {
 
     /// Returns the record's length in bytes.
     pub(super) fn len(&self) -> usize {
-        self.header.extent() as usize
+        self.header.record_len() as usize
     }
 }
 
@@ -215,8 +215,8 @@ impl Batch {
             Body::Short { stripe, tree, payload } => {
                 // Leave space for the padding.
                 let short_buffer = self.short_buffer.get_or_insert_with(|| pool.take(limits.short_bytes + 2 * BLOCK));
-                let to = &mut short_buffer[self.filled + RECORD_LEN..];
-                self.filled += RECORD_LEN + concat_into(to, &[stripe, tree, payload]);
+                let to = &mut short_buffer[self.filled + RECORD_HEADER_LEN..];
+                self.filled += RECORD_HEADER_LEN + concat_into(to, &[stripe, tree, payload]);
                 self.shorts.push((record.header, record.updates_table));
                 BatchSlot::Short(self.shorts.len() - 1)
             }
@@ -236,26 +236,26 @@ impl Batch {
         if let Some(short_buffer) = &mut self.short_buffer {
             for (header, _) in &self.shorts {
                 let mut header = *header;
-                fill(&mut header, &mut short_buffer[at..at + RECORD_LEN]);
-                at += header.extent() as usize;
+                fill(&mut header, &mut short_buffer[at..at + RECORD_HEADER_LEN]);
+                at += header.record_len() as usize;
                 headers.push(header);
             }
             if padding > 0 {
-                let zeros = &mut short_buffer[at + RECORD_LEN..at + padding as usize];
+                let zeros = &mut short_buffer[at + RECORD_HEADER_LEN..at + padding as usize];
                 zeros.fill(0);
                 let mut header = RecordHeader {
                     payload_len: zeros.len() as u32,
-                    payload: Digest::of(zeros),
+                    payload_hash: Digest::of(zeros),
                     ..RecordHeader::bare(RecordKind::Padding, [0; 32], 0)
                 };
-                fill(&mut header, &mut short_buffer[at..at + RECORD_LEN]);
+                fill(&mut header, &mut short_buffer[at..at + RECORD_HEADER_LEN]);
                 headers.push(header);
             }
         }
         let longs_from = headers.len();
         for (header, _, long) in &mut self.longs {
             let mut header = *header;
-            fill(&mut header, &mut long.buffer[..RECORD_LEN]);
+            fill(&mut header, &mut long.buffer[..RECORD_HEADER_LEN]);
             headers.push(header);
         }
         WrittenBatch { headers, longs_from }

@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering;
 use potluck_proto::id::Digest;
 
 use super::{ActiveSegment, AppendError, Log, SEGMENT_LIMIT, Writer, lock, segment_name};
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RECORDS_LIMIT, RecordHeader, RecordKind, Seal, SegmentHeader};
+use crate::store::segments::format::{
+    BLOCK, RECORD_HEADER_LEN, RECORDS_LIMIT, RecordHeader, RecordKind, Seal, SegmentHeader,
+};
 
 /// A spare is created only if the disk has space for this many segments, so that it never takes the last free space
 /// from deletions and compaction.
@@ -127,23 +129,23 @@ impl Log {
             offset: active.position,
             time_ms: (self.clock)(),
             payload_len: payload.len() as u32,
-            payload: Digest::of(payload),
+            payload_hash: Digest::of(payload),
             ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0)
         };
-        let end = active.position + header.extent().next_multiple_of(BLOCK as u64);
+        let end = active.position + header.record_len().next_multiple_of(BLOCK as u64);
         let seal = Seal {
             store: self.store_id,
             segment: active.segment,
-            footer: active.position,
-            count: active.record_count() as u32,
-            headers: header.payload,
+            footer_offset: active.position,
+            record_count: active.record_count() as u32,
+            footer_hash: header.payload_hash,
             len: end + BLOCK as u64,
         };
 
         let mut bytes = vec![0; (seal.len - active.position) as usize];
         let payload_at = header.payload_at() as usize;
         let seal_at = (end - active.position) as usize;
-        bytes[..RECORD_LEN].copy_from_slice(&header.encode());
+        bytes[..RECORD_HEADER_LEN].copy_from_slice(&header.encode());
         bytes[payload_at..payload_at + payload.len()].copy_from_slice(payload);
         bytes[seal_at..].copy_from_slice(&seal.encode());
         let sealed = active

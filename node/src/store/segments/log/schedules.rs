@@ -59,7 +59,7 @@ use super::batch::{self, Batch, BatchLimits, PendingRecord, WrittenBatch};
 use super::{AppendError, AppendResult};
 use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::{ALIGNED_FROM, BLOCK, RECORD_LEN, RecordHeader, RecordKind};
+use crate::store::segments::format::{ALIGNED_FROM, BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind};
 
 /// Schedules per test: this many random ones, and as many with a few targeted context switches.
 const SCHEDULES: usize = 2_000;
@@ -68,15 +68,15 @@ const SCHEDULES: usize = 2_000;
 const PCT_DEPTH: usize = 3;
 
 /// Payload bytes of a short record. Two fill the shared buffer.
-const SHORT: usize = 3 * RECORD_LEN;
+const SHORT: usize = 3 * RECORD_HEADER_LEN;
 
 /// Bytes of a long record. It leaves space in a batch for only a few short ones.
 const LONG: usize = ALIGNED_FROM + BLOCK;
 
 /// Two or three records fill the queue, and a batch.
 const LIMITS: Limits = Limits {
-    max_queued_bytes: LONG + 8 * RECORD_LEN,
-    batch: BatchLimits { bytes: LONG + 6 * RECORD_LEN, short_bytes: 8 * RECORD_LEN, records: 8 },
+    max_queued_bytes: LONG + 8 * RECORD_HEADER_LEN,
+    batch: BatchLimits { bytes: LONG + 6 * RECORD_HEADER_LEN, short_bytes: 8 * RECORD_HEADER_LEN, records: 8 },
 };
 
 const CALLERS: u8 = 3;
@@ -319,7 +319,7 @@ fn the_chain_of_waking_reaches_everybody() {
         // They fill one batch.
         let tickets: Vec<_> =
             (0..7).map(|record| (record, enqueue(&queue, numbered_record(record, 0), write).unwrap())).collect();
-        assert_eq!(queue.waiting(), (7 * RECORD_LEN, 7));
+        assert_eq!(queue.waiting(), (7 * RECORD_HEADER_LEN, 7));
         let wait = |(record, ticket)| {
             let queue = queue.clone();
             thread::spawn(move || vec![(record, queue.wait(&ticket, &(write as WriteFn)))])

@@ -19,7 +19,7 @@ fn log(disk: &FaultyDisk, segment_bytes: u64) -> Arc<Log> {
 fn head<'a>(log: &Log, vault: u8, payload: &'a [u8]) -> PendingRecord<'a> {
     let header = RecordHeader {
         payload_len: payload.len() as u32,
-        payload: Digest::of(payload),
+        payload_hash: Digest::of(payload),
         ..RecordHeader::bare(RecordKind::Head, [vault; 32], 0)
     };
     PendingRecord::new(&*log.disk, header, &[], &[], payload)
@@ -37,7 +37,7 @@ fn records(disk: &FaultyDisk) -> Vec<RecordHeader> {
         let contents = read_segment(&*disk.open(&name).unwrap(), STORE, segment_number(&name).unwrap()).unwrap();
         assert_eq!(contents.gaps, []);
         let last = contents.records.last().unwrap();
-        assert!((last.offset + last.extent()).is_multiple_of(BLOCK as u64));
+        assert!((last.offset + last.record_len()).is_multiple_of(BLOCK as u64));
         records.extend(contents.records.into_iter().filter(|header| header.kind != RecordKind::Padding));
     }
     records
@@ -48,8 +48,8 @@ fn padding_fills_blocks_and_is_a_record() {
     for bytes in 0..3 * BLOCK as u64 {
         let padding = padding_for(bytes);
         assert!((bytes + padding).is_multiple_of(BLOCK as u64));
-        assert!(padding == 0 || padding >= RECORD_LEN as u64);
-        assert!(padding < (BLOCK + RECORD_LEN) as u64);
+        assert!(padding == 0 || padding >= RECORD_HEADER_LEN as u64);
+        assert!(padding < (BLOCK + RECORD_HEADER_LEN) as u64);
     }
 }
 
@@ -127,7 +127,7 @@ fn a_failure_abandons_only_its_segment() {
         let outcomes: Vec<AppendResult> = (0..80).map(|vault| append(&log, vault, 30_000)).collect();
         disk.set_faults(Faults::default());
         assert!(outcomes.iter().any(Result::is_err) && log.failures() > 0);
-        disk.crash();
+        disk.power_cycle();
         let mut found = Vec::new();
         for name in disk.list().unwrap() {
             let file = disk.open(&name).unwrap();

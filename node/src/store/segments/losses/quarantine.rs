@@ -85,7 +85,7 @@ impl<'a> Quarantine<'a> {
     pub(crate) fn retry_unreadable(&self) -> Vec<ShardKey> {
         // Each round continues further down the list, because the first shards may never become readable.
         let round = self.store.retry_round.fetch_add(1, Ordering::Relaxed) as usize;
-        let unreadable = lock(&self.store.table).unreadable();
+        let unreadable = lock(&self.store.table).unreadable_keys();
         let count = unreadable.len();
         let start = (round * RETRIES_PER_ROUND) % count.max(1);
         let batch = unreadable.into_iter().cycle().skip(start).take(count.min(RETRIES_PER_ROUND));

@@ -11,7 +11,9 @@ use bytes::Bytes;
 
 use super::{LogGap, SegmentContents};
 use crate::store::segments::disk::DiskFile;
-use crate::store::segments::format::{BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, StoreId};
+use crate::store::segments::format::{
+    BLOCK, FormatError, RECORD_HEADER_LEN, Record, RecordHeader, RecordKind, Seal, StoreId,
+};
 
 /// Read size in bytes when scanning a segment.
 pub(super) const READ_AHEAD: u64 = 1 << 20;
@@ -93,7 +95,7 @@ impl Scanner {
         match item {
             Ok(ScanItem::Record(header)) if header.sequence >= self.expected_sequence => self.add_record(header),
             Ok(ScanItem::Record(header)) => {
-                self.skip_damage(Some(header.extent()), "a record from another time".to_string())
+                self.skip_damage(Some(header.record_len()), "a record from another time".to_string())
             }
             Ok(ScanItem::Seal) => self.offset += BLOCK as u64,
             Ok(ScanItem::Zeros) => {
@@ -102,12 +104,12 @@ impl Scanner {
             }
             Ok(ScanItem::DamagedShard(header, error)) => {
                 self.contents.damaged_shards.push(header);
-                self.skip_damage(Some(header.extent()), error.to_string());
+                self.skip_damage(Some(header.record_len()), error.to_string());
             }
             Ok(ScanItem::UnreadableShard(header, error)) => {
                 self.contents.damaged_shards.push(header);
                 self.contents.unreadable = true;
-                self.skip_damage(Some(header.extent()), format!("the disk does not give it: {error}"));
+                self.skip_damage(Some(header.record_len()), format!("the disk does not give it: {error}"));
             }
             Ok(ScanItem::Damaged(record_len, error)) => {
                 self.contents.unreadable |= matches!(error, FormatError::Version(_));
@@ -136,7 +138,7 @@ impl Scanner {
         }
 
         self.expected_sequence = header.sequence + 1;
-        self.offset += header.extent();
+        self.offset += header.record_len();
         if header.kind == RecordKind::Footer {
             self.offset = self.offset.next_multiple_of(BLOCK as u64);
         } else {
@@ -157,7 +159,7 @@ impl Scanner {
 
     /// Ends the scan. A gap that is still open reaches up to the trailing zeros.
     fn finish(mut self, file_len: u64) -> SegmentContents {
-        self.contents.end = self.zeros_from.unwrap_or(file_len);
+        self.contents.data_end = self.zeros_from.unwrap_or(file_len);
         if let Some(OpenGap { offset, why }) = self.open_gap {
             let end = self.zeros_from.unwrap_or(self.offset).max(offset);
             self.contents.gaps.push(LogGap { segment: self.segment, offset, len: end - offset, why });
@@ -187,7 +189,7 @@ fn read_item(
 ) -> io::Result<ScanItem> {
     let block = BLOCK as u64;
     let bytes_to_next_block = (offset + 1).next_multiple_of(block) - offset;
-    let first_bytes = buffer.get(offset, bytes_to_next_block.max(RECORD_LEN as u64).min(len - offset))?;
+    let first_bytes = buffer.get(offset, bytes_to_next_block.max(RECORD_HEADER_LEN as u64).min(len - offset))?;
     let header = match RecordHeader::decode(first_bytes) {
         Ok(header) => header,
         Err(error) => {
@@ -202,7 +204,7 @@ fn read_item(
     if let Err(error) = header.expect_at(store, segment, offset) {
         return Ok(ScanItem::Damaged(None, error));
     }
-    let record_len = header.extent();
+    let record_len = header.record_len();
     if offset + record_len > len {
         return Ok(ScanItem::Damaged(None, FormatError::Truncated));
     }

@@ -32,9 +32,9 @@ pub(super) fn read_and_truncate(
     let file = disk.open(&name)?;
     let contents = read_record_list(&*file, store, segment, index)?;
     if !contents.sealed && contents.cached_records.is_none() {
-        if contents.end < file.len()? {
+        if contents.data_end < file.len()? {
             // Free the unused preallocation.
-            disk.cut(&name, contents.end)?;
+            disk.cut(&name, contents.data_end)?;
         }
         // The records may be only in the page cache. They must be durable before they are served.
         file.sync_data()?;
@@ -90,7 +90,7 @@ fn read_record_list(
     if let Some(rows) = index.and_then(|index| index.get(segment, fingerprint)) {
         return Ok(SegmentContents {
             sealed: seal.is_some(),
-            end: len,
+            data_end: len,
             cached_records: Some(rows),
             ..SegmentContents::default()
         });
@@ -113,8 +113,8 @@ fn read_seal(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Opt
 
 /// Reads the records that the footer lists, if it is valid.
 fn read_footer_records(file: &dyn DiskFile, seal: &Seal, len: u64) -> Option<Vec<RecordHeader>> {
-    let bytes = file.read_at(seal.footer..len).ok()?;
-    let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer).ok()?;
+    let bytes = file.read_at(seal.footer_offset..len).ok()?;
+    let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer_offset).ok()?;
     if footer.header.kind != RecordKind::Footer {
         return None;
     }

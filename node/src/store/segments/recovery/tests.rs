@@ -4,7 +4,7 @@ use potluck_proto::id::Digest;
 
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordKind, SegmentHeader};
+use crate::store::segments::format::{BLOCK, RECORD_HEADER_LEN, RecordKind, SegmentHeader};
 use crate::store::segments::log::{Log, PendingRecord};
 
 const STORE: StoreId = StoreId([5; 16]);
@@ -18,7 +18,7 @@ fn ten_heads(len: usize, sealed: bool) -> (FaultyDisk, Vec<u64>) {
         let payload = vec![vault; len];
         let header = RecordHeader {
             payload_len: len as u32,
-            payload: Digest::of(&payload),
+            payload_hash: Digest::of(&payload),
             ..RecordHeader::bare(RecordKind::Head, [vault; 32], 0)
         };
         log.append(PendingRecord::new(&*disk, header, &[], &[], &payload)).unwrap().offset
@@ -55,7 +55,7 @@ fn the_footer_matches_a_scan() {
         assert_eq!(scanned.records, listed.records);
         assert_eq!(vaults(&scanned), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
         assert!(scanned.gaps.is_empty() && listed.gaps.is_empty());
-        assert!(scanned.end < 2 << 20);
+        assert!(scanned.data_end < 2 << 20);
         // Where the footer is damaged, the records are read.
         let len = sealed.open(&segment_name(1)).unwrap().len().unwrap();
         for at in [len - 1, len - BLOCK as u64 + 12, len - BLOCK as u64 - 1] {
@@ -71,13 +71,13 @@ fn a_damaged_record_is_a_gap_and_no_more() {
     for len in [100, 9_000, 70_000] {
         let (disk, places) = ten_heads(len, false);
         // Damage a header, and the bytes after another. Even the zeros before a long payload are verified.
-        for (vault, byte) in [(3, 20), (8, RECORD_LEN as u64 + 50)] {
+        for (vault, byte) in [(3, 20), (8, RECORD_HEADER_LEN as u64 + 50)] {
             overwrite(&disk, places[vault - 1] + byte, &[0x5a]);
         }
         let found = read(&disk);
         assert_eq!(vaults(&found), [1, 2, 4, 5, 6, 7, 9, 10]);
         assert_eq!(found.gaps.iter().map(|gap| gap.offset).collect::<Vec<_>>(), [places[2], places[7]]);
-        assert!(found.gaps.iter().all(|gap| gap.len >= RECORD_LEN as u64), "{:?}", found.gaps);
+        assert!(found.gaps.iter().all(|gap| gap.len >= RECORD_HEADER_LEN as u64), "{:?}", found.gaps);
     }
 }
 
@@ -142,6 +142,6 @@ fn a_newer_programs_segment_stays_as_it_is() {
     overwrite(&disk, 0, &block);
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let opened = open(&disk, STORE, None, LogTable::default(), &ReplayProgress::default()).unwrap();
-    assert_eq!((opened.found.unusable.len(), opened.next_segment), (1, 2));
+    assert_eq!((opened.report.unusable.len(), opened.next_segment), (1, 2));
     assert!(disk.list().unwrap().contains(&segment_name(1)));
 }

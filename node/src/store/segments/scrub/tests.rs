@@ -16,9 +16,9 @@ fn whole_pass(store: &SegmentStore, most: u64) -> (ScrubResult, usize) {
         let step = Scrubber::new(store).step(from, most).unwrap();
         assert!(step.next.is_none_or(|next| next > from), "it gets on");
         all.bytes += step.bytes;
-        all.rewritten += step.rewritten;
-        all.lost.extend(step.lost);
-        all.facts.extend(step.facts);
+        all.rewritten_count += step.rewritten_count;
+        all.damaged_stripes.extend(step.damaged_stripes);
+        all.damaged_metadata.extend(step.damaged_metadata);
         (steps, at) = (steps + 1, step.next);
     }
     (all, steps)
@@ -41,26 +41,26 @@ fn a_pass_reads_all_live_records_and_finds_bit_rot() {
     drop(store);
     let store = open();
     let (sound, steps) = whole_pass(&store, 1);
-    assert_eq!((sound.lost.len(), sound.facts.len(), sound.rewritten), (0, 0, 0));
+    assert_eq!((sound.damaged_stripes.len(), sound.damaged_metadata.len(), sound.rewritten_count), (0, 0, 0));
     assert!(sound.bytes >= 23 * 40_000, "{}", sound.bytes);
     assert!(steps > 23, "{steps}");
     assert_eq!(whole_pass(&store, u64::MAX).0.bytes, sound.bytes);
 
     let place = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().location);
     let rotten = key(&stripes[7], 0);
-    assert!(disk.damage(&segment_name(place(&rotten).segment), place(&rotten).offset + 9_000));
+    assert!(disk.corrupt_byte(&segment_name(place(&rotten).segment), place(&rotten).offset + 9_000));
     let head = store.with_table(|table| table.fact(RecordKind::Head, [1; 32]).unwrap().location);
-    assert!(disk.damage(&segment_name(head.segment), head.offset + 200));
+    assert!(disk.corrupt_byte(&segment_name(head.segment), head.offset + 200));
     let said = store.with_table(|table| table.entry(&key(&stripes[3], 1)).unwrap().state_record.unwrap());
-    assert!(disk.damage(&segment_name(said.segment), said.offset + 50));
+    assert!(disk.corrupt_byte(&segment_name(said.segment), said.offset + 50));
     let (found, _) = whole_pass(&store, 100_000);
-    assert_eq!(found.lost, BTreeSet::from([stripes[7].0.id()]));
-    assert_eq!(found.facts, BTreeSet::from([(RecordKind::Head, [1; 32])]));
-    assert_eq!(found.rewritten, 1);
+    assert_eq!(found.damaged_stripes, BTreeSet::from([stripes[7].0.id()]));
+    assert_eq!(found.damaged_metadata, BTreeSet::from([(RecordKind::Head, [1; 32])]));
+    assert_eq!(found.rewritten_count, 1);
     assert!(matches!(store.verify(rotten), Err(StoreError::NotFound)));
     store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     let again = whole_pass(&store, 100_000).0;
-    assert_eq!((again.lost.len(), again.facts.len(), again.rewritten), (0, 0, 0));
+    assert_eq!((again.damaged_stripes.len(), again.damaged_metadata.len(), again.rewritten_count), (0, 0, 0));
     // The rewritten state record survives a restart.
     drop(store);
     let held = open().shards_of(&stripes[3].0.id());
@@ -76,8 +76,8 @@ fn a_damaged_shard_is_found_even_without_a_record_list() {
     let place = store.with_table(|table| table.entry(&key(&stripes[2], 0)).unwrap().location);
     let name = segment_name(place.segment);
     let len = super::super::disk::Disk::open(&disk, &name).unwrap().len().unwrap();
-    assert!(disk.damage(&name, place.offset + 20) && disk.damage(&name, len - 4_000));
-    assert_eq!(whole_pass(&store, 1 << 20).0.lost, BTreeSet::from([stripes[2].0.id()]));
+    assert!(disk.corrupt_byte(&name, place.offset + 20) && disk.corrupt_byte(&name, len - 4_000));
+    assert_eq!(whole_pass(&store, 1 << 20).0.damaged_stripes, BTreeSet::from([stripes[2].0.id()]));
 }
 
 #[test]
@@ -95,13 +95,13 @@ fn a_read_error_does_not_stop_the_pass() {
     let gone = entry(1).location;
     let said = entry(1).state_record.unwrap();
     let rotten = entry(11).location;
-    disk.spoil(&segment_name(gone.segment), gone.offset + 9_000);
-    disk.spoil(&segment_name(said.segment), said.offset);
-    assert!(disk.damage(&segment_name(rotten.segment), rotten.offset + 9_000));
-    let lost = whole_pass(&store, 1).0.lost;
+    disk.make_unreadable(&segment_name(gone.segment), gone.offset + 9_000);
+    disk.make_unreadable(&segment_name(said.segment), said.offset);
+    assert!(disk.corrupt_byte(&segment_name(rotten.segment), rotten.offset + 9_000));
+    let lost = whole_pass(&store, 1).0.damaged_stripes;
     assert!(lost.contains(&stripes[11].0.id()), "{lost:?}");
     drop(store);
-    disk.spoil(&segment_name(gone.segment), 0);
+    disk.make_unreadable(&segment_name(gone.segment), 0);
     let store = open();
     assert!(store.recovery_report().unusable.is_empty(), "{:?}", store.recovery_report());
     assert_eq!(store.read(key(&stripes[0], 0), 0..0, VerifyBy::Store).unwrap().data, stripes[0].1[0]);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, btree_map};
 
 use super::ShardEntry;
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordHeader};
+use crate::store::segments::format::{BLOCK, RECORD_HEADER_LEN, RecordHeader};
 use crate::store::{ShardState, StoreUsage, VaultTag};
 
 /// Statistics of a segment.
@@ -20,7 +20,7 @@ pub struct SegmentStats {
     /// Records, padding included.
     pub(crate) records: u64,
     /// Whether parts of the segment are unreadable, so that it must not be removed.
-    pub(crate) keep: bool,
+    pub(crate) has_unreadable_parts: bool,
 }
 
 impl SegmentStats {
@@ -32,7 +32,7 @@ impl SegmentStats {
 
     /// Returns whether the segment may be removed, and its live records fit into `space_for_copies` bytes.
     pub(crate) fn can_be_emptied_into(&self, space_for_copies: u64) -> bool {
-        !self.keep && self.live <= space_for_copies
+        !self.has_unreadable_parts && self.live <= space_for_copies
     }
 }
 
@@ -56,9 +56,9 @@ impl LogSizes {
     /// Adds a record to the sizes of its segment and of the log.
     pub(super) fn add_record(&mut self, header: &RecordHeader) {
         let stats = self.segments.entry(header.segment).or_default();
-        stats.bytes += header.extent();
+        stats.bytes += header.record_len();
         stats.records += 1;
-        self.bytes += header.extent();
+        self.bytes += header.record_len();
         self.records += 1;
     }
 
@@ -72,7 +72,7 @@ impl LogSizes {
     }
 
     pub(super) fn mark_unreadable_parts(&mut self, segment: u64) {
-        self.segments.entry(segment).or_default().keep = true;
+        self.segments.entry(segment).or_default().has_unreadable_parts = true;
     }
 
     pub(super) fn remove_segment(&mut self, segment: u64) {
@@ -91,7 +91,7 @@ impl LogSizes {
     /// record headers, and about two more blocks.
     #[must_use]
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.bytes + self.records * RECORD_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64
+        self.bytes + self.records * RECORD_HEADER_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64
     }
 }
 
@@ -107,21 +107,21 @@ pub(super) struct ShardUsage {
 impl ShardUsage {
     pub(super) fn add(&mut self, entry: &ShardEntry) {
         match entry.info.state {
-            _ if entry.unreadable => self.totals.damaged += entry.extent(),
+            _ if entry.unreadable => self.totals.damaged += entry.record_len(),
             ShardState::Live => {
-                self.totals.live += entry.extent();
+                self.totals.live += entry.record_len();
                 self.totals.shards += 1;
                 *self.vault_bytes.entry(entry.info.vault).or_default() += u64::from(entry.info.len);
             }
-            ShardState::Trash { .. } => self.totals.trash += entry.extent(),
+            ShardState::Trash { .. } => self.totals.trash += entry.record_len(),
         }
     }
 
     pub(super) fn subtract(&mut self, entry: &ShardEntry) {
         match entry.info.state {
-            _ if entry.unreadable => self.totals.damaged -= entry.extent(),
+            _ if entry.unreadable => self.totals.damaged -= entry.record_len(),
             ShardState::Live => {
-                self.totals.live -= entry.extent();
+                self.totals.live -= entry.record_len();
                 self.totals.shards -= 1;
                 if let btree_map::Entry::Occupied(mut vault_bytes) = self.vault_bytes.entry(entry.info.vault) {
                     *vault_bytes.get_mut() -= u64::from(entry.info.len);
@@ -130,7 +130,7 @@ impl ShardUsage {
                     }
                 }
             }
-            ShardState::Trash { .. } => self.totals.trash -= entry.extent(),
+            ShardState::Trash { .. } => self.totals.trash -= entry.record_len(),
         }
     }
 }

@@ -42,8 +42,8 @@ impl DamagedShards {
 
     pub(super) fn remove(&mut self, key: &ShardKey, sizes: &mut LogSizes) {
         if let Some(entry) = self.entries.remove(key) {
-            sizes.sub_live_bytes(entry.location.segment, entry.extent());
-            self.bytes -= entry.extent();
+            sizes.sub_live_bytes(entry.location.segment, entry.record_len());
+            self.bytes -= entry.record_len();
         }
     }
 
@@ -59,8 +59,8 @@ impl DamagedShards {
         // The tombstones of version 0.6 say neither whether the stripe was written completely, nor which live sets
         // cannot trash the shard. Both values only increase, so keep the greater of the old and the new.
         let complete = header.complete || entry.info.complete;
-        let touched = header.touched.max(entry.info.touched);
-        entry.set_state(&RecordHeader { complete, touched, ..*header }, trash_retention_ms);
+        let protected_through_live_set = header.protected_through_live_set.max(entry.info.protected_through_live_set);
+        entry.set_state(&RecordHeader { complete, protected_through_live_set, ..*header }, trash_retention_ms);
     }
 }
 
@@ -72,7 +72,7 @@ impl LogTable {
     }
 
     /// Returns a stripe's damaged shards, and those that the disk cannot read.
-    pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<ShardEntry> {
+    pub(in crate::store) fn damaged_or_unreadable(&self, stripe: &StripeId) -> Vec<ShardEntry> {
         // This counter includes both kinds, so a healthy store skips the search.
         if self.usage().damaged == 0 {
             return Vec::new();
@@ -88,8 +88,8 @@ impl LogTable {
     /// no separate state record.
     pub(in crate::store) fn keep_damaged(&mut self, key: ShardKey, entry: ShardEntry) {
         self.damaged.remove(&key, &mut self.sizes);
-        self.sizes.add_live_bytes(entry.location.segment, entry.extent());
-        self.damaged.bytes += entry.extent();
+        self.sizes.add_live_bytes(entry.location.segment, entry.record_len());
+        self.damaged.bytes += entry.record_len();
         self.damaged.entries.insert(key, ShardEntry { state_record: None, unreadable: false, ..entry });
     }
 

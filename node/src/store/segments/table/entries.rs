@@ -60,7 +60,7 @@ pub struct ShardEntry {
     /// Where the newest record is that has changed its state since, as by trashing it.
     pub(crate) state_record: Option<RecordLocation>,
     /// Bytes of stripe header.
-    pub(crate) header_len: u32,
+    pub(crate) stripe_header_len: u32,
     /// Bytes of the hash tree that verifies its blocks.
     pub(crate) tree_len: u32,
     /// The sequence number of the put that stored it.
@@ -77,14 +77,14 @@ impl ShardEntry {
         let mut entry = Self {
             location: RecordLocation::of(header),
             state_record: None,
-            header_len: header.header_len,
+            stripe_header_len: header.stripe_header_len,
             tree_len: header.tree_len,
             generation: header.generation,
             info: ShardInfo {
                 index: header.index.into(),
                 state: ShardState::Live,
                 complete: false,
-                touched: 0,
+                protected_through_live_set: 0,
                 len: header.payload_len,
                 scheme: Scheme::new(header.scheme.0.into(), header.scheme.1.into()).ok()?,
                 vault: header.vault,
@@ -102,13 +102,13 @@ impl ShardEntry {
             header.trashed.map(|trashed| ShardState::Trash { since_ms: trashed.since_ms(trash_retention_ms) });
         self.info.state = trashed.unwrap_or(ShardState::Live);
         self.info.complete = header.complete;
-        self.info.touched = header.touched;
+        self.info.protected_through_live_set = header.protected_through_live_set;
     }
 
     /// Returns the length of the shard's record.
     #[must_use]
-    pub fn extent(&self) -> u64 {
-        self.lengths().extent()
+    pub fn record_len(&self) -> u64 {
+        self.lengths().record_len()
     }
 
     /// Returns where the shard begins, in bytes from the start of its record.
@@ -120,7 +120,12 @@ impl ShardEntry {
     /// Returns a record header with only this shard's lengths, for computing its layout.
     fn lengths(&self) -> RecordHeader {
         let bare = RecordHeader::bare(RecordKind::Shard, [0; 32], 0);
-        RecordHeader { header_len: self.header_len, tree_len: self.tree_len, payload_len: self.info.len, ..bare }
+        RecordHeader {
+            stripe_header_len: self.stripe_header_len,
+            tree_len: self.tree_len,
+            payload_len: self.info.len,
+            ..bare
+        }
     }
 }
 
@@ -135,7 +140,7 @@ pub(crate) struct FactEntry {
 
 impl FactEntry {
     /// Returns the length of the fact's record.
-    pub(crate) fn extent(&self) -> u64 {
-        RecordHeader { payload_len: self.len, ..RecordHeader::bare(RecordKind::Head, [0; 32], 0) }.extent()
+    pub(crate) fn record_len(&self) -> u64 {
+        RecordHeader { payload_len: self.len, ..RecordHeader::bare(RecordKind::Head, [0; 32], 0) }.record_len()
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct PackedShard {
     pub(crate) generation: u64,
     /// The number of the newest live set that cannot trash the shard, because its writer had already seen that live
     /// set. The number grows by one with each prune, so 32 bits are enough.
-    pub(crate) touched: u32,
+    pub(crate) protected_through_live_set: u32,
     /// The number of the log file with its record, and the offset there.
     pub(crate) segment: u32,
     pub(crate) offset: u32,
@@ -30,7 +30,7 @@ pub(super) struct PackedShard {
     /// Bytes of the shard.
     pub(crate) len: u32,
     /// Bytes of its stripe's header.
-    pub(crate) header_len: u32,
+    pub(crate) stripe_header_len: u32,
     pub(crate) index: u8,
     pub(crate) scheme: (u8, u8),
     /// Whether its stripe was written completely, and whether it is in the trash or unreadable.
@@ -52,14 +52,14 @@ impl PackedShard {
             stripe: key.stripe,
             vault: entry.info.vault,
             generation: entry.generation,
-            touched: u32::try_from(entry.info.touched).unwrap_or(u32::MAX),
+            protected_through_live_set: u32::try_from(entry.info.protected_through_live_set).unwrap_or(u32::MAX),
             segment: entry.location.segment as u32,
             offset: entry.location.offset as u32,
             state_record: entry
                 .state_record
                 .map_or((0, 0), |location| (location.segment as u32, location.offset as u32)),
             len: entry.info.len,
-            header_len: entry.header_len,
+            stripe_header_len: entry.stripe_header_len,
             index: key.index as u8,
             scheme: (entry.info.scheme.k() as u8, entry.info.scheme.m() as u8),
             flags,
@@ -77,7 +77,7 @@ impl PackedShard {
     /// Returns the number of the newest live set that cannot trash the shard, if the shard is readable and not in the
     /// trash. The table's change feed reports every change of this value.
     pub(super) fn protection_if_live(&self) -> Option<u32> {
-        (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.touched)
+        (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.protected_through_live_set)
     }
 
     /// Expands the fields. `since_ms` looks up when the shard was trashed.
@@ -92,14 +92,14 @@ impl PackedShard {
         Some(ShardEntry {
             location: RecordLocation { segment: self.segment.into(), offset: self.offset.into() },
             state_record: (state_segment != 0).then_some(state_record),
-            header_len: self.header_len,
+            stripe_header_len: self.stripe_header_len,
             tree_len: (block_count(self.len.into()) * VALUE_LEN as u64) as u32,
             generation: self.generation,
             info: ShardInfo {
                 index: self.index.into(),
                 state,
                 complete: self.flags & COMPLETE != 0,
-                touched: self.touched.into(),
+                protected_through_live_set: self.protected_through_live_set.into(),
                 len: self.len,
                 scheme: Scheme::new(self.scheme.0.into(), self.scheme.1.into()).ok()?,
                 vault: self.vault,

@@ -64,7 +64,7 @@ impl LogTable {
 
     /// Returns the shards that cannot be read, in order.
     #[must_use]
-    pub(crate) fn unreadable(&self) -> Vec<ShardKey> {
+    pub(crate) fn unreadable_keys(&self) -> Vec<ShardKey> {
         // The full scan below is rare: a healthy store skips it.
         if self.usage.totals.damaged == 0 {
             return Vec::new();
@@ -96,7 +96,7 @@ impl LogTable {
     }
 
     /// Like `stripes`, but also returns each stripe's readable shards.
-    pub(in crate::store) fn page(&self, after: Option<StripeId>, limit: usize) -> StripePage {
+    pub(in crate::store) fn stripe_page(&self, after: Option<StripeId>, limit: usize) -> StripePage {
         let mut page = StripePage::new();
         for shard in self.shards.range_from(bound_after(after)).filter(|shard| shard.is_readable()) {
             let Some(ShardEntry { info, .. }) = self.unpack(shard) else { continue };
@@ -111,7 +111,7 @@ impl LogTable {
     }
 
     /// Returns the stripes whose records are too old to name their vault.
-    pub(crate) fn untagged(&self) -> Vec<StripeId> {
+    pub(crate) fn stripes_without_vault(&self) -> Vec<StripeId> {
         if !self.shards.has_had(VaultTag::default()) {
             return Vec::new();
         }
@@ -129,7 +129,7 @@ impl LogTable {
 
     /// Returns the newest timestamp in the trash, or 0 if the trash is empty.
     #[must_use]
-    pub(crate) fn last_trashed(&self) -> u64 {
+    pub(crate) fn last_trashed_ms(&self) -> u64 {
         self.trash.values().copied().max().unwrap_or(0)
     }
 
@@ -137,7 +137,7 @@ impl LogTable {
     #[must_use]
     pub(crate) fn in_trash(&self, key: &ShardKey) -> Option<TrashedShard> {
         let since_ms = *self.trash.get(key)?;
-        Some(TrashedShard { since_ms, record_bytes: self.entry(key)?.extent() })
+        Some(TrashedShard { since_ms, record_bytes: self.entry(key)?.record_len() })
     }
 
     /// Returns whether a state record, tombstone or fact is current.
@@ -203,7 +203,7 @@ impl LogTable {
 
     /// Returns the number of shards in the trash.
     #[must_use]
-    pub(crate) fn trashed(&self) -> usize {
+    pub(crate) fn trashed_count(&self) -> usize {
         self.trash.len()
     }
 

@@ -37,8 +37,8 @@ const _: () = assert!(size_of::<Row>() == 64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SharedAttributes {
     vault: u64,
-    touched: u32,
-    header_len: u32,
+    protected_through_live_set: u32,
+    stripe_header_len: u32,
     scheme: (u8, u8),
     flags: u8,
     /// The highest byte of the length.
@@ -83,8 +83,8 @@ impl ShardMap {
         let [len_high, len_low @ ..] = shard.len.to_be_bytes();
         let attributes_index = self.intern(SharedAttributes {
             vault: u64::from_le_bytes(shard.vault.0),
-            touched: shard.touched,
-            header_len: shard.header_len,
+            protected_through_live_set: shard.protected_through_live_set,
+            stripe_header_len: shard.stripe_header_len,
             scheme: shard.scheme,
             flags: shard.flags,
             len_high,
@@ -116,7 +116,7 @@ impl ShardMap {
 
     /// Iterates over the shards from a key on, in order.
     pub(super) fn range_from(&self, start: Bound<ShardKey>) -> impl Iterator<Item = PackedShard> {
-        self.rows.from(start.map(row_key)).map(|row| self.expand(row))
+        self.rows.range_from(start.map(row_key)).map(|row| self.expand(row))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = PackedShard> {
@@ -137,12 +137,12 @@ impl ShardMap {
             stripe,
             vault: VaultTag(attributes.vault.to_le_bytes()),
             generation: row.generation,
-            touched: attributes.touched,
+            protected_through_live_set: attributes.protected_through_live_set,
             segment: row.segment,
             offset: row.offset,
             state_record: row.state_record,
             len: u32::from_be_bytes([attributes.len_high, row.len_low[0], row.len_low[1], row.len_low[2]]),
-            header_len: attributes.header_len,
+            stripe_header_len: attributes.stripe_header_len,
             index: row.index,
             scheme: attributes.scheme,
             flags: attributes.flags,
@@ -183,7 +183,7 @@ mod tests {
                 let (generation, segment, state_record, header_len) = (u64::from(len) << 9, offset / 3, (touched, len), len / 5);
                 let (scheme, flags) = ((byte, index), byte % 8);
                 let shard =
-                    PackedShard { stripe, vault, generation, touched, segment, offset, state_record, len, header_len, index, scheme, flags };
+                    PackedShard { stripe, vault, generation, protected_through_live_set: touched, segment, offset, state_record, len, stripe_header_len: header_len, index, scheme, flags };
                 prop_assert_eq!(shards.insert(shard), model.insert(shard.key(), shard));
             }
             prop_assert_eq!(Vec::from_iter(shards.iter()), Vec::from_iter(model.into_values()));

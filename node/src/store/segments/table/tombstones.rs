@@ -14,7 +14,7 @@ use potluck_proto::id::StripeId;
 use super::RecordLocation;
 use super::counters::LogSizes;
 use crate::store::ShardKey;
-use crate::store::segments::format::{RECORD_LEN, RecordHeader};
+use crate::store::segments::format::{RECORD_HEADER_LEN, RecordHeader};
 use crate::store::segments::pages::{Pages, Row};
 
 /// A shard record that is superseded or deleted, or that a failed write may have left.
@@ -71,9 +71,9 @@ impl Tombstones {
         let tombstone =
             Tombstone { location: RecordLocation::of(header), generation: header.generation, damaged: header.damaged };
         if let Some(older) = self.newest.insert(header.shard_key(), tombstone) {
-            sizes.sub_live_bytes(older.location.segment, RECORD_LEN as u64);
+            sizes.sub_live_bytes(older.location.segment, RECORD_HEADER_LEN as u64);
         }
-        sizes.add_live_bytes(header.segment, RECORD_LEN as u64);
+        sizes.add_live_bytes(header.segment, RECORD_HEADER_LEN as u64);
     }
 
     pub(super) fn add_dead_record(&mut self, key: ShardKey, generation: u64, segment: u64) {
@@ -106,7 +106,7 @@ impl Tombstones {
     }
 
     fn dead_records_of(&self, key: ShardKey) -> impl Iterator<Item = &DeadRecord> {
-        self.dead.from(Bound::Included((key, 0, 0))).take_while(move |dead| dead.shard_key() == key)
+        self.dead.range_from(Bound::Included((key, 0, 0))).take_while(move |dead| dead.shard_key() == key)
     }
 
     /// Returns the shards with a dead record or a tombstone in a segment. Used when its records cannot be listed.
@@ -149,7 +149,7 @@ impl Tombstones {
             && !self.is_needed(key, &tombstone, None)
         {
             self.newest.remove(key);
-            sizes.sub_live_bytes(tombstone.location.segment, RECORD_LEN as u64);
+            sizes.sub_live_bytes(tombstone.location.segment, RECORD_HEADER_LEN as u64);
         }
     }
 }

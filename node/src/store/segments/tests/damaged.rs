@@ -13,13 +13,13 @@ fn three_blocks(salt: u8) -> Stripe {
 /// Changes the byte at this offset of a shard that is held.
 pub(super) fn flip(disk: &FaultyDisk, store: &SegmentStore, key: ShardKey, offset: u64) {
     let entry = readable_entry(store, &key).unwrap();
-    assert!(disk.damage(&segment_name(entry.location.segment), RecordRanges::of(&entry).payload.start + offset));
+    assert!(disk.corrupt_byte(&segment_name(entry.location.segment), RecordRanges::of(&entry).payload.start + offset));
 }
 
 /// The blocks of the stripe's first shard that a reader would accept.
 fn intact_blocks(store: &SegmentStore, stripe: &Stripe) -> Vec<u64> {
     assert_eq!(store.shards_of(&stripe.0.id()), [], "it counts as missing");
-    let read = store.read_damaged(key(stripe, 0), 0..0).unwrap();
+    let read = store.read_impaired(key(stripe, 0), 0..0).unwrap();
     read.tree.verify(&stripe.0.shards[0]).unwrap();
     let blocks = (0..).zip(read.data.chunks(BLOCK_LEN));
     blocks.filter(|(number, block)| read.tree.check_block(*number, block).is_ok()).map(|(number, _)| number).collect()
@@ -41,19 +41,25 @@ fn intact_blocks_outlive_a_crash_a_scrub_and_a_compaction_until_the_shard_is_rep
         flip(&disk, &store, key(&stripe, 0), BLOCK_LEN as u64 + 5);
         if is_found_before_the_crash {
             assert_eq!(
-                scrub::Scrubber::new(&store).step(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost,
+                scrub::Scrubber::new(&store).step(scrub::ScrubCursor::default(), u64::MAX).unwrap().damaged_stripes,
                 [stripe.0.id()].into()
             );
             assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         }
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         let store = open(&disk);
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
-        assert!(scrub::Scrubber::new(&store).step(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost.is_empty());
+        assert!(
+            scrub::Scrubber::new(&store)
+                .step(scrub::ScrubCursor::default(), u64::MAX)
+                .unwrap()
+                .damaged_stripes
+                .is_empty()
+        );
         assert_eq!(store.compact().unwrap().map(|compacted| compacted.segment), Some(1));
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
-        disk.crash();
+        disk.power_cycle();
         drop(store);
         let store = open(&disk);
         assert!(store.recovery_report().is_whole(), "a copy of known damage is no new gap");
@@ -73,10 +79,10 @@ fn a_sector_that_the_disk_cannot_read_costs_one_block() {
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
     let payload = RecordRanges::of(&readable_entry(&store, &key(&stripe, 0)).unwrap()).payload;
-    disk.spoil(&segment_name(1), payload.start + 5);
+    disk.make_unreadable(&segment_name(1), payload.start + 5);
     assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Unreadable(_))));
     assert_eq!(intact_blocks(&store, &stripe), [1, 2]);
-    disk.crash();
+    disk.power_cycle();
     drop(store);
     assert_eq!(intact_blocks(&open(&disk), &stripe), [1, 2]);
 }
@@ -84,13 +90,13 @@ fn a_sector_that_the_disk_cannot_read_costs_one_block() {
 #[test]
 fn damage_in_front_of_the_payload_costs_no_block() {
     let stripe = three_blocks(1);
-    let tree_at = RECORD_LEN + stripe.0.bytes().len();
-    for offset in [20, RECORD_LEN + 20, tree_at + 40] {
+    let tree_at = RECORD_HEADER_LEN + stripe.0.bytes().len();
+    for offset in [20, RECORD_HEADER_LEN + 20, tree_at + 40] {
         let disk = double(1);
         let store = open(&disk);
         put(&store, &stripe, 0).unwrap();
         let place = readable_entry(&store, &key(&stripe, 0)).unwrap().location;
-        assert!(disk.damage(&segment_name(place.segment), place.offset + offset as u64));
+        assert!(disk.corrupt_byte(&segment_name(place.segment), place.offset + offset as u64));
         assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Corrupt(_))));
         assert_eq!(intact_blocks(&store, &stripe), [0, 1, 2], "{offset}");
     }
@@ -103,7 +109,7 @@ fn a_shard_that_version_0_6_marked_damaged_is_served_again_and_keeps_its_state()
     let key = key(&stripe, 0);
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
-    store.touch(key, 7).unwrap();
+    store.revive_and_protect(key, 7).unwrap();
     store.set_complete(key).unwrap();
     let held = store.shards_of(&key.stripe);
     flip(&disk, &store, key, 5);
@@ -112,5 +118,5 @@ fn a_shard_that_version_0_6_marked_damaged_is_served_again_and_keeps_its_state()
     drop(store);
     let store = open(&disk);
     assert_eq!(intact_blocks(&store, &stripe), [1, 2]);
-    assert_eq!(store.damaged(&key.stripe), held, "with a lower mark, an older sweep would condemn it");
+    assert_eq!(store.impaired_shards(&key.stripe), held, "with a lower mark, an older sweep would condemn it");
 }

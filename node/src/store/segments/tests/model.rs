@@ -257,7 +257,7 @@ impl World {
             }
             84..94 => {
                 if let Err(error) = self.store().compact() {
-                    assert!(self.disk.is_dead() || self.fails(), "seed {}: {error}", self.seed);
+                    assert!(self.disk.is_powered_off() || self.fails(), "seed {}: {error}", self.seed);
                 }
             }
             94..97 => {
@@ -294,7 +294,7 @@ impl World {
 
     fn fails(&self) -> bool {
         self.corrupting
-            || self.store().failures() > 0
+            || self.store().write_failures() > 0
             || self.store().lost_count() > 0
             || self.store().is_full()
             || self.failing()
@@ -318,7 +318,7 @@ fn without_faults_recovery_rebuilds_the_same_table() {
             world.rebuilt_equals_kept();
             assert!(world.store().recovery_report().is_whole());
         }
-        assert_eq!((world.store().lost_count(), world.store().failures()), (0, 0));
+        assert_eq!((world.store().lost_count(), world.store().write_failures()), (0, 0));
     }
 }
 
@@ -334,7 +334,7 @@ fn the_log_overrides_a_damaged_or_stale_index() {
             (0..50).for_each(|_| world.step());
             if world.rng.random_bool(0.3) {
                 world.store = None;
-                world.disk.crash();
+                world.disk.power_cycle();
                 world.reopen();
             }
             world.rebuilt_equals_kept();
@@ -355,20 +355,20 @@ fn a_crash_at_any_sync_loses_nothing() {
         for at in 3..=syncs {
             let mut world = World::new(seed, 1 << 30);
             world.seed = seed * 10_000 + at;
-            world.disk.crash_at(at);
+            world.disk.cut_power_at_sync(at);
             for _ in 0..130 {
                 world.step();
-                if world.disk.is_dead() {
+                if world.disk.is_powered_off() {
                     break;
                 }
             }
-            world.disk.crash();
+            world.disk.power_cycle();
             if at % 2 == 0 {
                 // The power fails again, during recovery.
                 world.store = None;
-                world.disk.crash_at(world.disk.syncs() + 1 + at % 3);
+                world.disk.cut_power_at_sync(world.disk.syncs() + 1 + at % 3);
                 let opened = SegmentStore::open(Arc::new(world.disk.clone()), options(SEGMENT));
-                world.disk.crash();
+                world.disk.power_cycle();
                 drop(opened);
             }
             world.reopen();
@@ -390,7 +390,7 @@ fn failing_writes_syncs_and_reads_lose_nothing() {
             (0..40).for_each(|_| world.step());
             world.disk.set_faults(Faults::default());
             if world.rng.random_bool(0.7) {
-                world.disk.crash();
+                world.disk.power_cycle();
             }
             if world.rng.random_bool(0.5) {
                 // Read errors during one recovery must not harm the next.
@@ -411,7 +411,7 @@ fn a_full_disk_loses_nothing() {
         for _ in 0..4 {
             (0..80).for_each(|_| world.step());
             if world.rng.random_bool(0.5) {
-                world.disk.crash();
+                world.disk.power_cycle();
             }
             world.reopen();
         }
@@ -434,7 +434,7 @@ fn flipped_bits_and_stray_writes_are_never_read() {
             }
             world.disk.set_faults(Faults::default());
             if world.rng.random_bool(0.5) {
-                world.disk.crash();
+                world.disk.power_cycle();
             }
             world.reopen();
         }

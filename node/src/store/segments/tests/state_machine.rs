@@ -155,15 +155,15 @@ impl Pair {
         self.shards.get_mut(&key).map(change).ok_or("not found")
     }
 
-    fn put(&mut self, name: Name, touched: u64) {
+    fn put(&mut self, name: Name, protected_through_live_set: u64) {
         let (header, shards) = &STRIPES[name.0];
         let shard = &shards[name.1];
-        let outcome = self.store().put(header, name.1, shard, &chaining_values(shard), touched);
+        let outcome = self.store().put(header, name.1, shard, &chaining_values(shard), protected_through_live_set);
         let fresh = ShardInfo {
             index: name.1,
             state: ShardState::Live,
             complete: false,
-            touched,
+            protected_through_live_set,
             len: shard.len() as u32,
             scheme: header.scheme,
             vault: VaultTag::from(&header.vault),
@@ -171,7 +171,7 @@ impl Pair {
         let known = self.shards.get(&key_of(name));
         let expected = known.map_or(fresh, |held| ShardInfo {
             state: ShardState::Live,
-            touched: held.touched.max(touched),
+            protected_through_live_set: held.protected_through_live_set.max(protected_through_live_set),
             ..*held
         });
         assert_eq!(plain(outcome), Ok(known.is_none()));
@@ -238,17 +238,18 @@ impl Pair {
                 assert_eq!(outcome, self.change(key_of(name), |held| held.state = ShardState::Live));
             }
             Call::Hold(name, live_set) => {
-                let outcome = plain(self.store().touch(key_of(name), live_set));
+                let outcome = plain(self.store().revive_and_protect(key_of(name), live_set));
                 let expected = self.change(key_of(name), |held| {
-                    (held.state, held.touched) = (ShardState::Live, held.touched.max(live_set));
+                    (held.state, held.protected_through_live_set) =
+                        (ShardState::Live, held.protected_through_live_set.max(live_set));
                 });
                 assert_eq!(outcome, expected);
             }
             Call::Condemn(name, live_set, since_ms) => {
-                let outcome = plain(self.store().trash_if_untouched(key_of(name), live_set, since_ms));
+                let outcome = plain(self.store().trash_unless_protected(key_of(name), live_set, since_ms));
                 let mut condemned = false;
                 let expected = self.change(key_of(name), |held| {
-                    if held.state == ShardState::Live && held.touched < live_set {
+                    if held.state == ShardState::Live && held.protected_through_live_set < live_set {
                         (held.state, condemned) = (ShardState::Trash { since_ms }, true);
                     }
                 });
@@ -283,7 +284,7 @@ impl Pair {
             }
             Call::Reopen => self.open(),
             Call::Crash => {
-                self.disk.crash();
+                self.disk.power_cycle();
                 self.open();
             }
         }
@@ -309,17 +310,17 @@ impl Pair {
         assert_eq!(store.trashed_by(TIMES, None, usize::MAX), self.expired(TIMES));
         let live = self.shards.values().filter(|held| held.state == ShardState::Live).count();
         assert_eq!((store.usage().shards, store.usage().damaged == 0), (live as u64, self.damaged.is_empty()));
-        assert_eq!(store.damaged_keys(None, usize::MAX), Vec::from_iter(self.damaged.keys().copied()));
+        assert_eq!(store.impaired_keys(None, usize::MAX), Vec::from_iter(self.damaged.keys().copied()));
         for (key, held) in &self.damaged {
-            assert!(store.damaged(&key.stripe).contains(held));
+            assert!(store.impaired_shards(&key.stripe).contains(held));
             let (_, shards) = STRIPES.iter().find(|(header, _)| header.id() == key.stripe).unwrap();
-            assert!(store.read_damaged(*key, 0..0).unwrap().data[1..] == shards[key.index][1..]);
+            assert!(store.read_impaired(*key, 0..0).unwrap().data[1..] == shards[key.index][1..]);
         }
         assert_eq!(store.fact_keys(RecordKind::Head), self.heads.keys().copied().collect::<Vec<_>>());
         for (vault, payload) in &self.heads {
             assert_eq!(store.read_fact(RecordKind::Head, *vault).unwrap(), payload);
         }
-        assert_eq!((store.lost_count(), store.failures()), (self.rotted, 0));
+        assert_eq!((store.lost_count(), store.write_failures()), (self.rotted, 0));
         store.with_table(LogTable::check);
     }
 }

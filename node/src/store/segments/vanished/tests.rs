@@ -26,21 +26,21 @@ fn open_segments_are_salvaged_and_the_others_are_lost() {
     assert!(closed < read && read < active);
     let (lost, saved): (Vec<ShardKey>, Vec<ShardKey>) = keys.iter().partition(|key| segment_of(key) == closed);
     store.verify(keys[10]).unwrap();
-    assert!(store.vanished().unwrap().is_empty());
+    assert!(store.detect_vanished().unwrap().is_empty());
 
     let lineage = store.lineage();
     [closed, read, active].iter().for_each(|segment| disk.unlink(&segment_name(*segment)).unwrap());
-    assert_eq!(store.vanished().unwrap(), [closed, read, active]);
-    assert_eq!([read, active].map(|segment| salvage(&store, segment).lost), [0, 0]);
+    assert_eq!(store.detect_vanished().unwrap(), [closed, read, active]);
+    assert_eq!([read, active].map(|segment| salvage(&store, segment).lost_shards), [0, 0]);
     assert_eq!(store.lineage(), lineage, "nothing is lost yet");
-    let facts = [(RecordKind::Head, [1; 32])].into();
-    assert_eq!(salvage(&store, closed), Salvaged { copied: 0, lost: lost.len() as u64, facts });
+    let lost_metadata = [(RecordKind::Head, [1; 32])].into();
+    assert_eq!(salvage(&store, closed), Salvaged { copied_bytes: 0, lost_shards: lost.len() as u64, lost_metadata });
     assert_ne!(store.lineage(), lineage);
     assert_eq!(store.losses.take_stripes(), lost.iter().map(|key| key.stripe).collect());
-    assert_eq!(store.vanished().unwrap(), [closed], "the head is not stored again yet");
+    assert_eq!(store.detect_vanished().unwrap(), [closed], "the head is not stored again yet");
     store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
     assert_eq!(salvage(&store, closed), Salvaged::default());
-    assert!(store.vanished().unwrap().is_empty());
+    assert!(store.detect_vanished().unwrap().is_empty());
     store.with_table(|table| table.check());
 
     drop(store);
@@ -59,7 +59,7 @@ fn a_folder_that_is_away_for_a_while_loses_nothing() {
     let names = disk.list().unwrap();
     let lineage = store.lineage();
     names.iter().for_each(|name| disk.rename(name, &format!("away-{name}")).unwrap());
-    assert!(store.vanished().unwrap().is_empty());
+    assert!(store.detect_vanished().unwrap().is_empty());
     assert!(
         store.usage().shards == 0
             && store.lineage() != lineage
@@ -80,8 +80,8 @@ fn one_unreadable_shard_does_not_stop_the_salvage() {
     let place = store.with_table(|table| table.entry(&bad).unwrap().location);
     assert!(lock(&store.table).set_readability(bad, place, Readability::Unreadable));
     disk.unlink(&segment_name(place.segment)).unwrap();
-    assert_eq!(store.vanished().unwrap(), [place.segment]);
-    assert_eq!((salvage(&store, place.segment).lost, store.usage().shards), (1, 8));
+    assert_eq!(store.detect_vanished().unwrap(), [place.segment]);
+    assert_eq!((salvage(&store, place.segment).lost_shards, store.usage().shards), (1, 8));
 }
 
 #[test]

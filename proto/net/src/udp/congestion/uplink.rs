@@ -47,7 +47,7 @@ impl UplinkHandle {
     }
 
     /// Counts this connection if it `is_busy`, and returns the number of busy connections, at least one.
-    pub(crate) fn count(&mut self, now: Instant, is_busy: bool) -> u64 {
+    pub(crate) fn record_and_count_busy(&mut self, now: Instant, is_busy: bool) -> u64 {
         let second = self.age(now).as_secs();
         let mut count = self.uplink.count.lock();
         if second > count.second {

@@ -41,7 +41,7 @@ struct History<'a> {
 impl History<'_> {
     /// The members with a machine, each with its share.
     fn shares(&self) -> BTreeMap<String, f64> {
-        let zones = self.model.ring().map(|(disk, _)| &disk.profile.zone);
+        let zones = self.model.ring_nodes().map(|(disk, _)| &disk.profile.zone);
         zones.map(|zone| (zone.clone(), self.model.limits().fully_earned_share(zone))).collect()
     }
 
@@ -54,7 +54,7 @@ impl History<'_> {
     fn update_usage(&mut self) {
         let taken = BTreeMap::from_iter(self.shares().into_keys().map(|name| (name.clone(), self.taken(&name))));
         for member in &mut self.model.members {
-            member.account.taken_bytes = taken.get(member.zone.as_ref().unwrap()).copied().unwrap_or(0.0) as u64;
+            member.account.stored_bytes = taken.get(member.zone.as_ref().unwrap()).copied().unwrap_or(0.0) as u64;
         }
         let disks = self.model.disks();
         let part = taken.values().sum::<f64>() / disks.total() as f64;
@@ -119,7 +119,7 @@ impl History<'_> {
     }
 
     fn some_machine(&self, rng: &mut StdRng) -> MemberDisk {
-        Vec::from_iter(self.model.ring().map(|(disk, _)| disk)).choose(rng).copied().unwrap().clone()
+        Vec::from_iter(self.model.ring_nodes().map(|(disk, _)| disk)).choose(rng).copied().unwrap().clone()
     }
 
     /// A holiday changes no table. After months the machine is lost, and it is back, or replaced by an equal one.

@@ -153,7 +153,7 @@ proptest! {
         let given: Vec<(usize, &[u8])> = present.iter().map(|&index| (index, &shards[index][..])).collect();
         let expected: Vec<Vec<u8>> = wanted.iter().map(|&index| shards[index].clone()).collect();
         for level in SimdLevel::all() {
-            let codec = Codec::at(Scheme::new(k, m)?, level);
+            let codec = Codec::with_simd_level(Scheme::new(k, m)?, level);
             let mut room = vec![GUARD; shift + m * len];
             codec.encode(data, &mut room[shift..])?;
             prop_assert!(room[shift..] == shards[k..].concat(), "{} encodes", level);

@@ -36,9 +36,9 @@ pub(super) fn record_shortage(ledger: &mut RepairLedger, assessment: &Assessment
     let mut shortage = updated_shortage(ledger, assessment, short);
     let is_repairable = !plan.steps.is_empty() && !ledger.malformed.contains(&stripe);
     let turn = if is_repairable { short.turn } else { None };
-    let next_attempt_at = match (turn, shortage.retry) {
+    let next_attempt_at = match (turn, shortage.retry_at) {
         (Some(_), Some(retry_at)) => {
-            shortage.recheck = shortage.recheck.min(retry_at);
+            shortage.recheck_at = shortage.recheck_at.min(retry_at);
             Some(retry_at)
         }
         (Some(turn), None) if assessment.cause != AssessmentCause::Repair => {
@@ -54,26 +54,26 @@ pub(super) fn record_shortage(ledger: &mut RepairLedger, assessment: &Assessment
         shortage.deficit = Some(deficit_of(ledger, assessment, short, next_attempt_at));
     }
     ledger.shortages.insert(stripe, shortage);
-    assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry.is_none()
+    assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry_at.is_none()
 }
 
 /// Returns a stripe's new shortage, which keeps the times and the failures of its previous one.
 fn updated_shortage(ledger: &RepairLedger, assessment: &Assessment<'_>, short: &ShortStripe<'_>) -> Shortage {
     let now = assessment.context.now;
     let previous = ledger.shortages.get(&short.stripe);
-    let since = previous.map_or(now, |previous| previous.since);
+    let short_since = previous.map_or(now, |previous| previous.short_since);
     let has_steps = !short.plan.steps.is_empty();
     Shortage {
-        since,
-        ready: if has_steps { previous.and_then(|previous| previous.ready) } else { None },
+        short_since,
+        grace_ended_at: if has_steps { previous.and_then(|previous| previous.grace_ended_at) } else { None },
         summary: short.summary,
         was_live_here: shards(&short.census.live).any(|(node, _)| node == assessment.context.view.me),
-        asked: now,
-        recheck: next_recheck(ledger, assessment, &short.stripe, since),
+        assessed_at: now,
+        recheck_at: next_recheck(ledger, assessment, &short.stripe, short_since),
         bytes: if short.turn == Some(0) && has_steps { short.cost() } else { 0 },
         deficit: None,
         failures: previous.map_or(0, |previous| previous.failures),
-        retry: previous.and_then(|previous| previous.retry).filter(|retry_at| now < *retry_at),
+        retry_at: previous.and_then(|previous| previous.retry_at).filter(|retry_at| now < *retry_at),
     }
 }
 
@@ -87,7 +87,7 @@ fn next_recheck(
     let &RepairContext { now, config, .. } = assessment.context;
     let mut recheck_at = match ledger.shortages.get(stripe) {
         // Keep the time that was planned before, unless this assessment was a search.
-        Some(previous) if !assessment.cause.searches() && previous.recheck > now => previous.recheck,
+        Some(previous) if !assessment.cause.searches() && previous.recheck_at > now => previous.recheck_at,
         _ => now + grace::recheck_interval(now - short_since, config.survey_interval),
     };
     // The pause grows with a shortage's age, but a holder that is up and has missed one request is asked again
@@ -143,10 +143,10 @@ fn schedule(
         return ledger.absence_deadline(context, &stripe);
     }
 
-    let grace_period = grace_period_of(ledger, assessment, short, shortage.since);
-    let is_grace_over = now - shortage.since >= grace_period;
-    shortage.ready = if is_grace_over { shortage.ready.or(Some(now)) } else { None };
-    let due_at = match shortage.ready {
+    let grace_period = grace_period_of(ledger, assessment, short, shortage.short_since);
+    let is_grace_over = now - shortage.short_since >= grace_period;
+    shortage.grace_ended_at = if is_grace_over { shortage.grace_ended_at.or(Some(now)) } else { None };
+    let due_at = match shortage.grace_ended_at {
         // All holders share the repair of large shards, after a short head start for the first.
         Some(grace_ended_at) if sharing::is_large(census.len) => {
             let due_at = grace_ended_at + sharing::takeover_delay(turn);
@@ -157,7 +157,7 @@ fn schedule(
             due_at
         }
         Some(grace_ended_at) => grace_ended_at.checked_add(grace::takeover_delay(turn, config.survey_interval))?,
-        None => shortage.since.checked_add(grace_period)?,
+        None => shortage.short_since.checked_add(grace_period)?,
     };
     if due_at <= now {
         let within_grace = ledger.locations.within_grace(&stripe, absence_grace, now);
@@ -167,8 +167,8 @@ fn schedule(
         return None;
     }
 
-    shortage.recheck = shortage.recheck.min(due_at.max(now + config.survey_interval / 2));
-    let upload_over_at = shortage.since + grace::UPLOAD_GRACE;
+    shortage.recheck_at = shortage.recheck_at.min(due_at.max(now + config.survey_interval / 2));
+    let upload_over_at = shortage.short_since + grace::UPLOAD_GRACE;
     // If the upload may still be running, ask the nodes that lack their shard again once it should be over.
     if short.may_be_uploading && now < upload_over_at {
         let likely_holders = context.likely_holders(&stripe, census.scheme).into_iter();
@@ -191,16 +191,16 @@ fn grace_period_of(
     // Shards whose holder is unknown may be on an absent node, unless repair has waited long enough for them.
     let may_be_on_absent_nodes = assessment.has_absent_member
         && ledger.locations.has_unknown_holder(&stripe)
-        && !ledger.window.has_waited(config.repair_lazy_after, now);
+        && !ledger.window.has_had_backlog_for(config.repair_lazy_after, now);
     let possibly_absent = if may_be_on_absent_nodes { census.scheme.n() } else { shards(&census.absent).count() };
     let inputs = GraceInputs {
-        away: may_be_on_absent_nodes,
+        may_be_on_absent_nodes,
         is_any_unresponsive: assessment.has_unresponsive_member,
-        uploading: short.may_be_uploading,
+        may_be_uploading: short.may_be_uploading,
         is_loss_known,
         ..GraceInputs::new(census.scheme, plan.condition, plan.reachable, possibly_absent)
     };
-    let grace_period = grace::wait(inputs, config.repair_lazy_after);
+    let grace_period = grace::grace_period(inputs, config.repair_lazy_after);
     // While a client is known to be uploading the stripe, the missing shards may still arrive.
     if let Some(upload_deadline) = census.arrives_until
         && !is_loss_known

@@ -7,7 +7,7 @@
 
 use super::{Damage, verify_record};
 use crate::store::segments::check::{DamageImpact, DamagedPart, PartKind, SegmentReport};
-use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind, Seal, StoreId};
+use crate::store::segments::format::{BLOCK, RECORD_HEADER_LEN, RecordHeader, RecordKind, Seal, StoreId};
 use crate::store::segments::recovery::{LogGap, ReadAheadBuffer, SegmentContents};
 
 /// Examines the gaps of one segment.
@@ -26,9 +26,10 @@ impl GapScanner<'_> {
             contents.gaps.iter().filter(|gap| last_record.is_none_or(|header| gap.offset > header.offset)).collect();
         let footer = self.find_footer(last_record, &trailing_gaps);
         let seal = self.read_seal();
-        report.missing = seal.map_or(0, |seal| u64::from(seal.count).saturating_sub(contents.records.len() as u64));
+        report.missing =
+            seal.map_or(0, |seal| u64::from(seal.record_count).saturating_sub(contents.records.len() as u64));
         let was_finished = seal.is_some() || footer.is_some();
-        let footer_end = footer.map(|header| (header.offset + header.extent()).next_multiple_of(BLOCK as u64));
+        let footer_end = footer.map(|header| (header.offset + header.record_len()).next_multiple_of(BLOCK as u64));
 
         for gap in &contents.gaps {
             // Only the seal comes after the footer, and it holds no record.
@@ -51,7 +52,7 @@ impl GapScanner<'_> {
     /// Searches for the footer's record header, directly after the last valid record and at both ends of the gaps that
     /// follow.
     fn find_footer(&mut self, last_record: Option<&RecordHeader>, trailing_gaps: &[&LogGap]) -> Option<RecordHeader> {
-        let records_end = last_record.map_or(BLOCK as u64, |header| header.offset + header.extent());
+        let records_end = last_record.map_or(BLOCK as u64, |header| header.offset + header.record_len());
         let gap_edges = trailing_gaps.iter().flat_map(|gap| [gap.offset, gap.offset + gap.len]);
         let mut offsets = std::iter::once(records_end).chain(gap_edges);
         offsets.find_map(|offset| self.header_at(offset).filter(|header| header.kind == RecordKind::Footer))
@@ -66,7 +67,7 @@ impl GapScanner<'_> {
 
     /// Returns the record header at `offset`, if it is valid and was written for that location.
     fn header_at(&mut self, offset: u64) -> Option<RecordHeader> {
-        let header = RecordHeader::decode(self.buffer.get(offset, RECORD_LEN as u64).ok()?).ok()?;
+        let header = RecordHeader::decode(self.buffer.get(offset, RECORD_HEADER_LEN as u64).ok()?).ok()?;
         header.expect_at(self.store, self.segment, offset).is_ok().then_some(header)
     }
 
@@ -86,8 +87,8 @@ impl GapScanner<'_> {
                     Ok(_) => Damage::corrupt(&gap.why),
                     Err(damage) => damage,
                 };
-                parts.push(damage.into_record_part(&header, header.extent().min(end - offset)));
-                offset += header.extent();
+                parts.push(damage.into_record_part(&header, header.record_len().min(end - offset)));
+                offset += header.record_len();
             } else {
                 let next_block = (offset + 1).next_multiple_of(BLOCK as u64).min(end);
                 self.add_unknown_region(gap, offset, next_block - offset, &mut parts);

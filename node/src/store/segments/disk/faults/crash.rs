@@ -37,7 +37,7 @@ pub(super) fn power_cycle(state: &mut State) {
 
     state.boot_count += 1;
     state.is_powered_off = false;
-    state.crash_at = None;
+    state.power_cut_at_sync = None;
 }
 
 /// Splits each write into sectors, which survive or are lost independently.

@@ -16,7 +16,7 @@ fn after_a_crash(seed: u64, sync: bool, sync_folder: bool) -> Option<Vec<u8>> {
     if sync_folder {
         disk.sync_folder().unwrap();
     }
-    disk.crash();
+    disk.power_cycle();
     assert!(file.read_at(0..1).is_err(), "a file opened before the crash");
     disk.open("a").ok().map(|file| file.read_at(0..BLOCK as u64).unwrap().to_vec())
 }
@@ -50,7 +50,7 @@ fn a_failed_sync_loses_bytes_although_the_next_one_succeeds() {
         disk.set_faults(Faults::default());
         file.sync_data().unwrap();
         assert_eq!(file.read_at(0..1).unwrap()[0], 1);
-        disk.crash();
+        disk.power_cycle();
         lost += u32::from(disk.open("a").unwrap().read_at(0..1).unwrap()[0] == 0);
     }
     assert!(lost > 10, "{lost}");
@@ -61,11 +61,11 @@ fn the_power_fails_at_the_sync_that_was_named_and_space_ends() {
     let disk = FaultyDisk::new(1, 2 * BLOCKS, Faults::default());
     let file = disk.create("a", BLOCKS).unwrap();
     assert_eq!(disk.create("b", 2 * BLOCKS).err().unwrap().kind(), io::ErrorKind::StorageFull);
-    disk.crash_at(2);
+    disk.cut_power_at_sync(2);
     file.sync_data().unwrap();
-    assert!(disk.sync_folder().is_err() && disk.is_dead() && file.read_at(0..1).is_err());
-    disk.crash();
-    assert!(!disk.is_dead() && disk.list().is_ok());
+    assert!(disk.sync_folder().is_err() && disk.is_powered_off() && file.read_at(0..1).is_err());
+    disk.power_cycle();
+    assert!(!disk.is_powered_off() && disk.list().is_ok());
 }
 
 #[test]
