@@ -11,11 +11,11 @@ pub mod audit;
 pub(crate) mod challenge;
 pub(crate) mod damaged;
 mod departure;
+mod failed_claims;
 mod notify;
 pub mod policy;
 pub(crate) mod poll;
 pub(crate) mod rebuild;
-mod retrial;
 pub mod survey;
 pub(crate) mod uploads;
 

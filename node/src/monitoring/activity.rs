@@ -4,9 +4,9 @@
 //! history, so losing its file does no harm.
 
 mod changes;
-pub(crate) mod follow;
 pub(crate) mod history;
 mod json;
+pub(crate) mod sampler;
 
 use std::io;
 use std::path::Path;

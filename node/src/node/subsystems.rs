@@ -268,7 +268,7 @@ impl Subsystems {
         spawn(scheme_vote::run(vaults.clone(), stop.clone()).boxed());
         spawn(stale_backups::run(vaults.clone(), stop.clone()).boxed());
         spawn(endings::task::run(vaults.clone(), stop.clone()).boxed());
-        spawn(activity::follow::run(monitor.clone(), stop.clone()).boxed());
+        spawn(activity::sampler::run(monitor.clone(), stop.clone()).boxed());
         spawn(scrub::run(storage.clone(), stop.clone()).boxed());
         spawn(disk_watch::run(storage.clone(), stop.clone()).boxed());
         spawn(trash::run(storage.clone(), repair.clone(), stop.clone()).boxed());

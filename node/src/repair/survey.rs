@@ -34,7 +34,7 @@ use super::policy::context::RepairContext;
 use super::policy::ledger::RepairLedger;
 use super::policy::moves::AssessedBatch;
 pub use super::policy::moves::STEADY_AFTER;
-use super::{Repair, notify, poll, rebuild, retrial};
+use super::{Repair, failed_claims, notify, poll, rebuild};
 use crate::membership::View;
 use crate::metrics::label::Loop;
 
@@ -298,9 +298,12 @@ impl<'a> Survey<'a> {
         }
         ledger.fill_in_remembered(&context, &mut answers);
         // Downloading a whole shard to clear a failed audit is worth it only if that may save a rebuild.
-        let failed_claims =
-            if cause == AssessmentCause::Repair { retrial::FailedClaims::Retry } else { retrial::FailedClaims::Ignore };
-        retrial::drop_failed_claims(repair, &context.view, &mut answers, failed_claims).await;
+        let failed_claims = if cause == AssessmentCause::Repair {
+            failed_claims::FailedClaims::Retry
+        } else {
+            failed_claims::FailedClaims::Ignore
+        };
+        failed_claims::drop_failed_claims(repair, &context.view, &mut answers, failed_claims).await;
         poll::ask_evicted(repair, &context.view, &mut answers).await;
         ledger.assess(&RepairContext { view: context.view, ..repair.repair_context() }, cause, answers)
     }

@@ -3,7 +3,7 @@
 //!
 //! One scrape of any node thus describes the whole cluster. All names begin with `potluck_cluster_`.
 
-mod machines;
+mod nodes;
 mod repair;
 
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Monitor {
             + &render_verdict_text(&overview)
             + &render_shares(table, &overview.shares)
             + &render_vault_states(&overview)
-            + &machines::render(&overview)
+            + &nodes::render(&overview)
             + &repair::render(table.cluster(), &overview.summary)
     }
 }
