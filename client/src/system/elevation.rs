@@ -136,7 +136,7 @@ mod tests {
             is_allowed(&Vec::from_iter(args), request, &["/mnt/usb".into()])
         };
         let add = |disk: &str| {
-            serde_json::to_string(&Request::AddDisks { disks: vec![disk.into()], moves: false, dry_run: false })
+            serde_json::to_string(&Request::AddDisks { disks: vec![disk.into()], move_shards: false, dry_run: false })
                 .unwrap()
         };
         assert!(allows("service call --data DATA", &add("/mnt/usb")) && allows("service prepare --disk=/mnt/usb", ""));

@@ -318,7 +318,7 @@ impl<'a> LocalNode<'a> {
         if disks.is_empty() {
             Ok(())
         } else {
-            self.call(&Request::AddDisks { disks: disks.into(), moves, dry_run }).map(drop)
+            self.call(&Request::AddDisks { disks: disks.into(), move_shards: moves, dry_run }).map(drop)
         }
     }
 
@@ -354,7 +354,7 @@ impl<'a> LocalNode<'a> {
 
     /// Has the node contact a member at one of `addresses`, and returns that member's name.
     fn contact_peer(&self, addresses: &[Address]) -> Result<String, SystemError> {
-        let request = Request::ContactMember { doors: addresses.iter().map(Address::to_string).collect() };
+        let request = Request::ContactMember { addresses: addresses.iter().map(Address::to_string).collect() };
         let Reply::MemberFound(label) = self.call(&request)? else { return unexpected_reply() };
         Ok(label)
     }

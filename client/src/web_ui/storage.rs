@@ -69,7 +69,7 @@ async fn list_folder(opened: &OpenVault, folder: &SnapshotItem) -> anyhow::Resul
     let Some(computer) = last_backups_of_computer(opened.sources(), source).await? else {
         return Ok(StorageLevel::default());
     };
-    let LargestChildren { largest: largest, other_bytes: other_bytes } = computer.largest_in(&folder.key.0).await?;
+    let LargestChildren { largest, other_bytes } = computer.largest_in(&folder.key.0).await?;
     let entries = largest.iter().map(|child| StorageEntry::new(child, path::name(&child.key))).collect();
     Ok(StorageLevel { entries, other_bytes })
 }

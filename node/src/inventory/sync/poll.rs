@@ -102,7 +102,7 @@ impl Poller<'_> {
             if reply.has_forgotten {
                 // The node lacks the changes since the old cursor, so compare everything. What changes meanwhile comes
                 // after the new cursor.
-                compared = Instant::now();
+                compared_at = Instant::now();
                 self.compare_all_ranges().await?;
                 continue;
             }
