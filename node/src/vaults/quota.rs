@@ -291,7 +291,11 @@ mod tests {
         quotas.set_baseline(vault(2), None);
         quotas.set_baseline(vault(1), Some((100 << 20) - 1));
         let again = Quotas::open(folder.path()).unwrap();
-        assert_eq!(again.baselines.lock().current, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
+        assert_eq!(
+            again.baselines.lock().current,
+            BTreeMap::from([(vault(1), 100 << 20)]),
+            "a little less is not written"
+        );
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
         assert!(Quotas::open(folder.path()).unwrap().baselines.lock().current.is_empty());
     }

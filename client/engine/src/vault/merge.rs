@@ -32,8 +32,8 @@ pub(crate) use self::history::{CommitHistory, UNKNOWN_WRITER};
 use self::renames::OrphanedEdit;
 pub(crate) use self::renames::RenameSearch;
 use super::entry::Entry;
-use super::tree::{Diff, Difference, Root, TreeChange, get};
 use super::keys::VaultKeys;
+use super::tree::{Diff, Difference, Root, TreeChange, get};
 use super::{NodeStore, VaultError, path};
 
 /// One of the two states that are merged.

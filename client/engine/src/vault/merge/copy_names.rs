@@ -11,9 +11,9 @@ use super::MergeSide;
 use crate::dates::utc;
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
+use crate::vault::keys::VaultKeys;
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::tree::{Root, Scan, get};
-use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
 
 /// Longest file name on common file systems, in bytes.

@@ -14,8 +14,8 @@ use super::renames::OrphanedEdit;
 use super::{CommitHistory, Conflict, MergeBase, MergeSide, Winner, copy_name, is_free};
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
-use crate::vault::tree::{Difference, GroupState, Root};
 use crate::vault::keys::VaultKeys;
+use crate::vault::tree::{Difference, GroupState, Root};
 use crate::vault::{NodeStore, VaultError};
 
 /// How the members of one group are merged.

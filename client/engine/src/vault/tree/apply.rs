@@ -16,9 +16,9 @@ use potluck_proto::id::ChunkId;
 use super::Root;
 use super::node::{NodeItems, TreeNode, level};
 use crate::vault::entry::Entry;
+use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
 use crate::vault::subtree::Subtree;
-use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
 
 /// A key and its new entry; `None` removes it.
