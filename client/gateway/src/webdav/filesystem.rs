@@ -314,7 +314,7 @@ impl DavFileSystem for RequestFileSystem {
             let state = if options.write {
                 self.open_for_writing(path, options).await?
             } else {
-                FileState::Reading(Download::new(self.entry(path).await?))
+                FileState::Reading(Box::new(Download::new(self.entry(path).await?)))
             };
             Ok(Box::new(OpenFile::new(self.clone(), state)) as _)
         })

@@ -88,7 +88,7 @@ impl Join<'_> {
             Admission::Invited(token) => {
                 self.host.listener.report(SetupEvent::Joining);
                 let addresses = peer_addresses.iter().map(Address::to_string).collect();
-                Request::Join { token: token.to_string(), addresses: addresses, settings }
+                Request::Join { token: token.to_string(), addresses, settings }
             }
             Admission::ByClusterKey(readmission) => Request::Readmit { readmission: readmission.clone(), settings },
             Admission::Founding | Admission::AlreadyMember => Request::CreateCluster { settings },

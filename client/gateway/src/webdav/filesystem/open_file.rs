@@ -20,7 +20,7 @@ use crate::webdav::plan::PlanStep;
 
 /// What an open file is being used for.
 pub(super) enum FileState {
-    Reading(Download),
+    Reading(Box<Download>),
     Writing(Box<Upload>),
     /// Nothing more can be read or written.
     Done,
@@ -92,9 +92,10 @@ impl DavFile for OpenFile {
 
     fn read_bytes(&mut self, max_len: usize) -> FsFuture<'_, Bytes> {
         Box::pin(async move {
-            let FileState::Reading(Download { entry, offset, stream, unread }) = self.state.get_mut() else {
+            let FileState::Reading(download) = self.state.get_mut() else {
                 return Err(FsError::Forbidden);
             };
+            let Download { entry, offset, stream, unread } = &mut **download;
             let FileSystemState { caller, files, purpose, .. } = &*self.file_system.0;
             let RequestPurpose::Read { range_end } = *purpose else { return Err(FsError::Forbidden) };
 
