@@ -52,7 +52,7 @@ pub(crate) fn copy() -> Option<PathBuf> {
 
 /// Returns the file through which the user pauses the node's repairs.
 pub(crate) fn pause_file() -> PathBuf {
-    service_data().join(potluck_node::throttle::PAUSE)
+    service_data().join(potluck_node::throttle::PAUSE_FILE)
 }
 
 /// Returns the daemon's launchd label. It includes the user's id, because each user of a Mac may have a node.
@@ -176,7 +176,7 @@ pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
         as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
     }
     // A running node holds the lock on its data directory.
-    let is_running = || matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)));
+    let is_running = || matches!(Identity::open(&service_data()), Err(IdentityError::FolderInUse(_)));
     poll_until(NODE_TIMEOUT, || (!is_running()).then_some(()))
         .ok_or(SystemError::Process("the node does not stop".into()))?;
     if erase { erase_node(&service_data()) } else { Ok(()) }

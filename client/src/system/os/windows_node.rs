@@ -45,7 +45,7 @@ pub(crate) fn copy() -> Option<PathBuf> {
 
 /// Returns the file through which the user pauses the node's repairs.
 pub(crate) fn pause_file() -> PathBuf {
-    service_data().join(potluck_node::throttle::PAUSE)
+    service_data().join(potluck_node::throttle::PAUSE_FILE)
 }
 
 /// Returns the path of the service's copy of this program.
