@@ -1,18 +1,15 @@
 //! The member table: all signed facts about a cluster's nodes and vaults, replicated in full to every node and client.
 //!
-//! It holds each node's *record* (addresses, capacity, version) and *advertisement* (name, reachability), removals,
-//! vault certificates, revocations and administrative decisions. The table is a CRDT: merging is commutative,
-//! associative and idempotent, so anyone may exchange tables in any order. Of two entries on one subject, that with the
-//! greater *rank* wins. The table does not say which nodes are *up*; each node observes that itself.
+//! The table is a CRDT: merging is commutative, associative and idempotent, so anyone may exchange tables in any order.
+//! Of two entries on one subject, that with the greater *rank* wins. The table does not say which nodes are up; each
+//! node observes that itself.
 //!
-//! The *cluster key* signs certificates and removals. A *delegate* is a node that it has allowed to invite; if the
-//! delegate is dismissed, its certificates become *void*. The table keeps only a few void certificates for each
-//! delegate, and drops the *surplus*. A node's *witnesses* are up to 15 other members, a majority of which can vote it
-//! lost. A record's *generation* increases with each record that the node signs, and so outdates earlier votes.
+//! Nodes and vaults join with a certificate. The cluster key signs it, or a *delegate* does: a node that the cluster
+//! key has allowed to invite. If a delegate is dismissed, the certificates that it has signed become *void*.
 //!
 //! This file has the entries' merge rules and the membership itself. An `add_…` method leaves the table consistent. An
-//! `insert_…` method skips the recount of votes and the removal of surplus certificates, which `merge` does once at its
-//! end. Most submodules add a read-only view for one subject, such as `table.routes()` or `table.delegations()`.
+//! `insert_…` method skips the clean-up, which `merge` does once at its end. Most submodules add a read-only view for
+//! one subject, such as `table.routes()` or `table.delegations()`.
 
 mod admin_records;
 mod delegates;
@@ -67,7 +64,7 @@ pub enum MemberStatus {
     Member,
     /// The node has announced that it has left.
     Left,
-    /// The cluster key or the node's witnesses have declared it lost. It becomes a member again if it returns.
+    /// The cluster key or a vote of other nodes has declared it lost. It becomes a member again if it returns.
     Lost,
     /// The node is expelled permanently, or its certificate is void.
     Evicted,
@@ -77,21 +74,56 @@ pub enum MemberStatus {
 #[derive(Clone)]
 pub struct MemberTable {
     cluster: ClusterId,
+    /// Each node's own statement of its addresses, capacity and version.
     records: BTreeMap<NodeId, Arc<SignedRecord>>,
+    /// The cluster key's statements that a node is lost or evicted.
     removals: BTreeMap<NodeId, RemovalStatement>,
-    /// Keyed by the absent node, then by the voter. Outdated votes are removed.
+    /// The votes that a node is lost, keyed by the absent node, then by the voter. Outdated votes are removed.
     votes: BTreeMap<(NodeId, NodeId), LossVote>,
-    /// The nodes that most of their witnesses have voted lost.
+    /// The nodes that those votes have declared lost.
     voted_lost: BTreeSet<NodeId>,
     /// Each vault's certificate.
     vaults: BTreeMap<VaultId, VaultCert>,
+    /// The devices that have lost their access to a vault.
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
     /// For each vault, the newest statement by which the cluster key has closed or reinstated it.
     endings: BTreeMap<VaultId, VaultEnding>,
+    /// Each node's own statement of its name and reachability.
     advertisements: BTreeMap<NodeId, Arc<SignedAdvertisement>>,
+    /// The statements that appoint and dismiss delegates.
     delegations: BTreeMap<(NodeId, DelegationSlot), Delegation>,
+    /// The newest administrative decision on each subject, such as the scheme or a vault's owner.
     admin_records: BTreeMap<DecisionSubject, Arc<AdminRecord>>,
     vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
+}
+
+/// Decides which of two certificates for one vault is kept; the greater wins. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VaultCertRank<'a> {
+    /// A delegate cannot overrule the cluster key.
+    is_by_cluster_key: bool,
+    /// A dismissed delegate overrules nobody.
+    is_valid: bool,
+    /// A delegate cannot lower a quota. This is `None` for the cluster key, which can.
+    delegated_quota: Option<u64>,
+    issued_ms: u64,
+    /// Breaks ties in the same way in every table.
+    bytes: &'a [u8],
+}
+
+impl<'a> VaultCertRank<'a> {
+    fn new(table: &MemberTable, cert: &'a VaultCert) -> Self {
+        // A quota of 0 means no limit. Subtracting 1 wraps it to the greatest number, and keeps the order of all
+        // others.
+        let comparable_quota = cert.quota().wrapping_sub(1);
+        Self {
+            is_by_cluster_key: cert.delegation().is_none(),
+            is_valid: table.delegations().is_valid(cert.delegation()),
+            delegated_quota: cert.delegation().is_some().then_some(comparable_quota),
+            issued_ms: cert.issued_ms(),
+            bytes: cert.as_bytes(),
+        }
+    }
 }
 
 impl MemberTable {
@@ -129,6 +161,8 @@ impl MemberTable {
     }
 
     fn insert_record(&mut self, record: SignedRecord) -> bool {
+        // The table keeps only a few void certificates of each delegate, so that a stolen delegate cannot flood it. Any
+        // more are surplus.
         if record.cert.cluster() != self.cluster || self.delegations().is_surplus_node(&record.cert) {
             return false;
         }
@@ -148,6 +182,19 @@ impl MemberTable {
         has_changed
     }
 
+    fn insert_statement(&mut self, statement: RemovalStatement) -> bool {
+        if statement.cluster != self.cluster {
+            return false;
+        }
+        match self.removals.get(&statement.node) {
+            Some(old) if old.rank() >= statement.rank() => false,
+            _ => {
+                self.removals.insert(statement.node, statement);
+                true
+            }
+        }
+    }
+
     /// Adds a vote, unless it is outdated or names an unknown node. Returns whether the table has changed.
     pub fn add_vote(&mut self, vote: LossVote) -> bool {
         let has_changed = self.insert_vote(vote);
@@ -156,6 +203,7 @@ impl MemberTable {
     }
 
     fn insert_vote(&mut self, vote: LossVote) -> bool {
+        // A node's generation increases with each record that it signs. So a newer record shows that it is not lost.
         let is_outdated = self.records.get(&vote.about()).is_none_or(|record| record.generation > vote.generation());
         if vote.cluster() != self.cluster || is_outdated || !self.records.contains_key(&vote.by()) {
             return false;
@@ -170,28 +218,36 @@ impl MemberTable {
         }
     }
 
-    /// Drops the votes that a newer record has outdated, and works out which nodes are lost. The count repeats without
-    /// the lost nodes until nothing changes. Otherwise long-dead nodes would stay witnesses, and eventually the living
-    /// could not form a majority.
+    /// Drops the votes that a newer record has outdated, and works out which nodes are lost.
+    ///
+    /// Each node has up to 15 other members as its *witnesses*, and is lost if a majority of them has voted so. The
+    /// count repeats without the lost nodes until nothing changes. Otherwise long-dead nodes would stay witnesses, and
+    /// eventually the living could not form a majority.
     fn count_votes(&mut self) {
         let records = &self.records;
-        self.votes
-            .retain(|(about, _), vote| records.get(about).is_some_and(|record| record.generation <= vote.generation()));
+        self.votes.retain(|(absent_node, _), vote| {
+            records.get(absent_node).is_some_and(|record| record.generation <= vote.generation())
+        });
 
-        let mut candidates: BTreeSet<NodeId> = self.votes.keys().map(|(about, _)| *about).collect();
+        let mut candidates: BTreeSet<NodeId> = self.votes.keys().map(|(absent_node, _)| *absent_node).collect();
         self.voted_lost.clear();
         loop {
-            let (newly_lost, remaining): (BTreeSet<NodeId>, _) = candidates.into_iter().partition(|about| {
-                let witnesses = witnesses(about, self.members().map(SignedRecord::node));
-                let vote_count = witnesses.iter().filter(|by| self.votes.contains_key(&(*about, **by))).count();
-                2 * vote_count > witnesses.len()
-            });
+            let (newly_lost, remaining): (BTreeSet<NodeId>, _) =
+                candidates.into_iter().partition(|node| self.has_majority_against(node));
             if newly_lost.is_empty() {
                 return;
             }
             self.voted_lost.extend(newly_lost);
             candidates = remaining;
         }
+    }
+
+    /// Whether most of a node's witnesses have voted it lost. The nodes that are in `voted_lost` so far are no longer
+    /// members, and so are not witnesses.
+    fn has_majority_against(&self, absent_node: &NodeId) -> bool {
+        let witnesses = witnesses(absent_node, self.members().map(SignedRecord::node));
+        let vote_count = witnesses.iter().filter(|voter| self.has_vote(*absent_node, **voter)).count();
+        2 * vote_count > witnesses.len()
     }
 
     /// Returns the members, plus the nodes that are lost only by votes. Those may come back, and still hold shards.
@@ -201,23 +257,10 @@ impl MemberTable {
             .map(SignedRecord::node)
     }
 
-    /// Whether the table has a valid vote by `by` about `about`.
+    /// Whether the table has a valid vote by `voter` that `absent_node` is lost.
     #[must_use]
-    pub fn has_vote(&self, about: NodeId, by: NodeId) -> bool {
-        self.votes.contains_key(&(about, by))
-    }
-
-    fn insert_statement(&mut self, statement: RemovalStatement) -> bool {
-        if statement.cluster != self.cluster {
-            return false;
-        }
-        match self.removals.get(&statement.node) {
-            Some(old) if old.rank() >= statement.rank() => false,
-            _ => {
-                self.removals.insert(statement.node, statement);
-                true
-            }
-        }
+    pub fn has_vote(&self, absent_node: NodeId, voter: NodeId) -> bool {
+        self.votes.contains_key(&(absent_node, voter))
     }
 
     /// Adds a vault's certificate. Returns whether the table has changed.
@@ -233,16 +276,8 @@ impl MemberTable {
         if cert.cluster() != self.cluster || self.delegations().is_surplus_vault(&cert) {
             return false;
         }
-        // A delegate can neither overrule the cluster key nor lower a quota, and a dismissed one overrules nobody.
-        let rank = |cert: &VaultCert| {
-            let is_by_cluster_key = cert.delegation().is_none();
-            let is_valid = self.delegations().is_valid(cert.delegation());
-            // The subtraction makes 0, which means no limit, the greatest quota.
-            let delegated_quota = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
-            (is_by_cluster_key, is_valid, delegated_quota, cert.issued_ms(), cert.as_bytes().to_vec())
-        };
         match self.vaults.get(&cert.vault()) {
-            Some(old) if rank(old) >= rank(&cert) => false,
+            Some(old) if VaultCertRank::new(self, old) >= VaultCertRank::new(self, &cert) => false,
             _ => {
                 self.vaults.insert(cert.vault(), cert);
                 true
@@ -282,11 +317,12 @@ impl MemberTable {
     }
 
     /// Adds a node's advertisement, unless the node is unknown. Returns whether the table has changed.
-    pub fn add_advertisement(&mut self, signed: SignedAdvertisement) -> bool {
-        let is_known = signed.cluster == self.cluster && self.records.contains_key(&signed.node);
-        let is_new = is_known && self.advertisement(&signed.node).is_none_or(|old| old.rank() < signed.rank());
+    pub fn add_advertisement(&mut self, advertisement: SignedAdvertisement) -> bool {
+        let is_known = advertisement.cluster == self.cluster && self.records.contains_key(&advertisement.node);
+        let is_new =
+            is_known && self.advertisement(&advertisement.node).is_none_or(|old| old.rank() < advertisement.rank());
         if is_new {
-            self.advertisements.insert(signed.node, Arc::new(signed));
+            self.advertisements.insert(advertisement.node, Arc::new(advertisement));
         }
         is_new
     }

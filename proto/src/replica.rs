@@ -1,20 +1,16 @@
 //! The state of one vault's heads on one head replica, and the rules for when that replica's answers count.
 //!
-//! A vault's *replica list* ("list" below) is the set of its head replicas: the first `r` nodes of its preference list,
-//! so it changes with the ring. Up to f = r / 7 of the replicas may lie, and a quorum is more than (r + f) / 2. A head
-//! *dominates* another if its version vector includes the other's, and two heads are *concurrent* if neither does.
+//! A vault's *replica list* is the set of its r head replicas, at most 15. It changes with the ring. Up to f = r / 7 of
+//! the replicas may lie, so fewer than seven replicas need only a majority. A quorum is more than (r + f) / 2.
 //!
 //! After a change of the list or a restart, a replica may have missed heads, and its answers do not count towards a
 //! quorum until it has *settled*. For example, the list changes from ABC to ABD. A head that only B and C have
 //! acknowledged is unknown to A and D, which are a quorum now. So each replica first exchanges heads with a quorum of
-//! the *past* list ABC, and of the current one. replica/settling.rs has the exact rules.
+//! the past list ABC, and of the current one. replica/settling.rs has the exact rules.
 //!
-//! - A replica is *behind* if acknowledged heads may be lost for good, because a quorum of a list is gone. That lasts
-//!   until the vault's owner accepts the loss, with a head that names the loss's number. A new loss gets the number
-//!   after those that the replica's heads accept ([`crate::head::ACCEPTED_LOSSES_SLOT`]), so all replicas number it
-//!   alike.
-//! - A replica has *forgotten* if its data directory was rolled back, or its disk has lost a record. It may have
-//!   acknowledged a head that it no longer has. A newcomer has acknowledged nothing, so it has not forgotten.
+//! If a quorum of a list is gone for good, acknowledged heads may be lost. The replica reports that until the vault's
+//! owner *accepts* the loss. Each head counts the losses that have been accepted, so the owner accepts one by writing a
+//! head with a higher count. The current loss has the number count + 1 on every replica.
 //!
 //! This file only decides; the node sends the messages and stores the state.
 
@@ -44,8 +40,8 @@ const REPLICA_VERSION: u16 = 2;
 
 /// The flags of a stored replica. A new flag needs no new format version, because readers ignore unknown ones.
 const SETTLED: u8 = 1;
-const BEHIND: u8 = 2;
-/// Accompanies `BEHIND`. It is missing in records that were stored before losses of heads had numbers.
+const HAS_LOST_HEADS: u8 = 2;
+/// Accompanies `HAS_LOST_HEADS`. It is missing in records that were stored before losses of heads had numbers.
 const LOSS_IS_NUMBERED: u8 = 4;
 const FORGOTTEN: u8 = 8;
 
@@ -99,8 +95,8 @@ impl ReplicaList {
         head_quorum(self.len())
     }
 
-    /// Returns the fewest nodes that share more than `f` with every quorum of the list. That many must not have
-    /// forgotten.
+    /// Returns how many nodes with an undamaged store must answer, so that they share more than f nodes, and thus an
+    /// honest one, with every quorum. For example, seven nodes have f = 1 and a quorum of five, so it takes four.
     fn min_intact(&self) -> usize {
         self.len() + head_faults(self.len()) + 1 - self.quorum()
     }
@@ -109,7 +105,8 @@ impl ReplicaList {
         Self(self.members().filter(|member| *member != node).collect())
     }
 
-    /// Whether this list may have acknowledged a head that only `holders` have. That takes more than `f` of its nodes.
+    /// Whether this list may have acknowledged a head that only `holders` have now. More than f of its nodes are
+    /// enough, because they include an honest one, and the rest of the quorum may be gone.
     #[must_use]
     pub fn may_have_acknowledged(&self, holders: &BTreeSet<NodeId>) -> bool {
         self.count_among(holders) > head_faults(self.len())
@@ -123,7 +120,8 @@ impl ReplicaList {
 /// One vault's heads on one node, with that node's progress in settling.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replica {
-    /// The heads that no other known head dominates.
+    /// The newest heads: those whose history no other known head includes. There are several if devices wrote
+    /// concurrently.
     heads: HeadSet,
     /// Earlier heads of guests, which are kept until a device of the owner has merged them.
     superseded: SupersededHeads,
@@ -132,19 +130,20 @@ pub struct Replica {
     settled: bool,
     /// The past lists from which a quorum must still answer.
     past: Vec<ReplicaList>,
-    /// Whether acknowledged heads may be lost for good.
-    behind: bool,
-    /// Whether this node may have lost heads that it has acknowledged.
+    /// Whether acknowledged heads may be lost for good. The wire format calls this being "behind".
+    has_lost_heads: bool,
+    /// Whether this node's data directory was rolled back, or its disk has lost a record. The node may then have
+    /// acknowledged a head that it no longer has, although other replicas still do.
     forgotten: bool,
 }
 
 /// Why a replica did not take a head.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RefusedHead {
-    /// A stored head dominates the new one.
+    /// A stored head already includes the new one's history.
     #[error("a newer head is known")]
     Dominated,
-    /// The head names an older live set than the stored ones, or a newer one without dominating all stored heads.
+    /// The head names an older live set than the stored ones, or a newer one without including all stored heads.
     #[error("the head does not follow the newest sweep")]
     LiveSet,
     /// There are too many concurrent heads, or they are too large. No stored head was dropped.
@@ -153,7 +152,7 @@ pub enum RefusedHead {
 }
 
 impl Replica {
-    /// Returns the maximal heads.
+    /// Returns the newest heads.
     #[must_use]
     pub fn heads(&self) -> &HeadSet {
         &self.heads
@@ -164,7 +163,8 @@ impl Replica {
         self.superseded.iter()
     }
 
-    /// Keeps the guests' heads that were superseded since `before`.
+    /// Keeps the guests' heads that were superseded since `before`. A thief with a guest's key could otherwise replace
+    /// the guest's snapshots before the owner has merged them.
     pub fn keep_superseded(&mut self, before: &Replica, now_ms: u64) {
         self.superseded.follow(&before.heads, &self.heads, now_ms);
     }
@@ -190,19 +190,20 @@ impl Replica {
     /// Whether acknowledged heads may be lost for good, and no stored head accepts that loss.
     #[must_use]
     pub fn behind(&self) -> bool {
-        self.behind
+        self.has_lost_heads
     }
 
-    /// Returns the number of the current loss, which is one more than the accepted losses; 0 if the replica is not
-    /// behind.
+    /// Returns the number of the current loss, which is one more than the accepted losses; 0 if there is none.
     #[must_use]
     pub fn loss(&self) -> u64 {
-        if self.behind { self.heads.losses().saturating_add(1) } else { 0 }
+        if self.has_lost_heads { self.heads.losses().saturating_add(1) } else { 0 }
     }
 
-    /// Clears `behind` once a head accepts more losses than were accepted before.
-    fn clear_behind_if_accepted(&mut self, accepted_before: u64) {
-        self.behind &= self.heads.losses() <= accepted_before;
+    /// Ends the current loss if a head now accepts more losses than were accepted before.
+    fn clear_loss_if_accepted(&mut self, accepted_before: u64) {
+        if self.heads.losses() > accepted_before {
+            self.has_lost_heads = false;
+        }
     }
 
     /// Switches to `list`, and returns whether that is a change. `previous_list` is the list that was current before
@@ -223,7 +224,8 @@ impl Replica {
         true
     }
 
-    /// Records that the vault is being created under the current list, so no earlier list can have acknowledged a head.
+    /// Drops the past lists of a vault that is just being created, since none of them can have acknowledged a head. The
+    /// replica must still settle with the current list.
     pub fn mark_vault_new(&mut self) {
         if self.heads.is_empty() && !self.forgotten {
             self.past.clear();
@@ -242,16 +244,18 @@ impl Replica {
         }
     }
 
-    /// Records that this node, `me`, may have lost heads. A head that it acknowledged with just one other node may now
-    /// survive only there.
-    pub fn mark_forgotten(&mut self, me: NodeId) {
+    /// Records that this node may have lost heads that it has acknowledged, so that it must settle again.
+    ///
+    /// For example, A and B of ABC have acknowledged a head, and A loses it. A and C are a quorum, but neither has the
+    /// head. So A must also get answers from a quorum of each list without itself, here BC.
+    pub fn mark_forgotten(&mut self, local_node: NodeId) {
         self.settled = false;
         self.forgotten = true;
 
-        // Also require a quorum of each list without this node.
-        let lists: Vec<ReplicaList> = self.past.iter().chain([&self.list]).map(|list| list.without(me)).collect();
-        for others in &lists {
-            self.add_past_list(others);
+        let lists: Vec<ReplicaList> =
+            self.past.iter().chain([&self.list]).map(|list| list.without(local_node)).collect();
+        for list in &lists {
+            self.add_past_list(list);
         }
     }
 
@@ -283,7 +287,7 @@ impl Replica {
                 is_any_refused |= outcome == OfferOutcome::OverLimit;
             }
         }
-        self.clear_behind_if_accepted(accepted_losses);
+        self.clear_loss_if_accepted(accepted_losses);
         if is_any_refused { Err(RefusedHead::Concurrent) } else { Ok(has_changed) }
     }
 
@@ -297,7 +301,7 @@ impl Replica {
         }
         let accepted_losses = self.heads.losses();
         let outcome = self.heads.offer_within(head, HeadSetLimit::FROM_WRITERS);
-        self.clear_behind_if_accepted(accepted_losses);
+        self.clear_loss_if_accepted(accepted_losses);
         match outcome {
             OfferOutcome::New => Ok(true),
             OfferOutcome::Known => Ok(false),
@@ -306,15 +310,15 @@ impl Replica {
         }
     }
 
-    /// Records that settling under `list` has ended, with the result `behind` if heads may be lost. Returns false, and
-    /// does nothing, if the list has changed meanwhile.
-    pub fn settle(&mut self, list: &ReplicaList, behind: bool) -> bool {
+    /// Records that settling under `list` has ended. `has_lost_heads` says whether heads may be lost for good. Returns
+    /// false, and does nothing, if the list has changed meanwhile.
+    pub fn settle(&mut self, list: &ReplicaList, has_lost_heads: bool) -> bool {
         if self.list != *list {
             return false;
         }
         self.settled = true;
         self.forgotten = false;
-        self.behind |= behind;
+        self.has_lost_heads |= has_lost_heads;
         self.past.clear();
         true
     }
@@ -323,7 +327,11 @@ impl Replica {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
-        let flags = [(self.settled, SETTLED), (self.behind, BEHIND | LOSS_IS_NUMBERED), (self.forgotten, FORGOTTEN)];
+        let flags = [
+            (self.settled, SETTLED),
+            (self.has_lost_heads, HAS_LOST_HEADS | LOSS_IS_NUMBERED),
+            (self.forgotten, FORGOTTEN),
+        ];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).fold(0, |flags, (_, flag)| flags | flag);
         encoder.u16(REPLICA_VERSION).u8(flags);
         encoder.varint(1 + self.past.len() as u64);
@@ -366,10 +374,10 @@ impl Replica {
         let superseded = SupersededHeads::decode(&mut decoder)?;
         decoder.finish()?;
         // Records from before losses had numbers never cleared the flag. There, any accepted loss clears it.
-        let behind = flags & BEHIND != 0 && (flags & LOSS_IS_NUMBERED != 0 || heads.losses() == 0);
+        let has_lost_heads = flags & HAS_LOST_HEADS != 0 && (flags & LOSS_IS_NUMBERED != 0 || heads.losses() == 0);
         let settled = flags & SETTLED != 0;
         let forgotten = flags & FORGOTTEN != 0;
-        Ok(Self { heads, superseded, list, settled, past: lists, behind, forgotten })
+        Ok(Self { heads, superseded, list, settled, past: lists, has_lost_heads, forgotten })
     }
 }
 

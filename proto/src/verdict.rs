@@ -154,7 +154,7 @@ impl ClusterAssessment {
         let findings = cluster.findings_by_vault(Some(ring));
         let by_vault = findings
             .iter()
-            .map(|(vault, findings_of_vault)| (*vault, rules::verdict(&cluster, findings_of_vault)))
+            .map(|(vault, findings_of_vault)| (*vault, rules::operator_verdict(&cluster, findings_of_vault)))
             .collect();
         let worst = Findings::worst(findings.into_values());
         let vaults_without_quorum = worst.without_quorum.len();
@@ -213,7 +213,7 @@ impl ClusterOverview {
     fn from_findings(cluster: ClusterFacts<'_>, worst: Findings) -> Self {
         let not_lost = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
         Self {
-            verdict: rules::verdict(&cluster, &worst),
+            verdict: rules::operator_verdict(&cluster, &worst),
             has_majority: cluster.has_majority,
             capacity_bytes: total(not_lost().map(|member| member.capacity_bytes)),
             used_bytes: total(not_lost().map(|member| member.used_bytes)),

@@ -27,7 +27,7 @@ use super::limits::{CLOSE_POLL_INTERVAL, CLOSE_TIMEOUT, MAX_WAITING_DATAGRAMS, S
 use super::{CallError, EndpointLimits, Gate, Service};
 use crate::link::budget::{Budget, Shares};
 use crate::link::pool::Pool;
-use crate::link::{AdmittedConnection, ConnectionPermits, Direction, Link, backoff};
+use crate::link::{AdmittedConnection, ConnectionPermits, Direction, Link, PeerLimits, backoff};
 use crate::nat::demux::Demux;
 use crate::quic;
 use crate::udp::token_bucket::TokenBucket;
@@ -148,7 +148,7 @@ impl EndpointContext {
             let no_shares = Shares::new();
             return self.stranger_slots.take(&no_shares, 1).await;
         }
-        self.request_slots.take(&link.slot_shares, 1).await
+        self.request_slots.take(&link.peer_limits.request_slots, 1).await
     }
 
     /// Counts a call or request as running until the guard is dropped.
@@ -172,9 +172,12 @@ impl EndpointContext {
         permits: ConnectionPermits,
     ) -> Arc<Link> {
         let now = Instant::now();
-        let budgets = [&self.request_slots, &self.request_budget, &self.response_budget];
-        let shares = budgets.map(|budget| budget.shares_of(&admitted.caller));
-        let link = Arc::new(Link::new(admitted, direction, now, shares, permits));
+        let peer_limits = PeerLimits {
+            request_slots: self.request_slots.shares_of(&admitted.caller),
+            request_bytes: self.request_budget.shares_of(&admitted.caller),
+            response_bytes: self.response_budget.shares_of(&admitted.caller),
+        };
+        let link = Arc::new(Link::new(admitted, direction, now, peer_limits, permits));
         // Until the Hello has passed, QUIC's limits on streams and bytes are kept low.
         if link.is_stranger() {
             quic::raise_limits_for_stranger(&link.connection);

@@ -32,32 +32,44 @@ use crate::{Caller, PeerRole};
 /// A connection that has just passed its Hello, from which a `Link` is made.
 pub(crate) struct AdmittedConnection {
     pub(crate) connection: quinn::Connection,
+    /// The other side, whichever side has dialled.
     pub(crate) caller: Caller,
+    /// Whether the peer has said in its Hello that it understands timestamps.
     pub(crate) reads_timestamps: bool,
+}
+
+/// How much of this endpoint's resources one peer may hold at a time, so that no peer can starve the others. All links
+/// to that peer count against the same limits.
+pub(crate) struct PeerLimits {
+    /// Limits the number of the peer's requests that are being served.
+    pub(crate) request_slots: Shares,
+    /// Limits the bytes of the peer's requests that are in memory.
+    pub(crate) request_bytes: Shares,
+    /// Limits the bytes of the replies to the peer that are in memory.
+    pub(crate) response_bytes: Shares,
 }
 
 /// One connection that passed its Hello. Either side may call over it.
 pub(crate) struct Link {
     pub(crate) connection: quinn::Connection,
+    /// The other side, with the address that it had at the Hello.
     pub(crate) caller: Caller,
     /// Whether this side dialled.
     pub(crate) is_outgoing: bool,
     pub(crate) established_at: Instant,
+    /// Decides in which order the outgoing requests and replies are sent.
     pub(crate) scheduler: FrameScheduler,
-    /// The peer's shares of the request slots, request bytes and answer bytes, common to all its connections.
-    pub(crate) slot_shares: Shares,
-    pub(crate) request_shares: Shares,
-    pub(crate) response_shares: Shares,
+    pub(crate) peer_limits: PeerLimits,
     /// Whether this side sends timestamps, for the peer's congestion controller.
     sends_timestamps: bool,
-    /// When this side last sent a time stamp.
+    /// When this side last sent a timestamp.
     last_timestamp_sent: Mutex<Option<Instant>>,
     liveness: Mutex<Liveness>,
     last_used: Mutex<Instant>,
     /// When a direct connection was last tried as a replacement for this relayed one.
     last_direct_attempt: Mutex<Instant>,
     /// The number of calls and requests in progress.
-    users: AtomicUsize,
+    busy_count: AtomicUsize,
     /// Counts against the connection limits until the link is dropped.
     _permits: ConnectionPermits,
 }
@@ -77,11 +89,12 @@ impl Link {
         AdmittedConnection { connection, caller, reads_timestamps }: AdmittedConnection,
         direction: Direction,
         now: Instant,
-        [slot_shares, request_shares, response_shares]: [Shares; 3],
+        peer_limits: PeerLimits,
         permits: ConnectionPermits,
     ) -> Self {
-        // Do not yield to other traffic on loopback: there is no uplink to protect, and a busy processor would look
-        // like queueing delay.
+        // By default, a link slows down when it sees queueing delay, to leave the uplink to other traffic. On loopback
+        // there is no uplink to protect, and a busy processor would look like queueing delay. So a local link does not
+        // slow down.
         let is_local = caller.address.ip().is_loopback() && !caller.is_relayed();
         if is_local {
             congestion::set_foreground(&connection);
@@ -94,13 +107,11 @@ impl Link {
             is_outgoing: direction == Direction::Outgoing,
             established_at: now,
             scheduler: FrameScheduler::new(),
-            slot_shares,
-            request_shares,
-            response_shares,
-            liveness: Mutex::new(Liveness { received: 0, last_received: now, ping_sent_at: None }),
+            peer_limits,
+            liveness: Mutex::new(Liveness { datagram_count: 0, last_received: now, ping_sent_at: None }),
             last_used: Mutex::new(now),
             last_direct_attempt: Mutex::new(now),
-            users: AtomicUsize::new(0),
+            busy_count: AtomicUsize::new(0),
             _permits: permits,
         }
     }
@@ -114,7 +125,8 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
-    /// Closes the link if its round-trip time includes a suspension of the machine. Returns whether it was closed.
+    /// Closes the link if its round-trip time is so long that it must include a suspension of the machine. Returns
+    /// whether the link was closed.
     pub(crate) fn close_if_rtt_inflated(&self) -> bool {
         let is_inflated = self.connection.rtt() >= MAX_PLAUSIBLE_RTT;
         if is_inflated {
@@ -145,17 +157,21 @@ impl Link {
     }
 
     /// Returns the peer with its current address, which changes when a connection migrates.
-    pub(crate) fn caller(&self) -> Caller {
+    pub(crate) fn current_peer(&self) -> Caller {
         Caller { address: address_of(&self.connection), ..self.caller.clone() }
     }
 
-    /// Returns where to send non-QUIC packets for the peer.
+    /// Returns the peer's address and the local IP address that the peer knows. A relay needs both, because it forwards
+    /// packets over the same socket, but outside the QUIC connection.
     pub(crate) fn hop(&self) -> Hop {
         Hop { address: address_of(&self.connection), local: self.connection.local_ip() }
     }
 
-    /// Returns whether to try now to replace this relayed link with a direct one, and records the attempt. The interval
-    /// between attempts doubles.
+    /// Returns whether it is time to try to replace this relayed link with a direct one. If so, it records the attempt,
+    /// which the caller must then make.
+    ///
+    /// The interval is the link's age at the last attempt, within fixed bounds. So each attempt comes when the link is
+    /// twice as old as at the one before.
     pub(crate) fn start_direct_attempt(&self, now: Instant) -> bool {
         // Both sides try, because one direction may get through where the other does not.
         if !self.caller.is_relayed() || !matches!(self.caller.role, PeerRole::Node(_)) {
@@ -163,8 +179,8 @@ impl Link {
         }
 
         let mut last_direct_attempt = self.last_direct_attempt.lock();
-        let interval =
-            (*last_direct_attempt - self.established_at).clamp(MIN_DIRECT_RETRY_INTERVAL, MAX_DIRECT_RETRY_INTERVAL);
+        let age_at_last_attempt = *last_direct_attempt - self.established_at;
+        let interval = age_at_last_attempt.clamp(MIN_DIRECT_RETRY_INTERVAL, MAX_DIRECT_RETRY_INTERVAL);
         // A link that was idle since the last attempt is left to expire.
         let is_due = now >= *last_direct_attempt + interval && self.idle_time(now) <= now - *last_direct_attempt;
         if is_due {
@@ -173,19 +189,19 @@ impl Link {
         is_due
     }
 
-    /// The key of the side that dialled.
-    pub(crate) fn dialler(&self, own: PublicKey) -> PublicKey {
-        if self.is_outgoing { own } else { self.caller.key }
+    /// Returns the key of the side that dialled.
+    pub(crate) fn dialler(&self, local_key: PublicKey) -> PublicKey {
+        if self.is_outgoing { local_key } else { self.caller.key }
     }
 
     /// Pings the peer if it has been quiet for a while. Returns how long the ping has gone unanswered beyond normal
     /// round trips, or zero if the peer seems healthy.
     pub(crate) fn silence(&self) -> Duration {
-        let received = self.connection.stats().udp_rx.datagrams;
+        let datagram_count = self.connection.stats().udp_rx.datagrams;
         let now = Instant::now();
         let mut liveness = self.liveness.lock();
-        if liveness.received != received {
-            *liveness = Liveness { received, last_received: now, ping_sent_at: None };
+        if liveness.datagram_count != datagram_count {
+            *liveness = Liveness { datagram_count, last_received: now, ping_sent_at: None };
         }
         if let Some(ping_sent_at) = liveness.ping_sent_at {
             let allowance = self.connection.rtt() * PING_ROUND_TRIPS;
@@ -205,10 +221,10 @@ impl Link {
         self.send_timestamp_if_due(IDLE_TIMESTAMP_INTERVAL);
     }
 
-    /// Awaits `read`, which receives a frame of `bytes` bytes. During a long frame it sends timestamps, from which the
-    /// sender detects a queue on this side's uplink.
-    pub(crate) async fn receive<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
-        if !self.sends_timestamps || bytes <= SMALL_REQUEST {
+    /// Awaits `read`, which receives a request or reply of `frame_len` bytes. If that is large, it sends timestamps
+    /// meanwhile, from which the sender detects a queue on this side's uplink.
+    pub(crate) async fn receive<T>(&self, frame_len: usize, read: impl Future<Output = T>) -> T {
+        if !self.sends_timestamps || frame_len <= SMALL_REQUEST {
             return read.await;
         }
         let mut read = std::pin::pin!(read);
@@ -223,9 +239,7 @@ impl Link {
     fn send_timestamp_if_due(&self, interval: Duration) {
         let mut last_timestamp_sent = self.last_timestamp_sent.lock();
         let now = Instant::now();
-        if self.sends_timestamps
-            && last_timestamp_sent.is_none_or(|last_timestamp_sent| now >= last_timestamp_sent + interval)
-        {
+        if self.sends_timestamps && last_timestamp_sent.is_none_or(|sent_at| now >= sent_at + interval) {
             *last_timestamp_sent = Some(now);
             congestion::send_timestamp(&self.connection, now - self.established_at);
         }
@@ -246,14 +260,14 @@ impl Link {
 
     /// Marks the link as in use until the guard is dropped.
     pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyGuard {
-        self.users.fetch_add(1, Ordering::Relaxed);
+        self.busy_count.fetch_add(1, Ordering::Relaxed);
         self.touch();
         BusyGuard(self.clone())
     }
 
     /// Returns how long the link has been idle; zero while it is in use.
     pub(crate) fn idle_time(&self, now: Instant) -> Duration {
-        if self.users.load(Ordering::Relaxed) > 0 {
+        if self.busy_count.load(Ordering::Relaxed) > 0 {
             return Duration::ZERO;
         }
         now.saturating_duration_since(*self.last_used.lock())
@@ -279,7 +293,7 @@ impl Drop for Link {
 /// When packets last arrived from the peer, and whether a ping is outstanding.
 struct Liveness {
     /// UDP datagrams received, as of the last check.
-    received: u64,
+    datagram_count: u64,
     /// When that number was last seen to grow.
     last_received: Instant,
     /// When the outstanding ping was sent.
@@ -292,7 +306,7 @@ pub(crate) struct BusyGuard(Arc<Link>);
 impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.touch();
-        self.0.users.fetch_sub(1, Ordering::Relaxed);
+        self.0.busy_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

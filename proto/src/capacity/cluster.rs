@@ -1,24 +1,23 @@
 //! A model of the cluster's nodes, members and usage, which decides the erasure scheme for new data.
 //!
 //! Each node signs a vote on the scheme, and the median vote is in force (`voting`). A node changes its vote only if
-//! that stops nobody's backups (`transitions`). `preview` applies the same rules to a hypothetical change, and `advice`
-//! finds the schemes that a person is offered.
+//! everybody keeps enough space (`transitions`). `preview` applies the same rules to a hypothetical change, and
+//! `advice` finds the schemes that a person is offered.
 //!
-//! - A *member* is a person, identified by the zone of their nodes.
-//! - A *share* is how much a member may store. Members *earn* it by serving reliably, and may *borrow* unused space
-//!   beyond it. A newcomer starts with `INITIAL_CREDIT`, which is a whole share. A member's *contribution* is the space
-//!   that their nodes provide. The rules for users are in client/manual/every-day/shares.md.
-//! - A *decision* is a scheme together with a *reserve*: space that a very small cluster keeps free for further copies.
-//! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. Only those nodes vote.
-//! - The *planner* proposes a scheme from the nodes' capacities and uptime alone.
+//! A *member* is a person. All of their nodes are in one zone, so the zone's name identifies them. Their *share* is how
+//! much they may store. It is a part of the space that their nodes provide, and they earn it by keeping those nodes
+//! reliable. The `shares` module computes it.
 //!
-//! A very small cluster stores plain copies, and usually grows like this:
+//! A very small cluster stores plain copies, and adds a copy for each node that joins. So that these will fit, it keeps
+//! a part of its space free, the *reserve*. The nodes vote on the reserve together with the scheme.
 //!
-//! | nodes | copies of new data | the reserve, `CapacityReserve::ForThreeCopies` |
-//! |---|---|---|
-//! | 1 | 1 | only a third of the disk is shared out, so that three copies will fit later |
-//! | 2 | 2, but the stripe headers name 3 | two thirds are shared out |
-//! | 3 | 3, and repair adds the third to older stripes | is no longer needed |
+//! | nodes | copies of new data | `CapacityReserve` | space that may be filled |
+//! |---|---|---|---|
+//! | 1 | 1 | `ForThreeCopies` | 1/3 |
+//! | 1, too full for three copies | 1 | `ForTwoCopies` | 1/2 |
+//! | 2 | 2, but the stripe headers name 3 | `ForThreeCopies` | 2/3 |
+//! | 3 | 3, and repair adds the third to older stripes | `None` | all |
+//! | 3, if three copies would cost a member too much | 2 | `KeptAfterThirdNode` | 2/3 |
 
 mod advice;
 mod budgets;
@@ -42,13 +41,15 @@ pub use self::preview::{ChangePreview, MemberCapacity, NeededDisks};
 pub use self::voting::{SchemeChoiceError, VOTERS_LIMIT};
 use super::planner::{SchemePlanner, replication_scheme};
 use super::shares;
-use super::shares::{AccountDraft, INITIAL_CREDIT, MAX_USAGE_REPORTS, MemberDisk, UsableSpace};
+use super::shares::{AccountUsage, INITIAL_CREDIT, MAX_USAGE_REPORTS, MemberDisk, UsableSpace};
 use crate::id::{NodeId, VaultId};
 use crate::member::{AgedNodes, MemberTable, SchemeChoice, SignedRecord};
 use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeDecision};
 use crate::stripe::Scheme;
 use crate::wire::{StatusReply, UsageReport};
 
+/// The transport refuses nodes that run a release before 0.6.
+const OLDEST_SUPPORTED_MINOR_VERSION: u32 = 6;
 /// A model of a cluster's nodes, members and scheme at one moment. It can be cloned and changed to try out
 /// alternatives.
 #[derive(Debug, Clone)]
@@ -59,32 +60,33 @@ pub struct CapacityModel {
     ring_hash: u64,
     /// The decision for the previous ring.
     previous_decision: Option<RingDecision>,
-    /// Whether the nodes' votes decide the scheme. If not, the planner does at each change.
+    /// Whether the nodes' votes decide the scheme. If not, `SchemePlanner` computes it from the disks and uptimes.
     is_decided_by_votes: bool,
     /// The scheme that a person has last chosen.
     choice: Option<SchemeChoice>,
     /// Whether the cluster has never had a second node.
-    is_founding: bool,
+    has_only_had_one_node: bool,
     /// Whether shares are enforced.
     has_shares: bool,
     /// The disks that count for shares, including those of lost nodes.
-    disks: Vec<MemberDisk>,
+    member_disks: Vec<MemberDisk>,
     /// The nodes on the ring.
     nodes: BTreeMap<NodeId, ModelNode>,
-    /// What each member stores and has earned.
-    members: Vec<AccountDraft>,
+    /// What each member stores and has earned. A vault with a fixed quota has an entry of its own.
+    members: Vec<AccountUsage>,
     /// Whether the members' usage is known, or does not matter because shares are off. If not, a change of scheme must
     /// assume that all shares are full.
-    has_usage: bool,
-    /// The fraction of their usable space that each member has earned as a share, by zone.
+    is_usage_known: bool,
+    /// For each member's zone, the share that they have earned, as a fraction of their nodes' usable space.
     earned_fractions: BTreeMap<String, f64>,
 }
 
 /// What the model needs of a node on the ring, besides its disk.
 #[derive(Debug, Clone, Default)]
 struct ModelNode {
-    /// Whether the node is not vetted yet, while enough others are vetted for the cluster to do without it.
-    is_unvetted: bool,
+    /// Whether the node is too new to vote. A node is *vetted*, and votes, once it has been known for 30 days or the
+    /// cluster key has confirmed it. While too few nodes are vetted, all vote.
+    is_excluded_from_vote: bool,
     /// The bytes of shards that the node holds.
     stored_bytes: u64,
     is_full: bool,
@@ -96,14 +98,14 @@ struct ModelNode {
 }
 
 impl CapacityModel {
-    /// Builds the model from the member table alone. `aged` has the nodes that the caller has known for 30 days.
+    /// Builds the model from the member table alone. `aged_nodes` are those that the caller has known for 30 days.
     #[must_use]
-    pub fn of(table: &MemberTable, aged: &AgedNodes) -> Self {
-        let has_vetted_nodes = aged.vetted_count_if_sufficient(table).is_some();
+    pub fn of(table: &MemberTable, aged_nodes: &AgedNodes) -> Self {
+        let has_enough_vetted_nodes = aged_nodes.vetted_count_if_sufficient(table).is_some();
         let model_node = |record: &SignedRecord| {
             let id = record.node();
             let node = ModelNode {
-                is_unvetted: has_vetted_nodes && !aged.is_vetted(table, &id),
+                is_excluded_from_vote: has_enough_vetted_nodes && !aged_nodes.is_vetted(table, &id),
                 stored_bytes: record.used(),
                 is_full: record.full,
                 is_behind_nat: table.routes().reachability(&id).is_behind_nat(),
@@ -118,16 +120,16 @@ impl CapacityModel {
             previous_decision: None,
             is_decided_by_votes: false,
             choice: table.admin_records().scheme_choice(),
-            is_founding: table.records().count() == 1,
+            has_only_had_one_node: table.records().count() == 1,
             has_shares: table.admin_records().are_shares_enforced(),
-            disks: MemberDisk::all(table),
+            member_disks: MemberDisk::all(table),
             nodes: table.members().filter(|record| !record.leaving).map(model_node).collect(),
             members: Vec::new(),
-            has_usage: !table.admin_records().are_shares_enforced(),
+            is_usage_known: !table.admin_records().are_shares_enforced(),
             earned_fractions: BTreeMap::new(),
         };
 
-        model.members = shares::build_drafts(table, &model.disks(), &[]);
+        model.members = shares::usage_by_account(table, &model.disks(), &[]);
         model.ring_hash = model.hash_of_ring();
         if let Some(vote) = model.median_vote(table) {
             model.decision = vote.current.decision;
@@ -147,30 +149,38 @@ impl CapacityModel {
     ) -> Self {
         let reports = Vec::from_iter(reports.into_iter().take(MAX_USAGE_REPORTS));
         let space = self.disks();
-        self.members = shares::build_drafts(table, &space, &reports);
+        self.members = shares::usage_by_account(table, &space, &reports);
 
         let reported_bytes = shares::total_bytes_by_node(&reports);
         for (id, bytes) in &reported_bytes {
             self.nodes.entry(*id).and_modify(|node| node.stored_bytes = *bytes);
         }
-        // A node that holds more than all others together has data without a second copy. Only its own report shows
-        // that data, so without that report the usage stays unknown.
+        self.is_usage_known |= !reports.is_empty() && !self.lacks_report_of_dominant_node(&reported_bytes);
+        self.update_earned_fractions(&space);
+        self
+    }
+
+    /// Whether a node that holds more than all others together has sent no report. Such a node has data without a
+    /// second copy, which no other report shows.
+    fn lacks_report_of_dominant_node(&self, reported_bytes: &BTreeMap<NodeId, u64>) -> bool {
         let half_of_all_bytes = self.stored_bytes() / 2.0;
         let mut unreported_nodes = self.nodes.iter().filter(|(id, _)| !reported_bytes.contains_key(id));
-        let lacks_decisive_report = unreported_nodes.any(|(_, node)| node.stored_bytes as f64 > half_of_all_bytes);
-        self.has_usage |= !reports.is_empty() && !lacks_decisive_report;
+        unreported_nodes.any(|(_, node)| node.stored_bytes as f64 > half_of_all_bytes)
+    }
 
+    /// Expresses what each member has earned as a fraction of their usable space, so that it also applies to other
+    /// disks.
+    fn update_earned_fractions(&mut self, space: &UsableSpace) {
         let contributions = space.contributions();
         for member in &self.members {
             if let Some(zone) = member.zone.as_deref()
                 && let Some(contribution) = contributions.get(zone)
             {
                 let fraction =
-                    member.unsmoothed_earned_bytes.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
+                    member.latest_earned_bytes.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
                 self.earned_fractions.insert(zone.into(), fraction.min(1.0));
             }
         }
-        self
     }
 
     /// Adds the nodes' status replies. Besides the usage reports, they show which nodes are full or have the cluster
@@ -211,14 +221,15 @@ impl CapacityModel {
         }
     }
 
-    /// Returns the scheme by which an upload places a stripe whose header names `signed`. It omits the third copy that
-    /// `signed_scheme` names on two nodes.
+    /// Returns the scheme by which an upload places a stripe whose header names `scheme_in_header`. It omits the third
+    /// copy that `signed_scheme` names on two nodes.
     #[must_use]
-    pub fn placed_as(&self, signed: Scheme) -> Scheme {
-        if signed == self.signed_scheme() { self.scheme() } else { signed }
+    pub fn placed_as(&self, scheme_in_header: Scheme) -> Scheme {
+        if scheme_in_header == self.signed_scheme() { self.scheme() } else { scheme_in_header }
     }
 
-    /// Returns the usable space of each disk, from which the shares are computed.
+    /// Returns the part of each disk that stripes can fill. A node holds only one shard of each stripe, so a disk that
+    /// is far larger than the others is partly unusable.
     #[must_use]
     pub fn disks(&self) -> UsableSpace {
         // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
@@ -228,17 +239,18 @@ impl CapacityModel {
         self.usable_space_under(if awaits_vote { without_reserve } else { self.decision })
     }
 
-    /// Returns the number of vetted nodes, if some nodes are unvetted and enough are vetted to do without them.
+    /// Returns the number of nodes that vote, if some others are still too new to vote.
     #[must_use]
     pub fn vetted_node_count(&self) -> Option<usize> {
         let vetted_count = self.voters().count();
         (vetted_count < self.nodes.len()).then_some(vetted_count)
     }
 
-    /// Returns how many bytes of shards the account of a vault's member may show in the long run, without borrowing.
+    /// Returns the share of a vault's member in bytes of shards, minus the bytes that they store but that are not
+    /// counted yet.
     ///
-    /// The account leaves out bytes of a node that reports far more than the others, as that node may be lying. Those
-    /// bytes will count once the data has been rewritten across all nodes, so they are subtracted here.
+    /// If one node reports far more than the others, the excess is not counted, as that node may be lying. It will
+    /// count once the data is spread over all nodes. So a share of 100 GB with 30 GB of such excess gives 70 GB.
     #[must_use]
     pub fn long_term_share(&self, vault: &VaultId) -> u64 {
         // A preview without changes has each member's present capacity for files.
@@ -247,8 +259,9 @@ impl CapacityModel {
         let shard_bytes = (file_bytes / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
 
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
-        let uncounted_bytes =
-            member.map_or(0, |member| (member.uncapped_bytes() as u64).saturating_sub(member.account.stored_bytes));
+        let uncounted_bytes = member.map_or(0, |member| {
+            (member.stored_bytes_trusting_reports() as u64).saturating_sub(member.account.stored_bytes)
+        });
         shard_bytes.saturating_sub(uncounted_bytes)
     }
 
@@ -263,34 +276,35 @@ impl CapacityModel {
         self.nodes.values().any(|node| !node.is_behind_nat)
     }
 
-    /// Returns the usable space under a decision, of which the reserve keeps a part free.
+    /// Returns the usable space under the scheme and the reserve of `decision`.
     fn usable_space_under(&self, decision: SchemeDecision) -> UsableSpace {
         // For example, two copies that will become three may fill 2/3 of the space now.
         let fillable_fraction = match (decision.reserve, self.nodes.len()) {
-            (CapacityReserve::ForTwoCopies, 1) if self.is_founding => 1.0 / 2.0,
-            (CapacityReserve::ForThreeCopies, 1) if self.is_founding => 1.0 / 3.0,
+            (CapacityReserve::ForTwoCopies, 1) if self.has_only_had_one_node => 1.0 / 2.0,
+            (CapacityReserve::ForThreeCopies, 1) if self.has_only_had_one_node => 1.0 / 3.0,
             (CapacityReserve::ForThreeCopies | CapacityReserve::KeptAfterThirdNode, 2..) => 2.0 / 3.0,
             // The survivor of two nodes keeps no reserve, because both members must continue to back up there.
             _ => 1.0,
         };
-        UsableSpace::new(self.disks.clone(), decision.scheme, fillable_fraction)
+        UsableSpace::new(self.member_disks.clone(), decision.scheme, fillable_fraction)
     }
 
     /// Returns the nodes on the ring, each with its disk.
     fn ring_nodes(&self) -> impl Iterator<Item = (&MemberDisk, &ModelNode)> {
-        self.disks.iter().filter_map(|disk| Some((disk, self.nodes.get(&disk.node)?)))
+        self.member_disks.iter().filter_map(|disk| Some((disk, self.nodes.get(&disk.node)?)))
     }
 
     fn planner(&self) -> SchemePlanner {
         SchemePlanner::new(self.ring_nodes().map(|(disk, _)| disk.profile.clone()))
     }
 
-    /// Returns the cluster without its unvetted nodes. Whoever steals a node that can invite could make up such nodes.
+    /// Returns the cluster without the nodes that are too new to vote. Whoever steals a node that can invite could make
+    /// up such nodes.
     fn without_unvetted_nodes(&self) -> Self {
         let mut model = self.clone();
         let unvetted_ids =
-            BTreeSet::from_iter(model.nodes.extract_if(.., |_, node| node.is_unvetted).map(|(id, _)| id));
-        model.disks.retain(|disk| !unvetted_ids.contains(&disk.node));
+            BTreeSet::from_iter(model.nodes.extract_if(.., |_, node| node.is_excluded_from_vote).map(|(id, _)| id));
+        model.member_disks.retain(|disk| !unvetted_ids.contains(&disk.node));
         model
     }
 
@@ -315,9 +329,9 @@ impl CapacityModel {
     }
 }
 
-/// Returns the nodes whose last record names a version before 0.6. The transport refuses them until they upgrade.
+/// Returns the nodes that the transport refuses until they upgrade, going by the version in their last record.
 pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
-    table.members().filter(|record| record.is_older_than(6)).map(SignedRecord::node)
+    table.members().filter(|record| record.is_older_than(OLDEST_SUPPORTED_MINOR_VERSION)).map(SignedRecord::node)
 }
 
 /// Returns the bytes that a scheme stores for each byte of files.

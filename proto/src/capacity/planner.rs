@@ -28,6 +28,9 @@ const MAX_DATA_SHARDS: usize = 7;
 /// The most shards. Each costs a request and a sync.
 const MAX_SHARDS: usize = 30;
 
+/// Data is considered safe once it tolerates this many failures.
+pub(crate) const SAFE_PARITY: usize = 2;
+
 /// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
 const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
 
@@ -117,7 +120,7 @@ impl SchemePlanner {
 
         // Among equal scores the first scheme wins, which has the fewest shards.
         let mut best: Option<(f64, Scheme)> = None;
-        for scheme in self.candidates() {
+        for scheme in self.schemes_tolerating_two_failures() {
             let score = cautious_planner.score(scheme);
             if best.is_none_or(|(best_score, _)| score > best_score * (1.0 + 1e-6)) {
                 best = Some((score, scheme));
@@ -129,9 +132,9 @@ impl SchemePlanner {
     /// Returns the schemes that tolerate at least two failures, the narrowest first. The list is empty if the disks
     /// allow only one or two plain copies. At least half of a stripe is parity, because otherwise an upload would need
     /// nearly all nodes.
-    fn candidates(&self) -> Vec<Scheme> {
+    fn schemes_tolerating_two_failures(&self) -> Vec<Scheme> {
         // The narrowest erasure code is 2+2, so fewer than four nodes tolerate two failures only with three copies.
-        if self.substantial_node_count() < 4 && self.is_third_copy_too_costly() {
+        if self.node_count_without_tiny() < 4 && self.is_third_copy_too_costly() {
             return Vec::new();
         }
         let widths = 3..=self.nodes.len().min(MAX_SHARDS);
@@ -151,7 +154,7 @@ impl SchemePlanner {
     }
 
     /// Counts the nodes that are not tiny by `TINY_RATIO`.
-    fn substantial_node_count(&self) -> usize {
+    fn node_count_without_tiny(&self) -> usize {
         let second_largest_capacity = self.nodes.get(1).map_or(0, |node| node.capacity);
         self.nodes.iter().filter(|node| node.capacity >= second_largest_capacity / TINY_RATIO).count()
     }

@@ -10,7 +10,10 @@ use crate::text::{bare, is_blank, trimmed};
 pub const NODE_PORT: u16 = 4701;
 
 /// Longest name of a machine, in bytes (RFC 1035).
-const NAME_LIMIT: usize = 255;
+const MAX_HOST_NAME_BYTES: usize = 255;
+
+/// A number after an IPv6 address was probably meant as a port if it has at least this many digits.
+const MIN_LIKELY_PORT_DIGITS: usize = 4;
 
 /// A machine and a port: `192.0.2.7`, `[2001:db8::7]:4701`, `nas.example.org:4701`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,14 +25,14 @@ pub enum Address {
 }
 
 impl Address {
-    /// Parses an address. `port` is the default port.
-    pub fn read(text: &str, port: u16) -> Result<Self, ParseValueError> {
-        parsed(text, |text| address(text, port))
+    /// Parses an address, which gets `default_port` if it names no port.
+    pub fn read(text: &str, default_port: u16) -> Result<Self, ParseValueError> {
+        parsed(text, |text| parse_address(text, default_port))
     }
 
     /// Parses an address that needs no lookup: an IP address, or `localhost`.
-    pub fn numeric(text: &str, port: u16) -> Result<SocketAddr, ParseValueError> {
-        parsed(text, |text| match address(text, port)? {
+    pub fn numeric(text: &str, default_port: u16) -> Result<SocketAddr, ParseValueError> {
+        parsed(text, |text| match parse_address(text, default_port)? {
             Self::Numeric(address) => Ok(address),
             Self::Named(name, port) if name.eq_ignore_ascii_case("localhost") => Ok((Ipv4Addr::LOCALHOST, port).into()),
             Self::Named(_, port) => Err(ParseFault::Name(port)),
@@ -44,7 +47,7 @@ impl Address {
             Self::Named(host, _) => {
                 let host = host.trim_end_matches('.').to_ascii_lowercase();
                 !host.contains('.')
-                    || [".local", ".lan", ".home.arpa", ".internal"].iter().any(|end| host.ends_with(end))
+                    || [".local", ".lan", ".home.arpa", ".internal"].iter().any(|suffix| host.ends_with(suffix))
             }
         }
     }
@@ -60,7 +63,9 @@ impl Address {
 
     /// Splits a list at commas, semicolons, quotes and blanks.
     pub fn list(text: &str) -> impl Iterator<Item = &str> {
-        bare(text).split(|letter| is_blank(letter) || ",;\"'".contains(letter)).filter(|entry| !entry.is_empty())
+        bare(text)
+            .split(|character| is_blank(character) || ",;\"'".contains(character))
+            .filter(|entry| !entry.is_empty())
     }
 }
 
@@ -79,30 +84,56 @@ impl serde::Serialize for Address {
     }
 }
 
-fn address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
+/// Tries the forms of an address, from the strictest to the loosest. Each fault carries a port for the example in its
+/// message.
+fn parse_address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
+    // An IP address with a port: `192.0.2.7:4701` or `[2001:db8::7]:4701`.
     if let Ok(address) = text.parse() {
         return Ok(Address::Numeric(address));
     }
-    let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (trimmed(host), Some(trimmed(port))));
-    // `2001:db8::7:4701` is a valid address, but probably not the intended one.
-    if host.parse::<Ipv6Addr>().is_ok() && port.is_some_and(|port| port.len() >= 4 && port.parse::<u16>().is_ok()) {
+    let (host, port_text) = match text.rsplit_once(':') {
+        Some((host, port_text)) => (trimmed(host), Some(trimmed(port_text))),
+        None => (text, None),
+    };
+    // `2001:db8::7:4701` is a valid IP address, but was probably meant as `[2001:db8::7]:4701`.
+    if host.parse::<Ipv6Addr>().is_ok() && port_text.is_some_and(is_likely_port) {
         return Err(ParseFault::Brackets(default_port));
     }
-    let ip = |text: &str| text.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(text).parse::<IpAddr>();
-    if let Ok(ip) = ip(text) {
+    // An IP address alone: `192.0.2.7`, `2001:db8::7` or `[2001:db8::7]`.
+    if let Some(ip) = parse_ip(text) {
         return Ok(Address::Numeric((ip, default_port).into()));
     }
+    // A port alone: `4701` or `:4701`.
     if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
         return Err(ParseFault::OnlyPort(port));
     }
-    let port = port.map_or(Ok(default_port), str::parse).map_err(|_| ParseFault::Port(default_port));
-    // A name needs a letter: a resolver would read `192.168.7` as 192.168.0.7, and `010` as 8.
-    let is_name = host.len() <= NAME_LIMIT
-        && host.contains(char::is_alphabetic)
-        && host.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));
-    match ip(host) {
-        Ok(ip) => Ok(Address::Numeric((ip, port?).into())),
-        Err(_) if is_name && !text.contains('/') => Ok(Address::Named(host.into(), port?)),
-        Err(_) => Err(ParseFault::Address(default_port)),
+
+    let parse_port = || port_text.map_or(Ok(default_port), str::parse).map_err(|_| ParseFault::Port(default_port));
+    if let Some(ip) = parse_ip(host) {
+        // An IP address with blanks before its port, or with an invalid port: `192.0.2.7 : 4701`.
+        Ok(Address::Numeric((ip, parse_port()?).into()))
+    } else if is_host_name(host) && !text.contains('/') {
+        // A name, but not a URL: `nas.example.org` or `nas.example.org:4701`.
+        Ok(Address::Named(host.into(), parse_port()?))
+    } else {
+        Err(ParseFault::Address(default_port))
     }
+}
+
+/// Parses an IP address, which may be in brackets.
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    let without_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    without_brackets.unwrap_or(text).parse().ok()
+}
+
+fn is_likely_port(text: &str) -> bool {
+    text.len() >= MIN_LIKELY_PORT_DIGITS && text.parse::<u16>().is_ok()
+}
+
+/// Whether `host` can be a host name. It needs a letter, because a resolver would read `192.168.7` as 192.168.0.7, and
+/// `010` as 8.
+fn is_host_name(host: &str) -> bool {
+    host.len() <= MAX_HOST_NAME_BYTES
+        && host.contains(char::is_alphabetic)
+        && host.chars().all(|character| character.is_alphanumeric() || "-_.".contains(character))
 }

@@ -1,14 +1,13 @@
 //! The delegations in a member table: which nodes may invite, and which of their certificates are still valid.
 //!
-//! A *delegate* is a node that the cluster key has allowed to invite, by a signed *delegation*. Once the delegate is
-//! *dismissed*, the certificates that it has signed are *void*. The node or vault then counts as evicted, unless the
-//! cluster key has *endorsed* the node or signed the vault's certificate again.
+//! A *delegate* is a node that the cluster key has given *permission* to invite. If the delegate is stolen, the cluster
+//! key *dismisses* it, and the certificates that it has signed become *void*: their nodes and vaults count as evicted.
 //!
-//! A dismissal endorses all nodes that the delegate has admitted so far. A node that the cluster key has vouched for
-//! individually is also *confirmed*, and is trusted without the usual waiting period.
+//! So that honest members stay, a dismissal comes with an *endorsement* of each node that the delegate has admitted so
+//! far, and with new certificates for its vaults. Only what the thief signs later is then void.
 //!
-//! The type `Delegation` carries all three statements: permissions, dismissals and endorsements. Each has a number, and
-//! the one with the higher number has the greater *rank* and replaces the other.
+//! The type `Delegation` carries all three statements. For each node, the table keeps the permission or dismissal with
+//! the highest number, and separately the endorsement with the highest number.
 
 use std::collections::BTreeSet;
 
@@ -26,10 +25,10 @@ use crate::wire;
 /// readmit their vaults, and repair can read their shards. Those with the lowest ids stay, so that all tables agree.
 const VOID_LIMIT: usize = 16;
 
-/// The number of an endorsement that comes with a dismissal, and does not confirm its node.
+/// The number of an endorsement that comes with a dismissal, and only keeps its node in the cluster.
 const BLANKET_ENDORSEMENT: u64 = 0;
 
-/// The number of an endorsement that confirms one particular node.
+/// The number of an endorsement by which the cluster key vouches for one particular node. It replaces a blanket one.
 const INDIVIDUAL_ENDORSEMENT: u64 = 1;
 
 /// The two places in which the table keeps a `Delegation` about a node.
@@ -40,14 +39,14 @@ pub(super) enum DelegationSlot {
     Endorsement,
 }
 
-/// Whether the delegate with this `delegation` has `VOID_LIMIT` void certificates with lower ids than the one in
-/// question. `lower_void` yields the signer's delegation of every void certificate with a lower id.
-fn is_limit_reached<'a>(
-    lower_void: impl Iterator<Item = Option<&'a Delegation>>,
-    delegation: Option<&Delegation>,
-) -> bool {
-    let delegate = delegation.map(Delegation::node);
-    lower_void.filter(|signer| signer.map(Delegation::node) == delegate).nth(VOID_LIMIT - 1).is_some()
+/// Returns the delegate that has signed a certificate with this `permission`; `None` for the cluster key.
+fn signer(permission: Option<&Delegation>) -> Option<NodeId> {
+    permission.map(Delegation::node)
+}
+
+/// Whether there are at least `VOID_LIMIT` of these certificates. It stops counting there.
+fn reaches_void_limit(void_certs: impl Iterator) -> bool {
+    void_certs.take(VOID_LIMIT).count() == VOID_LIMIT
 }
 
 /// A read-only view of the delegations: who may invite, and which certificates are valid.
@@ -79,7 +78,7 @@ impl MemberTable {
         is_new
     }
 
-    /// Signs the entry by which the cluster key confirms a node.
+    /// Signs the entry by which the cluster key vouches for one particular node: see `is_confirmed`.
     #[must_use]
     pub fn sign_confirmation(cluster_key: &SecretKey, node: NodeId) -> wire::Table {
         let endorsement = Delegation::issue(cluster_key, node, INDIVIDUAL_ENDORSEMENT, DelegationKind::Endorsed);
@@ -97,7 +96,9 @@ impl MemberTable {
             for node in &surplus_nodes {
                 self.admin_records.remove(&DecisionSubject::Node(*node));
             }
-            self.votes.retain(|(about, by), _| !surplus_nodes.contains(about) && !surplus_nodes.contains(by));
+            self.votes.retain(|(absent_node, voter), _| {
+                !surplus_nodes.contains(absent_node) && !surplus_nodes.contains(voter)
+            });
         }
 
         let surplus_vaults = self.vaults.values().filter(|cert| self.delegations().is_surplus_vault(cert));
@@ -116,7 +117,7 @@ impl MemberTable {
 
 impl<'a> Delegations<'a> {
     /// Returns a node's newest permission or dismissal.
-    fn newest_delegation(self, node: &NodeId) -> Option<&'a Delegation> {
+    fn permission_or_dismissal(self, node: &NodeId) -> Option<&'a Delegation> {
         self.table.delegations.get(&(*node, DelegationSlot::Permission))
     }
 
@@ -124,19 +125,19 @@ impl<'a> Delegations<'a> {
         self.table.delegations.get(&(*node, DelegationSlot::Endorsement))
     }
 
-    /// Returns the delegation that currently lets a node invite.
+    /// Returns the permission that currently lets a node invite.
     #[must_use]
     pub fn delegation(self, node: &NodeId) -> Option<&'a Delegation> {
-        self.newest_delegation(node).filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
+        self.permission_or_dismissal(node).filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
     }
 
-    /// Whether a certificate with this delegation is valid. The cluster key's certificates have none, and always are.
+    /// Whether a certificate that was signed under this `permission` is still valid. The cluster key's certificates
+    /// have none, and always are.
     #[must_use]
-    pub fn is_valid(self, delegation: Option<&Delegation>) -> bool {
+    pub fn is_valid(self, permission: Option<&Delegation>) -> bool {
+        let Some(permission) = permission else { return true };
         // A dismissal outranks the permission that it withdraws.
-        delegation.is_none_or(|presented| {
-            self.newest_delegation(&presented.node()).is_none_or(|newest| newest.rank() <= presented.rank())
-        })
+        self.permission_or_dismissal(&permission.node()).is_none_or(|newest| newest.rank() <= permission.rank())
     }
 
     /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
@@ -145,12 +146,13 @@ impl<'a> Delegations<'a> {
         !self.is_valid(cert.delegation()) && self.endorsement(&cert.node()).is_none()
     }
 
-    /// Whether the cluster key has vouched for this particular node.
+    /// Whether the cluster key has vouched for this particular node. Other new nodes are trusted, for example to vote,
+    /// only after 30 days.
     #[must_use]
     pub fn is_confirmed(self, node: &NodeId) -> bool {
         let was_admitted_by_cluster_key =
             self.table.record(node).is_some_and(|record| record.cert.delegation().is_none());
-        let was_made_delegate = self.newest_delegation(node).is_some();
+        let was_made_delegate = self.permission_or_dismissal(node).is_some();
         let is_individually_endorsed =
             self.endorsement(node).is_some_and(|endorsement| endorsement.number() > BLANKET_ENDORSEMENT);
         was_admitted_by_cluster_key || was_made_delegate || is_individually_endorsed
@@ -158,9 +160,9 @@ impl<'a> Delegations<'a> {
 
     /// Returns the nodes that a delegate has admitted, and that have neither left nor been evicted.
     pub fn admitted_by(self, delegate: NodeId) -> impl Iterator<Item = NodeId> + use<'a> {
-        let admitted =
+        let admitted_nodes =
             self.table.records().filter(move |record| record.cert.delegation().map(Delegation::node) == Some(delegate));
-        admitted
+        admitted_nodes
             .map(SignedRecord::node)
             .filter(move |node| matches!(self.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost)))
     }
@@ -179,15 +181,18 @@ impl<'a> Delegations<'a> {
     /// Whether a node's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_node(self, cert: &MemberCert) -> bool {
         let lower_certs = self.table.records.range(..cert.node()).map(|(_, record)| &record.cert);
-        let lower_void = lower_certs.filter(|lower_cert| self.is_void(lower_cert)).map(MemberCert::delegation);
-        self.is_void(cert) && is_limit_reached(lower_void, cert.delegation())
+        let void_of_same_signer =
+            lower_certs.filter(|lower| self.is_void(lower) && signer(lower.delegation()) == signer(cert.delegation()));
+        self.is_void(cert) && reaches_void_limit(void_of_same_signer)
     }
 
     /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_vault(self, cert: &VaultCert) -> bool {
-        let lower_signers = self.table.vaults.range(..cert.vault()).map(|(_, lower_cert)| lower_cert.delegation());
-        let lower_void = lower_signers.filter(|signer| !self.is_valid(*signer));
-        !self.is_valid(cert.delegation()) && is_limit_reached(lower_void, cert.delegation())
+        let is_void = |cert: &VaultCert| !self.is_valid(cert.delegation());
+        let lower_certs = self.table.vaults.range(..cert.vault()).map(|(_, lower)| lower);
+        let void_of_same_signer =
+            lower_certs.filter(|lower| is_void(lower) && signer(lower.delegation()) == signer(cert.delegation()));
+        is_void(cert) && reaches_void_limit(void_of_same_signer)
     }
 
     /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A delegate that is
@@ -204,37 +209,38 @@ impl<'a> Delegations<'a> {
         })
     }
 
-    fn next_delegation(self, cluster_key: &SecretKey, node: NodeId, kind: DelegationKind) -> Delegation {
-        let number = self.newest_delegation(&node).map_or(1, |old| old.number().saturating_add(1));
+    /// Signs a permission or a dismissal that outranks the node's last one.
+    fn sign_next_statement(self, cluster_key: &SecretKey, node: NodeId, kind: DelegationKind) -> Delegation {
+        let number = self.permission_or_dismissal(&node).map_or(1, |old| old.number().saturating_add(1));
         Delegation::issue(cluster_key, node, number, kind)
     }
 
     /// Signs the entry that lets a node invite. The result is empty if the node may invite already.
     #[must_use]
     pub fn sign_delegation(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
-        let delegation = self
-            .delegation(&node)
-            .is_none()
-            .then(|| self.next_delegation(cluster_key, node, DelegationKind::MayInvite));
-        wire::Table { delegations: delegation.iter().map(|new| new.as_bytes().clone()).collect(), ..Default::default() }
+        if self.delegation(&node).is_some() {
+            return wire::Table::default();
+        }
+        let permission = self.sign_next_statement(cluster_key, node, DelegationKind::MayInvite);
+        wire::Table { delegations: vec![permission.as_bytes().clone()], ..Default::default() }
     }
 
     /// Signs the entries that dismiss a delegate, and that keep the nodes and vaults which it has admitted so far. The
     /// result is empty if the node is not a delegate.
     #[must_use]
     pub fn sign_dismissal(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
-        let Some(current) = self.delegation(&node) else { return wire::Table::default() };
-        let admitted =
-            self.table.records().filter(|record| record.cert.delegation() == Some(current)).map(SignedRecord::node);
-        let endorsements = admitted
+        let Some(permission) = self.delegation(&node) else { return wire::Table::default() };
+        let admitted_nodes =
+            self.table.records().filter(|record| record.cert.delegation() == Some(permission)).map(SignedRecord::node);
+        let endorsements = admitted_nodes
             .map(|member| Delegation::issue(cluster_key, member, BLANKET_ENDORSEMENT, DelegationKind::Endorsed));
-        let delegations = endorsements.chain([self.next_delegation(cluster_key, node, DelegationKind::Dismissed)]);
+        let delegations = endorsements.chain([self.sign_next_statement(cluster_key, node, DelegationKind::Dismissed)]);
         let sign_again = |cert: &VaultCert| VaultCert::issue(cluster_key, cert.vault(), cert.quota(), cert.issued_ms());
-        let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(current)).map(sign_again);
+        let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(permission)).map(sign_again);
         wire::Table {
             delegations: delegations.map(|delegation| delegation.as_bytes().clone()).collect(),
             vaults: vaults.map(|cert| cert.as_bytes().clone()).collect(),
-            admin_records: self.table.admin_records().renewed_admin_records(cluster_key, current),
+            admin_records: self.table.admin_records().renewed_admin_records(cluster_key, permission),
             ..Default::default()
         }
     }

@@ -9,6 +9,10 @@
 //! 1. `TableSync::next_request` builds a request.
 //! 2. The peer replies through `TableExchange::answer`, and the caller merges the reply's entries.
 //! 3. `TableSync::finish_or_advance` ends the exchange, or prepares the next request.
+//!
+//! The caller first fetches what it lacks, and then sends what the peer lacks. To find that, it needs the peer's entry
+//! hashes. For a large table those are many bytes and mostly not needed, so the caller asks for them only once it has
+//! fetched everything and the tables still differ.
 
 use std::collections::HashSet;
 
@@ -38,7 +42,8 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The most calls in one exchange: enough to send the largest table in both directions.
 const MAX_CALLS: usize = 64;
 
-/// With more entries than this, the peer's entry hashes are requested only once it turns out to lack something.
+/// With more entries than this, the caller asks for the peer's entry hashes only once the peer turns out to lack
+/// something.
 const LARGE_TABLE_ENTRIES: usize = 1024;
 
 /// How many members a newcomer gets if the whole table does not fit into one message.
@@ -53,6 +58,7 @@ fn entry_hash(digest: &[u8], entry: &[u8]) -> u64 {
     blake3::Hasher::new().update(digest).update(entry).finalize_xof().fill(&mut first_bytes);
     u64::from_le_bytes(first_bytes)
 }
+
 /// Cuts a table down to one page, and returns whether anything was cut. Entries that others refer to are kept first.
 fn cut_to_page(table: &mut wire::Table) -> bool {
     let wire::Table {
@@ -135,14 +141,19 @@ impl TableExchange<'_> {
         Err(wire::Error::new(Code::Full, message))
     }
 
-    /// Returns a newcomer's first table: all entries if one message holds them, or else those of the first `contacts`.
+    /// Returns a newcomer's first table: all entries if one message holds them, or else only those needed to reach some
+    /// `contacts`. The `contacts` are the nodes that the newcomer should try, the best first.
     #[must_use]
     pub fn for_newcomer(self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
-        let whole = self.table.to_wire();
-        if whole.encoded_len() + RESERVED_BYTES <= MESSAGE_LIMIT { whole } else { self.contact_entries(contacts) }
+        let whole_table = self.table.to_wire();
+        if whole_table.encoded_len() + RESERVED_BYTES <= MESSAGE_LIMIT {
+            whole_table
+        } else {
+            self.contact_entries(contacts)
+        }
     }
 
-    /// Returns the entries that are needed to reach the first of these nodes.
+    /// Returns the records and advertisements of up to `FIRST_CONTACTS` of these nodes.
     fn contact_entries(self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
         let mut table = wire::Table::default();
         for node in contacts.take(FIRST_CONTACTS) {
@@ -152,8 +163,10 @@ impl TableExchange<'_> {
         table
     }
 
-    /// Adds the entries that the sender of `next_request` lacks to a `reply` that is otherwise complete. If the table
-    /// needs several pages, a sender that has no entries yet first gets those of the `contacts`.
+    /// Adds the entries that the caller lacks to a `reply` that is otherwise complete.
+    ///
+    /// If the table needs several pages, a caller that has no entries yet first gets those of the `contacts`. It can
+    /// then continue with one of them if this node fails.
     pub fn answer(
         self,
         call: &wire::Members,
@@ -183,10 +196,10 @@ pub struct TableSync {
     /// The entries to send with the next call.
     outgoing: Option<wire::Table>,
     call_count: usize,
-    /// The digest of the local table at the last call.
-    digest: Digest,
-    /// Whether the next call asks for the peer's entry hashes.
-    wants_hashes: bool,
+    /// The digest of the local table when the last request was built.
+    digest_at_last_call: Digest,
+    /// Whether the exchange has come to sending, so that each call asks for the peer's entry hashes.
+    is_sending: bool,
     /// Whether the last page that was put into `outgoing` had everything that the peer still lacked.
     is_last_page_queued: bool,
 }
@@ -204,18 +217,18 @@ impl TableSync {
     /// Builds the next call from the local table's current digest and entry hashes.
     pub fn next_request(&mut self, digest: Digest, entry_hashes: Vec<u64>) -> wire::Members {
         self.call_count += 1;
-        self.digest = digest;
-        let digest = Bytes::copy_from_slice(digest.as_bytes());
-        // A large table has many entry hashes, which are needed only for sending.
-        let skips_peer_hashes = entry_hashes.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
-        // A `probe` would ask only for the peer's digest.
+        self.digest_at_last_call = digest;
+        let is_large_table = entry_hashes.len() > LARGE_TABLE_ENTRIES;
+        let only_fetches = is_large_table && !self.is_sending;
         wire::Members {
-            digest,
+            digest: Bytes::copy_from_slice(digest.as_bytes()),
             table: self.outgoing.take(),
             entry_hashes,
+            // A probe would ask only for the peer's digest.
             probe: false,
             paged: true,
-            pulls: skips_peer_hashes,
+            // This tells the peer to leave its entry hashes out of the reply.
+            pulls: only_fetches,
         }
     }
 
@@ -237,7 +250,7 @@ impl TableSync {
         }
         // Start sending once all pages are fetched. Also do so if a page changed nothing here: it had only outdated
         // entries, and the peer would repeat it until it gets the newer ones.
-        let was_page_useless = digest == self.digest;
+        let was_page_useless = digest == self.digest_at_last_call;
         if has_fetched_all || was_page_useless {
             self.queue_next_page(table, reply);
         }
@@ -247,8 +260,8 @@ impl TableSync {
     /// Queues a page of what the peer lacks, or first asks for the peer's entry hashes, which show what that is.
     fn queue_next_page(&mut self, table: &MemberTable, reply: &wire::MembersReply) {
         // If the hashes were requested, even an empty list is an answer.
-        let has_peer_hashes = self.wants_hashes || !reply.entry_hashes.is_empty();
-        self.wants_hashes = true;
+        let has_peer_hashes = self.is_sending || !reply.entry_hashes.is_empty();
+        self.is_sending = true;
         if has_peer_hashes {
             let mut missing_entries = table.exchange().entries_missing_from(&reply.digest, &reply.entry_hashes);
             self.is_last_page_queued = !cut_to_page(&mut missing_entries);

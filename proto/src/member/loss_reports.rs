@@ -1,13 +1,14 @@
 //! Loss reports, by which a person declares their own node lost or stolen, and the rules for replacing that node.
 //!
 //! A vault's *owner* is a person, identified by the zone of their nodes. The vault's key signs a report, so it takes
-//! the recovery phrase and nobody else can forge it. The recovery of a lost computer uses these queries to bring in a
-//! *successor* node without asking the cluster's founder. An owner has *departed* if they no longer have a node, and a
-//! vault has *ended* if the cluster key has closed it.
+//! the recovery phrase and nobody else can forge it. The recovery of a lost computer then brings in a *successor* node
+//! without asking the cluster's founder (`replaceable_node`). Whoever has the cluster key can always admit one
+//! (`readmit`).
 //!
-//! A report travels in the member table, encoded as the revocation of a device that does not exist. That device's id
-//! holds `TAG`, the kind of loss, the *generation* of the node's record (which increases when the node runs again), and
-//! the start of the node's id. Layout: FORMAT.md, "Revocation".
+//! A report is encoded as the revocation of a device that does not exist. A revocation is already signed by a vault,
+//! and every node passes it on, so the member table needs no new kind of entry. The device's id holds `TAG`, the kind
+//! of loss, the *generation* of the node's record (which increases when the node runs again), and the start of the
+//! node's id. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberStatus, MemberTable, SignedRecord};
 use crate::cert::{MemberCert, Revocation};
@@ -22,7 +23,7 @@ use crate::time_units::DAY_MS;
 const TAG: &[u8; 7] = b"machine";
 
 /// How many bytes of the node's id are at the end of the device id.
-const NODE_PREFIX: usize = 16;
+const NODE_PREFIX_LEN: usize = 16;
 
 /// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any owner
 /// could otherwise bring in a majority.
@@ -44,7 +45,8 @@ pub struct LossReport<'a> {
     /// The node's newest record.
     pub record: &'a SignedRecord,
     kind: LossKind,
-    has_not_run_since: bool,
+    /// Whether the node has signed a newer record than the one that was reported.
+    has_run_since: bool,
     /// When the report was made, by its signer's clock, in milliseconds since 1970.
     pub issued_ms: u64,
 }
@@ -63,7 +65,7 @@ impl LossReport<'_> {
     #[must_use]
     pub fn sign(vault: &SecretKey, record: &SignedRecord, kind: LossKind, issued_ms: u64) -> Revocation {
         let mut id = [0; 32];
-        let parts = [&TAG[..], &[kind as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
+        let parts = [&TAG[..], &[kind as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX_LEN]];
         id.copy_from_slice(&parts.concat());
         Revocation::issue(vault, DeviceId(id), issued_ms)
     }
@@ -82,21 +84,35 @@ impl MemberTable {
         LossReports { table: self }
     }
 
-    /// Admits `node` by the cluster's `key`, as a node of the vault's owner. If the owner's former node is gone, the
-    /// new one replaces it. If the node that the vault is assigned to is gone, the vault is assigned to the new one.
-    /// Returns `None` if the owner has never had a node.
-    pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
-        let former = self.losses().former_node(&vault)?;
-        let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
+    /// Admits `node` by the cluster key, as a node of the vault's owner. Returns `None` if the owner has never had a
+    /// node.
+    ///
+    /// If one of the owner's nodes is removed or reported, the new one becomes its successor. The table also names one
+    /// node as the vault's own. If that node is removed or reported, the new one is named instead.
+    pub fn readmit(
+        &mut self,
+        cluster_key: &SecretKey,
+        vault: VaultId,
+        node: NodeId,
+        now_ms: u64,
+    ) -> Option<MemberCert> {
+        let predecessor = self.losses().former_node(&vault)?;
+        let cert =
+            MemberCert::issue(cluster_key, node, predecessor.cert.zone(), predecessor.cert.capacity_limit(), now_ms);
         let mut decisions = Vec::new();
-        if self.losses().is_gone(former.node()) {
-            decisions.push(RecordedDecision::NodeReplaced(former.node(), former.generation));
+        if self.losses().is_removed_or_reported(predecessor.node()) {
+            decisions.push(RecordedDecision::NodeReplaced(predecessor.node(), predecessor.generation));
         }
-        if self.admin_records().owner(&vault)?.node.is_none_or(|assigned_node| self.losses().is_gone(assigned_node)) {
+        if self
+            .admin_records()
+            .owner(&vault)?
+            .node
+            .is_none_or(|assigned_node| self.losses().is_removed_or_reported(assigned_node))
+        {
             decisions
                 .push(RecordedDecision::AssignVault(vault, VaultOwner { zone: cert.zone().into(), node: Some(node) }));
         }
-        self.merge(&self.admin_records().sign_decisions(key.into(), decisions));
+        self.merge(&self.admin_records().sign_decisions(cluster_key.into(), decisions));
         Some(cert)
     }
 }
@@ -110,14 +126,14 @@ impl<'a> LossReports<'a> {
         let (generation, prefix) = rest.split_first_chunk()?;
         let mut records = self.nodes_of_owner(&revocation.vault());
         let record = records.find(|record| record.node().0.starts_with(prefix))?;
-        let has_not_run_since = record.generation == u64::from_le_bytes(*generation);
-        Some(LossReport { vault: revocation.vault(), record, kind, has_not_run_since, issued_ms: revocation.issued_ms })
+        let has_run_since = record.generation != u64::from_le_bytes(*generation);
+        Some(LossReport { vault: revocation.vault(), record, kind, has_run_since, issued_ms: revocation.issued_ms })
     }
 
     /// Returns the reports that are still in force.
     fn reports_in_force(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
         let reports = self.table.revocations.values().filter_map(move |revocation| self.decode_report(revocation));
-        reports.filter(|report| report.has_not_run_since || report.kind == LossKind::Stolen)
+        reports.filter(|report| !report.has_run_since || report.kind == LossKind::Stolen)
     }
 
     /// Returns all nodes that a vault's owner has ever had.
@@ -128,7 +144,7 @@ impl<'a> LossReports<'a> {
 
     /// Returns the reports about nodes that have not run since.
     pub fn reported_lost(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
-        self.reports_in_force().filter(|report| report.has_not_run_since)
+        self.reports_in_force().filter(|report| !report.has_run_since)
     }
 
     /// Whether a node's owner has reported it stolen.
@@ -155,27 +171,30 @@ impl<'a> LossReports<'a> {
                 self.nodes_of_owner(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
             same_or_later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
         };
-        let is_replaceable =
-            |record: &&SignedRecord| !record.left && !is_barred_by_eviction(record) && !self.is_replaced(record.node());
+        let is_replaceable = |record: &&SignedRecord| {
+            !record.left && !is_barred_by_eviction(record) && !self.has_successor(record.node())
+        };
         self.nodes_reported_by(vault).filter(is_replaceable).max_by_key(|record| record.cert.issued_ms)
     }
 
     /// Whether a node has a successor.
-    fn is_replaced(self, node: NodeId) -> bool {
+    fn has_successor(self, node: NodeId) -> bool {
         self.table.admin_records().replaced_nodes().any(|(replaced_node, _)| replaced_node == node)
     }
 
     /// Whether a node is no longer in the cluster, or its owner has reported it.
-    fn is_gone(self, node: NodeId) -> bool {
+    fn is_removed_or_reported(self, node: NodeId) -> bool {
         self.table.status(&node) != Some(MemberStatus::Member)
             || self.reports_in_force().any(|report| report.record.node() == node)
     }
 
-    /// Returns the newest node of a vault's owner that has no successor, preferably one that is gone.
+    /// Returns the owner's node that a new node would most likely replace. It prefers one without a successor, then one
+    /// that is removed or reported, and then the newest.
     #[must_use]
     pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
-        self.nodes_of_owner(vault)
-            .max_by_key(|record| (!self.is_replaced(record.node()), self.is_gone(record.node()), record.cert.issued_ms))
+        self.nodes_of_owner(vault).max_by_key(|record| {
+            (!self.has_successor(record.node()), self.is_removed_or_reported(record.node()), record.cert.issued_ms)
+        })
     }
 
     /// Whether a vault's owner probably has the printed cluster key: they have founded the cluster, or only their
@@ -196,16 +215,20 @@ impl<'a> LossReports<'a> {
         self.reports_in_force().filter(move |report| report.vault == vault).map(|report| report.record)
     }
 
-    /// Whether nobody can be asked to rewrite a vault's data with a new scheme, because the vault has ended or its
-    /// owner has departed. An owner who has reported the loss of their newest node is expected back.
+    /// Whether nobody can be asked to rewrite a vault's data with a new scheme, because the cluster key has closed the
+    /// vault or its owner no longer has a node. An owner who has reported the loss of their newest node is expected
+    /// back.
     #[must_use]
     pub fn is_vault_orphaned(self, vault: &VaultId) -> bool {
         if self.table.vault_states().has_ended(vault) {
             return true;
         }
-        let newest_node = || self.nodes_of_owner(vault).max_by_key(|record| record.cert.issued_ms);
-        self.table.admin_records().has_departed(vault)
-            && self.nodes_reported_by(vault).all(|record| Some(record) != newest_node())
+        self.table.admin_records().has_departed(vault) && !self.has_reported_newest_node(vault)
+    }
+
+    fn has_reported_newest_node(self, vault: &VaultId) -> bool {
+        let newest_node = self.nodes_of_owner(vault).max_by_key(|record| record.cert.issued_ms);
+        self.nodes_reported_by(vault).any(|record| Some(record) == newest_node)
     }
 
     /// Finds the node that ran on a computer of a vault's owner. The computer is called `host`, and last backed up at
@@ -214,8 +237,8 @@ impl<'a> LossReports<'a> {
     /// A mistake would make the cluster give up a healthy node. So a node is named only in two cases:
     ///
     /// - It is the owner's only node with the computer's name.
-    /// - The computer ran a node, no node in the cluster has the computer's name, and the owner has only one node, to
-    ///   which the vault is assigned.
+    /// - The computer ran a node, no node in the cluster has the computer's name, and the owner has only one node,
+    ///   which the table names as the vault's own.
     #[must_use]
     pub fn node_of_computer(self, vault: &VaultId, host: &str, last_backup_ms: u64, has_node: bool) -> NodeOfComputer {
         let mut candidates = self.candidate_nodes(vault, last_backup_ms);
@@ -248,7 +271,7 @@ impl<'a> LossReports<'a> {
         if records.len() > 1 {
             records.retain(|record| record.cert.issued_ms <= last_backup_ms && !record.left);
         }
-        records.into_iter().map(SignedRecord::node).filter(|node| !self.is_replaced(*node)).collect()
+        records.into_iter().map(SignedRecord::node).filter(|node| !self.has_successor(*node)).collect()
     }
 }
 

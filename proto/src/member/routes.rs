@@ -30,13 +30,13 @@ impl Routes<'_> {
     /// Returns the reachability that a node advertises.
     #[must_use]
     pub fn reachability(self, node: &NodeId) -> Reachability {
-        self.table.advertisement(node).map_or(Reachability::Unknown, |signed| signed.content.reachability)
+        self.table.advertisement(node).map_or(Reachability::Unknown, |advertisement| advertisement.content.reachability)
     }
 
     /// Whether a node advertises that it relays packets.
     #[must_use]
     pub fn relays(self, node: &NodeId) -> bool {
-        self.table.advertisement(node).is_some_and(|signed| signed.content.relays)
+        self.table.advertisement(node).is_some_and(|advertisement| advertisement.content.relays)
     }
 
     /// Returns a node's key with the addresses of its record.
@@ -49,49 +49,68 @@ impl Routes<'_> {
     /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
     pub fn rendezvous_nodes(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let public = self.table.members().map(SignedRecord::node).filter(|other| self.reachability(other).is_public());
-        let (up, down): (Vec<_>, Vec<_>) = public.partition(&is_up);
-        // `witnesses` picks up to 15 nodes by rendezvous hashing, which gives each `node` its own stable order.
-        let mut public = [witnesses(node, up), witnesses(node, down)].concat();
-        let has_ipv4 = |other: &NodeId| {
-            self.table.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
+        let public_nodes =
+            self.table.members().map(SignedRecord::node).filter(|member| self.reachability(member).is_public());
+        let (up_nodes, down_nodes): (Vec<_>, Vec<_>) = public_nodes.partition(&is_up);
+        let mut candidates = [pick_by_hash(node, up_nodes), pick_by_hash(node, down_nodes)].concat();
+        let has_ipv4 = |candidate: &NodeId| {
+            self.table
+                .record(candidate)
+                .is_some_and(|record| record.addresses.iter().any(|address| is_global_ipv4(address.ip())))
         };
-        public.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
-        public
+        candidates.sort_by_cached_key(|candidate| (!is_up(candidate), !has_ipv4(candidate), !self.relays(candidate)));
+        candidates
     }
 
     /// Returns the bootstrap addresses for an invite token, each with its node.
     ///
-    /// The token's holder has no rendezvous node yet, so publicly reachable members come first, and the inviter's `own`
-    /// node before others. If only one member is publicly reachable, the second address is for a newcomer on the LAN.
+    /// The token's holder has no rendezvous node yet, so the *preferred* node is a publicly reachable one, and the
+    /// `inviter` if possible. The token has space for only a few addresses, which are taken in this order:
+    ///
+    /// 1. the best address of the preferred node;
+    /// 2. the best address of each other publicly reachable node;
+    /// 3. the inviter's LAN addresses, for a newcomer on the same LAN;
+    /// 4. the preferred node's other addresses, and the best address of every remaining node.
     #[must_use]
-    pub fn bootstrap_addresses(self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
-        let is_usable = |node: &NodeId| Some(*node) == own || (is_up(node) && self.table.advertisement(node).is_some());
+    pub fn bootstrap_addresses(
+        self,
+        inviter: Option<NodeId>,
+        is_up: impl Fn(&NodeId) -> bool,
+    ) -> Vec<(NodeId, Address)> {
+        let is_usable =
+            |node: &NodeId| Some(*node) == inviter || (is_up(node) && self.table.advertisement(node).is_some());
         let mut nodes: Vec<NodeId> = self.table.members().map(SignedRecord::node).filter(is_usable).collect();
-        nodes.sort_by_key(|node| (!self.reachability(node).is_public(), Some(*node) != own));
-        let Some(first) = nodes.first().copied() else { return Vec::new() };
+        nodes.sort_by_key(|node| (!self.reachability(node).is_public(), Some(*node) != inviter));
+        let Some(preferred_node) = nodes.first().copied() else { return Vec::new() };
 
-        let is_local = |(_, at): &(NodeId, Address)| matches!(at, Address::Numeric(at) if !is_global(at.ip()));
-        let best_address = |node: &NodeId| self.addresses_of(*node).into_iter().next();
-        let other_public =
-            nodes.iter().skip(1).filter(|node| self.reachability(node).is_public()).filter_map(best_address);
-        let on_lan = self.addresses_of(own.unwrap_or(first)).into_iter().filter(is_local);
-        let rest = self.addresses_of(first).into_iter().chain(nodes.iter().filter_map(best_address));
+        let other_public_nodes = nodes.iter().skip(1).filter(|node| self.reachability(node).is_public());
+        let is_on_lan =
+            |(_, address): &(NodeId, Address)| matches!(address, Address::Numeric(socket) if !is_global(socket.ip()));
+        let mut candidates = Vec::from_iter(self.best_address(preferred_node));
+        candidates.extend(other_public_nodes.filter_map(|node| self.best_address(*node)));
+        candidates.extend(self.addresses_of(inviter.unwrap_or(preferred_node)).into_iter().filter(is_on_lan));
+        candidates.extend(self.addresses_of(preferred_node));
+        candidates.extend(nodes.iter().filter_map(|node| self.best_address(*node)));
 
-        let mut chosen = Vec::new();
-        for candidate in best_address(&first).into_iter().chain(other_public).chain(on_lan).chain(rest) {
-            if chosen.len() < MAX_BOOTSTRAP_ADDRESSES && !chosen.contains(&candidate) {
-                chosen.push(candidate);
+        let mut addresses = Vec::new();
+        for candidate in candidates {
+            if addresses.len() < MAX_BOOTSTRAP_ADDRESSES && !addresses.contains(&candidate) {
+                addresses.push(candidate);
             }
         }
-        chosen
+        addresses
     }
 
     /// Returns the publicly reachable members, each with its best address.
     #[must_use]
     pub fn public_addresses(self) -> Vec<(NodeId, Address)> {
-        let public = self.table.members().map(SignedRecord::node).filter(|node| self.reachability(node).is_public());
-        public.filter_map(|node| self.addresses_of(node).into_iter().next()).collect()
+        let public_nodes =
+            self.table.members().map(SignedRecord::node).filter(|node| self.reachability(node).is_public());
+        public_nodes.filter_map(|node| self.best_address(node)).collect()
+    }
+
+    fn best_address(self, node: NodeId) -> Option<(NodeId, Address)> {
+        self.addresses_of(node).into_iter().next()
     }
 
     /// Whether the founder has switched the DHT on. The choice outlasts the founder's node.
@@ -100,21 +119,24 @@ impl Routes<'_> {
         self.table.records().any(|record| record.cert.is_founder() && self.has_chosen_dht(&record.node()))
     }
 
-    /// Whether any node may have published its address on the DHT.
+    /// Whether any node may have published its address on the DHT. That includes a node that others have voted lost, as
+    /// it may return.
     #[must_use]
     pub fn uses_dht(self) -> bool {
         self.has_founder_chosen_dht() || self.table.members_ignoring_votes().any(|node| self.has_chosen_dht(&node))
     }
 
     fn has_chosen_dht(self, node: &NodeId) -> bool {
-        self.table.advertisement(node).is_some_and(|signed| signed.capabilities.uses_dht)
+        self.table.advertisement(node).is_some_and(|advertisement| advertisement.capabilities.uses_dht)
     }
 
-    /// Returns a node's short host names, which outlast addresses, then its IP addresses, the most widely usable first.
+    /// Returns a node's host names that are short enough for a token, and then its IP addresses, the most widely usable
+    /// first. Names come first because they stay valid when an address changes.
     fn addresses_of(self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
-        addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
-        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.content.host_names);
+        addresses.sort_by_key(|address| (!is_global_ipv4(address.ip()), !is_global(address.ip())));
+        let names =
+            self.table.advertisement(&node).into_iter().flat_map(|advertisement| &advertisement.content.host_names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
@@ -140,4 +162,10 @@ impl Routes<'_> {
                 .collect(),
         }
     }
+}
+
+/// Picks up to 15 of the `candidates`, in a stable order that is different for each `node`. The witnesses of a node's
+/// loss are picked in the same way.
+fn pick_by_hash(node: &NodeId, candidates: Vec<NodeId>) -> Vec<NodeId> {
+    witnesses(node, candidates)
 }

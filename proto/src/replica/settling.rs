@@ -1,23 +1,14 @@
 //! Decides whether a head replica has exchanged heads with enough nodes to *settle*, so that its answers count again.
 //!
-//! A *list* is the set of a vault's head replicas, of which up to `f` may lie. When the list changes from ABC to ABD,
-//! ABC becomes a *past* list. A replica settles once a quorum of the current list and of each past list has answered.
-//! Only nodes that already have the same current list count, since they refuse writes under any other. So once a quorum
-//! of ABC has answered, ABC can acknowledge no more heads, and that quorum holds each head that it has acknowledged.
+//! A *list* is the set of a vault's r head replicas. Up to f = r / 7 of them may lie, and a quorum is more than
+//! (r + f) / 2. When the list changes from ABC to ABD, ABC becomes a *past* list. A replica settles once a quorum of
+//! the current list and of each past list has answered. Only nodes that already have the same current list count, since
+//! they refuse writes under any other. So once a quorum of ABC has answered, ABC can acknowledge no more heads, and
+//! that quorum holds each head that it has acknowledged.
 //!
-//! There are four complications:
-//!
-//! - Other replicas name their past lists too. A list that at most `f` of them name may be invented. It delays settling
-//!   only until all but `f` of the live nodes have answered.
-//! - A node that has *forgotten*, by losing part of its store, may lack heads that it acknowledged. So enough *intact*
-//!   nodes must be among those that answer.
-//! - A replica keeps `PAST_LIMIT` past lists, and merges the oldest beyond that. A quorum of a merged list need not
-//!   share a node with a quorum of its parts, so all of its nodes must answer.
-//! - A list may have lost so many nodes that no quorum can ever answer. The replica is then *behind*: acknowledged
-//!   heads may be lost for good. It is also behind if more than `f` others are, so that a loss is remembered.
-//!
-//! The past is *covered* if more than `f` other replicas are through with their past lists, and are not behind. They
-//! have every earlier head, and substitute for a past list that is merged or gone.
+//! If a list has lost so many nodes that no quorum can ever answer, acknowledged heads may be lost for good. Such
+//! *losses* are numbered from 1. Replicas report a loss until the vault's owner accepts it, by writing a head that
+//! carries its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +22,9 @@ use crate::wire;
 pub struct RequiredList<'a> {
     /// The list's nodes.
     pub list: &'a ReplicaList,
-    /// Whether the list may be the union of several lists.
+    /// Whether the list may be the union of several lists. A replica keeps `PAST_LIMIT` past lists, and merges the
+    /// oldest beyond that. A quorum of the union need not share a node with a quorum of its parts, so all of its nodes
+    /// must answer.
     is_merged: bool,
 }
 
@@ -48,6 +41,7 @@ impl<'a> RequiredList<'a> {
         if self.is_merged { self.list.len() } else { self.list.quorum() }
     }
 
+    /// Returns how many of the nodes that answer must not have lost any part of their store.
     fn min_intact(&self) -> usize {
         if self.is_merged { self.list.len() } else { self.list.min_intact() }
     }
@@ -62,9 +56,9 @@ pub struct ReplicaAnswer {
     pub settled: bool,
     /// The past lists that the node still waits for, if it is unsettled.
     pub past: Vec<ReplicaList>,
-    /// The number of the loss for which the node is behind ([`Replica::loss`]); 0 if it is not behind.
+    /// The number of the loss that the node reports ([`Replica::loss`]); 0 if it reports none.
     pub loss: u64,
-    /// Whether the node may have lost heads that it once held.
+    /// Whether the node has lost a part of its store, and so may lack heads that it has acknowledged.
     pub forgotten: bool,
 }
 
@@ -72,11 +66,11 @@ impl ReplicaAnswer {
     /// Extracts the replica's state from a reply; `None` if the reply has no list.
     #[must_use]
     pub fn read(reply: &wire::HeadsReply) -> Option<Self> {
-        let ids = |list: &wire::ReplicaList| {
+        let decode_list = |list: &wire::ReplicaList| {
             ReplicaList::new(list.members.iter().take(LIST_LIMIT).filter_map(|id| NodeId::from_slice(id)))
         };
-        let past = reply.past.iter().take(PAST_LIMIT).map(ids).collect();
-        // A reply that is behind without a number counts as the first loss.
+        let past = reply.past.iter().take(PAST_LIMIT).map(decode_list).collect();
+        // A reply that reports a loss without a number means the first one.
         let loss = if reply.behind { reply.loss.max(1) } else { 0 };
         let forgotten = reply.memory.is_some_and(|memory| memory.forgotten);
         Some(Self { list: Digest::from_slice(&reply.list)?, settled: reply.settled, past, loss, forgotten })
@@ -88,8 +82,8 @@ impl ReplicaAnswer {
 pub enum SettleProgress {
     /// Enough nodes of every list have answered, so the replica may settle.
     Done,
-    /// Settling cannot get further, and acknowledged heads may be lost. A quorum of a past list is gone for good, and
-    /// no remaining node has exchanged heads with it in time.
+    /// Settling cannot get further, and acknowledged heads may be lost. A quorum of a list is gone for good, and no
+    /// remaining replica fetched that list's heads before it went.
     Behind,
     /// Too few nodes of this list have answered.
     Missing {
@@ -103,44 +97,44 @@ pub enum SettleProgress {
 /// Whether a past list is known to have existed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evidence {
-    /// This replica knows the list, or more than `f` replicas name it.
+    /// This replica knows the list, or more than f replicas name it.
     Certain,
+    /// At most f replicas name the list, and they may all be lying.
     PossiblyInvented,
 }
 
+/// What the answers so far mean for one required list.
+enum ListStatus {
+    /// The replica has all heads that the list has acknowledged.
+    Satisfied,
+    /// More of the list's nodes may still answer.
+    Waiting,
+    /// No quorum can ever answer, so heads that the list has acknowledged may be lost.
+    Hopeless,
+}
+
 impl Replica {
-    /// Returns the progress of settling on the node `me` after these answers. `is_gone` is true for nodes that have
+    /// Returns the progress of settling on `local_node` after these answers. `is_gone` is true for nodes that have
     /// left, are lost or were evicted, but not for unknown ones. `silent_count` counts the other live members of the
     /// ring that gave no answer.
     #[must_use]
     pub fn settle_progress(
         &self,
-        me: NodeId,
+        local_node: NodeId,
         answers: &BTreeMap<NodeId, ReplicaAnswer>,
         is_gone: impl Fn(&NodeId) -> bool,
         silent_count: usize,
     ) -> SettleProgress {
-        let round = AnswerRound::new(self, me, answers);
-        let is_past_covered = round.is_past_covered();
-        let mut may_have_lost_heads = round.are_peers_behind();
+        let round = AnswerRound::new(self, local_node, answers);
+        let mut may_have_lost_heads = round.do_peers_report_loss();
         for (requirement, evidence) in round.required_lists() {
-            let is_presumed_invented = evidence == Evidence::PossiblyInvented && silent_count <= round.max_liars;
-            if round.has_quorum(requirement) || is_presumed_invented || (requirement.is_merged && is_past_covered) {
-                continue;
-            }
-
-            // The list lacks a quorum. Keep waiting, unless all of its remaining nodes and all live members have
-            // answered.
-            let list = requirement.list;
-            let answered_count = list.count_among(&round.answered_nodes);
-            let remaining_count = list.members().filter(|node| !is_gone(node)).count();
-            let is_hopeless = evidence == Evidence::Certain && answered_count == remaining_count && silent_count == 0;
-            if !is_hopeless {
-                return SettleProgress::Missing { list: list.clone(), heard: answered_count };
-            }
-            // Nothing substitutes for the heads that the current list has acknowledged.
-            if requirement == round.current_list() || !is_past_covered {
-                may_have_lost_heads = true;
+            match round.status_of(requirement, evidence, &is_gone, silent_count) {
+                ListStatus::Satisfied => {}
+                ListStatus::Hopeless => may_have_lost_heads = true,
+                ListStatus::Waiting => {
+                    let answered_count = requirement.list.count_among(&round.answered_nodes);
+                    return SettleProgress::Missing { list: requirement.list.clone(), heard: answered_count };
+                }
             }
         }
         if may_have_lost_heads { SettleProgress::Behind } else { SettleProgress::Done }
@@ -153,22 +147,22 @@ struct AnswerRound<'a> {
     answers: &'a BTreeMap<NodeId, ReplicaAnswer>,
     /// The replica itself, and the nodes that have answered under the same current list.
     answered_nodes: BTreeSet<NodeId>,
-    /// Those of them that have not forgotten.
+    /// Those of them that have lost no part of their store.
     intact_nodes: BTreeSet<NodeId>,
     /// The answers under the same current list from the nodes of that list.
     peer_answers: Vec<&'a ReplicaAnswer>,
-    /// `f` for the current list.
+    /// How many nodes of the current list may lie: f.
     max_liars: usize,
 }
 
 impl<'a> AnswerRound<'a> {
-    fn new(replica: &'a Replica, me: NodeId, answers: &'a BTreeMap<NodeId, ReplicaAnswer>) -> Self {
+    fn new(replica: &'a Replica, local_node: NodeId, answers: &'a BTreeMap<NodeId, ReplicaAnswer>) -> Self {
         let list_id = replica.list.id();
         let under_same_list = || answers.iter().filter(|(_, answer)| answer.list == list_id);
-        let answered_nodes: BTreeSet<NodeId> = under_same_list().map(|(node, _)| *node).chain([me]).collect();
+        let answered_nodes: BTreeSet<NodeId> = under_same_list().map(|(node, _)| *node).chain([local_node]).collect();
         let has_forgotten = |node: &NodeId| match answers.get(node) {
             Some(answer) => answer.forgotten,
-            None => *node == me && replica.forgotten,
+            None => *node == local_node && replica.forgotten,
         };
         let intact_nodes = answered_nodes.iter().filter(|node| !has_forgotten(node)).copied().collect();
         let peer_answers =
@@ -187,17 +181,45 @@ impl<'a> AnswerRound<'a> {
         RequiredList { list: &self.replica.list, is_merged: false }
     }
 
-    /// Whether more than `f` peers report a loss that this replica's heads have not accepted.
-    fn are_peers_behind(&self) -> bool {
+    /// Decides whether the replica still has to wait for a list. `is_gone` and `silent_count` are as in
+    /// `settle_progress`.
+    fn status_of(
+        &self,
+        requirement: RequiredList<'a>,
+        evidence: Evidence,
+        is_gone: impl Fn(&NodeId) -> bool,
+        silent_count: usize,
+    ) -> ListStatus {
+        // A list that may be invented delays settling only until all but f of the live nodes have answered.
+        let is_presumed_invented = evidence == Evidence::PossiblyInvented && silent_count <= self.max_liars;
+        let has_past_heads = self.has_heads_of_past_lists();
+        if self.has_quorum(requirement) || is_presumed_invented || (requirement.is_merged && has_past_heads) {
+            return ListStatus::Satisfied;
+        }
+
+        let answered_count = requirement.list.count_among(&self.answered_nodes);
+        let remaining_count = requirement.list.members().filter(|node| !is_gone(node)).count();
+        let has_everybody_answered = answered_count == remaining_count && silent_count == 0;
+        if evidence == Evidence::PossiblyInvented || !has_everybody_answered {
+            ListStatus::Waiting
+        } else if has_past_heads && requirement != self.current_list() {
+            ListStatus::Satisfied
+        } else {
+            ListStatus::Hopeless
+        }
+    }
+    /// Whether more than f peers report a loss that the owner has not accepted. This replica then reports it too, so
+    /// that a loss is remembered when the replicas change.
+    fn do_peers_report_loss(&self) -> bool {
         let accepted_losses = self.replica.heads.losses();
         self.peer_answers.iter().filter(|answer| answer.loss > accepted_losses).count() > self.max_liars
     }
 
-    /// Whether this replica has settled under the current list before, even before its last start, or more than `f`
-    /// peers have.
-    fn is_past_covered(&self) -> bool {
+    /// Whether this replica has the heads of all past lists without asking those lists. That is so if it has settled
+    /// under the current list before, or if more than f peers have, since it has just exchanged heads with them.
+    fn has_heads_of_past_lists(&self) -> bool {
         let replica = self.replica;
-        let has_settled_before = replica.past.is_empty() && !replica.behind && !replica.forgotten;
+        let has_settled_before = replica.past.is_empty() && !replica.has_lost_heads && !replica.forgotten;
         let accepted_losses = replica.heads.losses();
         let has_all_heads =
             |answer: &ReplicaAnswer| answer.loss <= accepted_losses && answer.past.is_empty() && !answer.forgotten;

@@ -23,44 +23,58 @@ struct SupersededHead {
     head: SignedHead,
 }
 
+impl SupersededHead {
+    /// Returns the device that wrote the head.
+    fn guest(&self) -> DeviceId {
+        let device_cert = &self.head.device;
+        device_cert.device()
+    }
+}
+
 impl SupersededHeads {
     pub(super) fn iter(&self) -> impl Iterator<Item = &SignedHead> {
         self.0.iter().map(|entry| &entry.head)
     }
 
-    /// Updates the list after the replica's maximal heads have changed from `before` to `current`.
+    /// Updates the list after the replica's newest heads have changed from `before` to `current`. It adds the guests'
+    /// heads that were replaced, and drops those that an owner's head now includes.
     pub(super) fn follow(&mut self, before: &HeadSet, current: &HeadSet, now_ms: u64) {
         let replaced = before.iter().filter(|head| head.is_from_guest() && !current.contains(&head.id()));
         self.0.extend(replaced.map(|head| SupersededHead { replaced_ms: now_ms, head: head.clone() }));
 
         let is_merged = |head: &SignedHead| {
-            current.iter().any(|other| !other.is_from_guest() && other.compare(head) == Causality::After)
+            current.iter().any(|newest| !newest.is_from_guest() && newest.compare(head) == Causality::After)
         };
         self.0.retain(|entry| !is_merged(&entry.head));
 
-        let guests: BTreeSet<DeviceId> = self.iter().map(|head| head.device.device()).collect();
+        let guests: BTreeSet<DeviceId> = self.0.iter().map(SupersededHead::guest).collect();
         for guest in guests {
-            self.enforce_limit(guest);
+            while let Some(index) = self.index_to_evict(guest) {
+                self.0.remove(index);
+            }
         }
     }
 
-    /// Enforces the limit for one guest. It repeatedly drops the head that was replaced soonest after its predecessor.
+    /// Returns the head to drop if a guest has too many: the one that was replaced soonest after the one before it.
+    /// Among equals, the newest is dropped.
     ///
-    /// So a burst of heads from a thief only displaces itself: to push out the guest's own heads, the thief needs as
-    /// much time as the guest took to write them. The last head always stays: a clone of the guest's machine may have
-    /// written it concurrently, and the writer that replaced it is about to look for it.
-    fn enforce_limit(&mut self, guest: DeviceId) {
-        loop {
-            let indices =
-                Vec::from_iter((0..self.0.len()).filter(|index| self.0[*index].head.device.device() == guest));
-            if indices.len() <= MAX_SUPERSEDED_HEADS {
-                return;
-            }
-            let all_but_last = &indices[..indices.len() - 1];
-            let gap = |pair: &&[usize]| self.0[pair[1]].replaced_ms.saturating_sub(self.0[pair[0]].replaced_ms);
-            let Some(closest) = all_but_last.windows(2).rev().min_by_key(gap) else { return };
-            self.0.remove(closest[1]);
+    /// For example, a guest has written a head each day, and then a thief writes one each second. The thief's heads are
+    /// a second apart, so they go first, and the guest's stay.
+    ///
+    /// The most recently replaced head always stays. Two copies of one machine may write with the same key, and the one
+    /// that has just replaced the other's head still needs to read that head in order to merge it.
+    fn index_to_evict(&self, guest: DeviceId) -> Option<usize> {
+        let mut indices = Vec::from_iter((0..self.0.len()).filter(|index| self.0[*index].guest() == guest));
+        if indices.len() <= MAX_SUPERSEDED_HEADS {
+            return None;
         }
+        // Spare the most recently replaced head.
+        indices.pop();
+        let gap_ms =
+            |earlier: usize, later: usize| self.0[later].replaced_ms.saturating_sub(self.0[earlier].replaced_ms);
+        let neighbours = indices.iter().zip(&indices[1..]);
+        let (_, later) = neighbours.rev().min_by_key(|(earlier, later)| gap_ms(**earlier, **later))?;
+        Some(*later)
     }
 
     pub(super) fn encode(&self, encoder: &mut Encoder) {

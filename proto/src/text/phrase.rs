@@ -1,9 +1,12 @@
 //! Parses a recovery phrase (24 English BIP-39 words) from the text that people keep it in, with its titles, numbers,
 //! bullets and notes.
 //!
-//! Numbered words are ordered by their numbers. Other words are read in order, in whole lines. No word is ever
-//! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key. "The list" is the BIP-39
+//! Numbered words are ordered by their numbers, and other words are read in order. No word is ever corrected: the
+//! checksum has only eight bits, so one guess in 256 would give a wrong key. A word is *known* if it is in the BIP-39
 //! word list, and the *key* is the 32-byte secret that the phrase encodes.
+//!
+//! Colons, equals signs and brackets cut a line into *parts*, because they set off labels and remarks. So
+//! `Key: abandon ability (keep safe)` has three parts with words. The parser prefers to take or skip a part as a whole.
 //!
 //! For example, all of these are accepted:
 //!
@@ -95,10 +98,10 @@ struct Word<'a> {
     /// The number in front of it.
     number: Option<usize>,
     line: usize,
-    /// The part of its line. Colons and brackets split a line, because they set off labels and remarks.
+    /// The index of its part within the line.
     part: usize,
-    /// How many numbers in its line lack a word, plus how many words lack a number. A date or a sentence has many, and
-    /// a numbered list has none.
+    /// How many numbers in its line lack a word, plus how many words lack a number. A numbered list has none, and
+    /// `printed 12 march 2026` has two: `printed` and `2026`.
     stray_count: usize,
 }
 
@@ -113,7 +116,7 @@ pub fn read(text: &str) -> Result<Key, PhraseError> {
     if let Some(missing_index) = candidates_by_number.iter().position(Vec::is_empty) {
         // Even if the words are numbered, the missing number may only be mistyped. So try their order in any case.
         let is_mostly_numbered = first_candidates.len() > WORDS / 2;
-        return read_unnumbered(&words)
+        return parse_unnumbered(&words)
             .map_err(|error| if is_mostly_numbered { PhraseError::Missing(missing_index + 1) } else { error });
     }
 
@@ -131,8 +134,10 @@ pub fn read(text: &str) -> Result<Key, PhraseError> {
 /// A line without its comment.
 #[must_use]
 pub fn uncommented(line: &str) -> &str {
-    let mut signs = line.match_indices('#').map(|(at, _)| at);
-    signs.find(|at| !line[at + 1..].starts_with(|next: char| next.is_ascii_digit())).map_or(line, |at| &line[..at])
+    let mut signs = line.match_indices('#').map(|(offset, _)| offset);
+    signs
+        .find(|offset| !line[offset + 1..].starts_with(|next: char| next.is_ascii_digit()))
+        .map_or(line, |offset| &line[..offset])
 }
 
 /// A run of letters and digits in the input. It is a number, a word, or both as in `3abandon`.
@@ -145,12 +150,16 @@ struct Token<'a> {
 impl<'a> Token<'a> {
     /// Splits a token. A number may be written as `3`, `3rd` or `word3`, or directly before its word.
     fn parse(text: &'a str) -> Self {
-        let after_digits = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-        let digits = text.strip_prefix("word").unwrap_or(&text[..text.len() - after_digits.len()]);
+        if let Some(number) = text.strip_prefix("word").and_then(|digits| digits.parse().ok()) {
+            return Self { number: Some(number), word: "" };
+        }
+        let letters = text.trim_start_matches(|character: char| character.is_ascii_digit());
+        let digits = &text[..text.len() - letters.len()];
         let number = digits.parse().ok();
-        let is_only_number =
-            number.is_some() && (text.ends_with(digits) || ["st", "nd", "rd", "th"].contains(&after_digits));
-        Self { number, word: if is_only_number { "" } else { after_digits } }
+        // `3rd` has no word. Neither has `3`, or any other token that ends in its own number.
+        let is_ordinal = ["st", "nd", "rd", "th"].contains(&letters);
+        let is_only_number = number.is_some() && (is_ordinal || text.ends_with(digits));
+        Self { number, word: if is_only_number { "" } else { letters } }
     }
 }
 
@@ -160,38 +169,51 @@ fn split_into_words(text: &str) -> Vec<Word<'_>> {
     let mut pending_number = None;
     for (line, line_text) in (1..).zip(text.lines()) {
         let line_start = words.len();
-        let mut stray_count = 0;
-        for (part, part_text) in uncommented(line_text).split([':', '=', '(', ')']).enumerate() {
-            for Token { number, word } in part_text.split(|letter: char| !letter.is_alphanumeric()).map(Token::parse) {
-                if number.is_some() {
-                    stray_count += usize::from(pending_number.is_some());
-                    pending_number = number;
-                }
-                if word == "words" {
-                    // The number in a title such as "24 words" belongs to no word.
-                    pending_number = None;
-                } else if !word.is_empty() {
-                    stray_count += usize::from(pending_number.is_none() && word != "word");
-                    words.push(Word {
-                        typed: word,
-                        known: bip39_word(word),
-                        number: pending_number.take(),
-                        line,
-                        part,
-                        stray_count: 0,
-                    });
-                }
-            }
-        }
-        // A number counts for the next line only where it stands alone, as in a table that was pasted.
-        if words.len() > line_start || stray_count > 0 {
-            stray_count += usize::from(pending_number.take().is_some());
-        }
+        let stray_count = append_words_of_line(&mut words, line, line_text, &mut pending_number);
         for word in &mut words[line_start..] {
             word.stray_count = stray_count;
         }
     }
     words
+}
+
+/// Appends the words of one line, and returns the line's `stray_count`. `pending_number` is the last number that has no
+/// word yet. It carries over to the next line only if it stands alone, as in a table that was pasted.
+fn append_words_of_line<'a>(
+    words: &mut Vec<Word<'a>>,
+    line: usize,
+    line_text: &'a str,
+    pending_number: &mut Option<usize>,
+) -> usize {
+    let line_start = words.len();
+    let mut stray_count = 0;
+    for (part, part_text) in uncommented(line_text).split([':', '=', '(', ')']).enumerate() {
+        for Token { number, word } in part_text.split(|character: char| !character.is_alphanumeric()).map(Token::parse)
+        {
+            if number.is_some() {
+                if pending_number.is_some() {
+                    stray_count += 1;
+                }
+                *pending_number = number;
+            }
+            if word == "words" {
+                // The number in a title such as "24 words" belongs to no word.
+                *pending_number = None;
+            } else if !word.is_empty() {
+                // "word" needs no number, because it may be the label in "word 3: abandon".
+                if pending_number.is_none() && word != "word" {
+                    stray_count += 1;
+                }
+                let number = pending_number.take();
+                words.push(Word { typed: word, known: bip39_word(word), number, line, part, stray_count: 0 });
+            }
+        }
+    }
+    let has_only_one_number = words.len() == line_start && stray_count == 0;
+    if !has_only_one_number && pending_number.take().is_some() {
+        stray_count += 1;
+    }
+    stray_count
 }
 
 /// Returns the BIP-39 word that `typed` spells, or abbreviates to four letters.
@@ -235,20 +257,20 @@ fn candidate_runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
 }
 
 /// Finds the key by the order of the words. It tries whole lines, then columns, then lines with other words in them.
-fn read_unnumbered(words: &[Word<'_>]) -> Result<Key, PhraseError> {
-    let clean_words = words_in_parts(words, |part| count_known(part) == part.len());
-    let runs = candidate_runs(&clean_words);
-    if let Some(key) = read_along_rows(&runs)? {
+fn parse_unnumbered(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let words_of_fully_known_parts = words_in_parts(words, |part| count_known(part) == part.len());
+    let runs = candidate_runs(&words_of_fully_known_parts);
+    if let Some(key) = parse_along_rows(&runs)? {
         return Ok(key);
     }
     if let Some(key) = runs.iter().find_map(|run| decode_key(&down_the_columns(run)?).ok()) {
         return Ok(key);
     }
-    read_among_other_words(words)
+    parse_among_other_words(words)
 }
 
 /// Returns the key of the first valid run. Fails if a run in other lines encodes another key.
-fn read_along_rows(runs: &[&[Word<'_>]]) -> Result<Option<Key>, PhraseError> {
+fn parse_along_rows(runs: &[&[Word<'_>]]) -> Result<Option<Key>, PhraseError> {
     let mut valid_runs = runs.iter().filter_map(|run| Some((run, decode_key(run).ok()?)));
     let Some((first_run, first_key)) = valid_runs.next() else { return Ok(None) };
     for (run, key) in valid_runs {
@@ -261,21 +283,25 @@ fn read_along_rows(runs: &[&[Word<'_>]]) -> Result<Option<Key>, PhraseError> {
 }
 
 /// Finds the key if a name, a note or a mistyped word stands among its words, or else the most helpful error.
-fn read_among_other_words(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+fn parse_among_other_words(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    // Skip the parts that are mostly prose. A part with only one word may be a mistyped word of the phrase.
     let likely_words = words_in_parts(words, |part| part.len() == 1 || 2 * count_known(part) >= part.len());
     let known_words = Vec::from_iter(likely_words.iter().copied().filter(|word| word.known.is_some()));
-    let from_known_words = (known_words.len() == WORDS).then(|| decode_key(&known_words));
-    if let Some(Ok(key)) = from_known_words {
-        return Ok(key);
-    }
-    // Use the run with the fewest unknown words, so that the error names the mistyped word.
+    let error = if known_words.len() == WORDS {
+        match decode_key(&known_words) {
+            Ok(key) => return Ok(key),
+            Err(error) => error,
+        }
+    } else {
+        let lines = || known_words.iter().map(|word| word.line);
+        PhraseError::Count { count: known_words.len(), lines: lines().min().zip(lines().max()) }
+    };
+    // A run of 24 words that are mostly known gives a better error, which names the mistyped word.
     let best_run = candidate_runs(&likely_words).into_iter().min_by_key(|run| WORDS - count_known(run));
-    if let Some(run) = best_run.filter(|run| count_known(run) > WORDS / 2) {
-        return decode_key(run);
+    match best_run {
+        Some(run) if count_known(run) > WORDS / 2 => decode_key(run),
+        _ => Err(error),
     }
-    let lines = || known_words.iter().map(|word| word.line);
-    from_known_words
-        .unwrap_or(Err(PhraseError::Count { count: known_words.len(), lines: lines().min().zip(lines().max()) }))
 }
 
 /// Reorders the words of a table column by column, as a recovery sheet prints them; `None` if the run is no table.

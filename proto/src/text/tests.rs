@@ -1,5 +1,7 @@
 //! The same text as different programs save it, and different spellings of names.
 
+use std::io;
+
 use super::*;
 
 fn read(bytes: &[u8]) -> Result<Text, TextError> {

@@ -1,13 +1,13 @@
-//! Combines the head replicas' counts into *findings* on each vault's weakest data, from which the verdict on its
-//! safety is chosen. It also decides whether the counts cover all of the vault's stripes.
+//! Combines the head replicas' reports into *findings* on each vault's weakest data, from which the verdict on its
+//! safety is chosen.
 //!
-//! A *count* is one replica's list of the sets of nodes that hold a vault's stripes. A stripe's *spare* shards are its
-//! reachable shards beyond k. A count may be stale or incomplete, and a *silent* node (a member that has not answered,
-//! also called away) may hold stripes that no count lists. The findings then carry that uncertainty, so that the
-//! verdict never reports more redundancy than exists.
+//! Each replica reports which nodes hold a vault's stripes; its message is called a `Count`. A stripe's *spare* shards
+//! are its reachable shards beyond k. A report is *complete* if it lists every committed stripe that the replica should
+//! know. Otherwise a *silent* node, one that has not answered, may hold stripes that no report lists. The findings then
+//! carry that uncertainty, so that the verdict never reports more redundancy than exists.
 //!
-//! Two properties of a count are independent. It is *complete* if it lists every committed stripe that the replica
-//! should know, and *exact* if it is up to date on all shards of the nodes that answer.
+//! For example, five nodes are all replicas, and each commit has reached three. So any three complete reports together
+//! list every stripe. With only two, a stripe may be unlisted, and that matters if enough nodes are silent to hold it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,21 +43,28 @@ pub(super) struct ClusterFacts<'a> {
     pub(crate) stuck_reason: Option<Reason>,
     /// Which nodes are publicly reachable.
     pub(crate) entry_points: EntryPoints,
-    /// The milliseconds since any node last had a complete count.
+    /// The milliseconds since any replica last had answers from all nodes that were up.
     pub(crate) complete_age_ms: Option<u64>,
     /// The fewest shards of any stripe. If no node reports that, it is taken from the default scheme.
     min_stripe_width: usize,
 }
 
-/// One head replica's count of one vault.
-struct ReplicaCount<'a> {
+/// One head replica's report on one vault.
+struct ReplicaReport<'a> {
     status: &'a StatusReply,
     count: &'a Count,
-    vault_count: &'a VaultCount,
+    vault_part: &'a VaultCount,
 }
 
-/// The evaluation of one replica's count, and whether that count is complete.
-struct RatedCount {
+impl ReplicaReport<'_> {
+    /// Whether no holder knows of a committed stripe that the report lacks, and the replica has missed no commit.
+    fn is_complete(&self) -> bool {
+        self.count.is_whole && !self.count.lags
+    }
+}
+
+/// The evaluation of one replica's report, and whether that report is complete.
+struct RatedReport {
     evaluation: Evaluation,
     is_complete: bool,
 }
@@ -99,16 +106,16 @@ impl<'a> ClusterFacts<'a> {
 
     /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
     pub(super) fn findings_by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
-        // Include the nodes that are lost only by votes, because nobody has checked what they held.
+        // Include the nodes that the others have voted lost, because nobody has checked what they held.
         let known_node = |id: NodeId| (id_prefix(&id.0), KnownNode { id, status: self.replies.get(&id).copied() });
         let nodes = self.table.members_ignoring_votes().map(known_node).collect();
 
         // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
-        let mut counts: BTreeMap<u64, BTreeMap<NodeId, ReplicaCount<'_>>> = BTreeMap::new();
+        let mut reports: BTreeMap<u64, BTreeMap<NodeId, ReplicaReport<'_>>> = BTreeMap::new();
         for (node, status) in &self.replies {
             let Some(count) = &status.count else { continue };
-            for vault_count in &count.vaults {
-                counts.entry(vault_count.vault).or_default().insert(*node, ReplicaCount { status, count, vault_count });
+            for vault_part in &count.vaults {
+                reports.entry(vault_part.vault).or_default().insert(*node, ReplicaReport { status, count, vault_part });
             }
         }
 
@@ -117,8 +124,8 @@ impl<'a> ClusterFacts<'a> {
         for vault in
             self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().has_ended(vault))
         {
-            let counts = counts.remove(&id_prefix(&vault.0)).unwrap_or_default().into_values().collect();
-            let mut findings = self.combine_counts(vault, counts, &nodes);
+            let reports = reports.remove(&id_prefix(&vault.0)).unwrap_or_default().into_values().collect();
+            let mut findings = self.combine_reports(vault, reports, &nodes);
             if let Some(missing) = quorums.missing(&vault) {
                 findings.without_quorum.insert(vault, missing);
             }
@@ -127,45 +134,50 @@ impl<'a> ClusterFacts<'a> {
         by_vault
     }
 
-    /// Combines the `counts` of one vault's replicas. `nodes` has all nodes that may hold shards.
-    fn combine_counts(&self, vault: VaultId, counts: Vec<ReplicaCount<'_>>, nodes: &Nodes<'_>) -> Findings {
-        // Every commit has reached a majority of the replicas. So any half of them together list every stripe.
+    /// Combines the `reports` of one vault's replicas. `nodes` has all nodes that may hold shards.
+    fn combine_reports(&self, vault: VaultId, reports: Vec<ReplicaReport<'_>>, nodes: &Nodes<'_>) -> Findings {
         let replica_count = head_replicas(self.table.members().filter(|record| !record.leaving).count());
         let half_of_replicas = replica_count.div_ceil(2).max(1);
-        let answering_count = counts.iter().filter(|replica| !replica.status.leaving).count();
+        let is_coverage_proven = self.is_coverage_proven(&reports, half_of_replicas);
         // A replica that `lags` may have missed commits.
-        let has_caught_up = self.has_majority || counts.iter().any(|replica| !replica.count.lags);
+        let may_have_missed_commits = !self.has_majority && reports.iter().all(|report| report.count.lags);
 
-        let rate = |ReplicaCount { status, count, vault_count }| RatedCount {
-            evaluation: spare::evaluate(self.table, nodes, status, count, vault, vault_count),
-            // `is_whole` means that no holder knows of a committed stripe that the count lacks.
-            is_complete: count.is_whole && !count.lags,
+        let rate = |report: &ReplicaReport<'_>| RatedReport {
+            evaluation: spare::evaluate(self.table, nodes, report.status, report.count, vault, report.vault_part),
+            is_complete: report.is_complete(),
         };
-        let rated_counts = Vec::from_iter(counts.into_iter().map(rate));
-        let complete_count = rated_counts.iter().filter(|rated| rated.is_complete).count();
-        let is_any_exact = rated_counts.iter().any(|rated| rated.evaluation.is_exact);
-        let mut findings = Findings::worst_of_same_data(select_relevant(rated_counts, half_of_replicas));
-
-        // While no quorum answers, nothing new can be committed through these nodes, so one complete count is enough.
-        let lacks_quorum = answering_count < half_of_replicas || !self.has_majority;
-        if complete_count >= half_of_replicas || (complete_count > 0 && lacks_quorum) {
+        let rated_reports = Vec::from_iter(reports.iter().map(rate));
+        let is_any_exact = rated_reports.iter().any(|report| report.evaluation.is_exact);
+        let mut findings = Findings::worst_of_same_data(select_relevant(rated_reports, half_of_replicas));
+        if is_coverage_proven {
             return findings;
         }
 
-        // The counts may omit stripes. If enough nodes are silent to hold a whole stripe, they may be its only holders.
+        // The reports may omit stripes. If enough nodes are silent to hold a whole stripe, they may be its only
+        // holders.
         let silent_nodes = self.silent_possible_holders(nodes);
         let may_hide_stripes =
-            self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || !has_caught_up;
+            self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || may_have_missed_commits;
         if !silent_nodes.is_empty() && may_hide_stripes {
             findings.possible_sole_holders = silent_nodes;
             findings.is_understated = true;
         } else {
-            // Without an exact count, the answering nodes may hold unlisted shards too. If a whole stripe could be
-            // unlisted, the verdict waits for the counts to catch up.
-            let uncounted_nodes = silent_nodes.len() + if is_any_exact { 0 } else { self.replies.len() };
-            findings.is_count_pending |= uncounted_nodes >= self.min_stripe_width.min(nodes.len());
+            // Unless some report is up to date on all nodes that answer, those may hold unlisted shards too. If a whole
+            // stripe could be unlisted, the verdict waits for the reports to catch up.
+            let unlisted_node_count = silent_nodes.len() + if is_any_exact { 0 } else { self.replies.len() };
+            findings.is_count_pending |= unlisted_node_count >= self.min_stripe_width.min(nodes.len());
         }
         findings
+    }
+
+    /// Whether the `reports` together certainly list every stripe of their vault.
+    fn is_coverage_proven(&self, reports: &[ReplicaReport<'_>], half_of_replicas: usize) -> bool {
+        let complete_count = reports.iter().filter(|report| report.is_complete()).count();
+        let answering_count = reports.iter().filter(|report| !report.status.leaving).count();
+        let lacks_quorum = answering_count < half_of_replicas || !self.has_majority;
+        // Every commit has reached a majority of the replicas, so any half of them list every stripe. While no quorum
+        // answers, nothing new can be committed through these nodes, so one complete report is enough.
+        complete_count >= half_of_replicas || (complete_count > 0 && lacks_quorum)
     }
 
     /// Returns the nodes that have not answered, and may hold stripes. If the answering nodes hold nothing at all, even
@@ -182,29 +194,34 @@ impl<'a> ClusterFacts<'a> {
     }
 }
 
-/// Returns the findings of the counts whose worst decides. A count that gives only a lower bound is left out if half of
-/// the replicas have better counts that are complete.
-fn select_relevant(mut counts: Vec<RatedCount>, half_of_replicas: usize) -> Vec<Findings> {
-    // Go from the best count to the worst.
-    counts.sort_by_key(|count| {
-        let findings = &count.evaluation.findings;
+/// Returns the findings of the reports that should decide the verdict.
+///
+/// A report that is not up to date may show fewer spare shards than there are. It is left out if half of the replicas
+/// have better reports that are complete. For example, if three of five replicas show 2 spare shards, an outdated
+/// report of 0 raises no alarm.
+fn select_relevant(mut reports: Vec<RatedReport>, half_of_replicas: usize) -> Vec<Findings> {
+    // Go from the best report to the worst.
+    reports.sort_by_key(|report| {
+        let findings = &report.evaluation.findings;
         (findings.is_count_pending, Reverse(findings.spare.unwrap_or(i64::MAX)))
     });
     let mut better_complete_count = 0;
     let mut relevant = Vec::new();
-    for RatedCount { evaluation, is_complete } in counts {
+    for RatedReport { evaluation, is_complete } in reports {
         let is_certain = evaluation.is_exact || evaluation.findings.unreadable.is_some();
         if is_certain || better_complete_count < half_of_replicas {
             relevant.push(evaluation.findings);
         }
-        better_complete_count += usize::from(is_complete);
+        if is_complete {
+            better_complete_count += 1;
+        }
     }
     relevant
 }
 
 /// Returns the fewest shards of any stripe that the nodes or the caller know, or else those of the default scheme.
 fn min_stripe_width(table: &MemberTable, replies: &Replies<'_>, known_min_width: Option<usize>) -> usize {
-    // A reply's `margin` is the node's summary of the stripes of the vaults that it tracks.
+    // A reply's `margin` summarizes the stripes that the node tracks, and `narrowest` is the fewest shards of any.
     let reported_widths = replies.values().filter_map(|status| status.margin.as_ref()?.narrowest);
     let min_width = reported_widths.map(|width| width as usize).chain(known_min_width).min();
     let default_width = || default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n();
@@ -213,6 +230,7 @@ fn min_stripe_width(table: &MemberTable, replies: &Replies<'_>, known_min_width:
 
 /// Returns the nodes that repair no longer waits for, and whose shards it rebuilds.
 fn nodes_being_rebuilt(table: &MemberTable, replies: &Replies<'_>) -> BTreeSet<NodeId> {
+    // A reply's `margin` lists those nodes as `replaced`, by the first bytes of their ids.
     let margins = replies.values().filter_map(|status| status.margin.as_ref());
     let prefixes: BTreeSet<u32> = margins.flat_map(|margin| margin.replaced.iter().copied()).collect();
     let nodes = table.records().map(|record| record.node());
@@ -223,8 +241,11 @@ fn nodes_being_rebuilt(table: &MemberTable, replies: &Replies<'_>) -> BTreeSet<N
 fn reason_repair_is_stuck(stripes: &StripeTotals, away: &[NodeId], being_rebuilt: &BTreeSet<NodeId>) -> Option<Reason> {
     let needs_a_person = |reason: &Reason| match reason {
         Reason::Away | Reason::Repairing => false,
-        // A stripe that is as wide as the cluster gets its last shards when the absent nodes return.
-        Reason::TooFewNodes => away.is_empty() || !being_rebuilt.is_empty(),
+        Reason::TooFewNodes => {
+            // If repair still waits for absent nodes, their return will solve this without anybody's help.
+            let awaits_absent_nodes = !away.is_empty() && being_rebuilt.is_empty();
+            !awaits_absent_nodes
+        }
         _ => true,
     };
     let reasons = || stripes.shortfalls.iter().map(|shortfall| shortfall.reason()).filter(needs_a_person);

@@ -1,10 +1,11 @@
 //! Checks whether enough of a vault's head replicas answer to acknowledge a commit.
 //!
-//! Of r replicas, f = r / 7 may lie, and a quorum is more than (r + f) / 2. So seven replicas need five.
+//! Of r replicas, f = r / 7 may lie, and a quorum is more than (r + f) / 2. So of seven replicas one may lie, and a
+//! quorum is more than (7 + 1) / 2 = 4, which is five.
 //!
 //! After the set of replicas has changed, a replica must first exchange heads with the former ones. If it has to wait
-//! for absent nodes to do that, it is *stalled*, and does not count. It then reports a `Stall`: the nodes that it has
-//! `awaited` in vain, and how many of them are `lacking` for it to continue.
+//! for absent nodes to do that, it is *stalled*, and does not count. It then reports a `Stall`, which names the absent
+//! nodes that it waits for, and how many of them must return. To stay small, a `Stall` has only the first bytes of ids.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -19,22 +20,23 @@ use crate::wire::Stall;
 /// Too few of a vault's head replicas answer, so no backup of that vault can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingQuorum {
-    /// How many replicas answer. If stalls are the cause, this is `needed` minus the nodes that must come back.
+    /// The size of a quorum, minus the nodes that must return. Without a stall, that is the replicas that answer.
     pub up: usize,
-    /// How many must answer.
+    /// The size of a quorum.
     pub needed: usize,
-    /// The replicas that do not answer, or the absent nodes that a stalled replica waits for.
+    /// The absent nodes whose return would help: replicas that do not answer, or nodes that a stalled replica waits
+    /// for.
     pub away: Vec<NodeId>,
 }
 
 impl MissingQuorum {
-    /// Returns `None` if a quorum of these replicas answers.
+    /// Checks whether a quorum of these replicas answers. Returns what is missing, or `None` if nothing is.
     #[must_use]
-    pub fn among(replicas: &[NodeId], answers: impl Fn(&NodeId) -> bool) -> Option<Self> {
-        let away: Vec<NodeId> = replicas.iter().copied().filter(|node| !answers(node)).collect();
-        let up = replicas.len() - away.len();
-        let needed = head_quorum(replicas.len());
-        (up < needed).then_some(Self { up, needed, away })
+    pub fn among(replicas: &[NodeId], has_answered: impl Fn(&NodeId) -> bool) -> Option<Self> {
+        let away: Vec<NodeId> = replicas.iter().copied().filter(|node| !has_answered(node)).collect();
+        let answering_count = replicas.len() - away.len();
+        let quorum = head_quorum(replicas.len());
+        (answering_count < quorum).then_some(Self { up: answering_count, needed: quorum, away })
     }
 }
 
@@ -53,8 +55,8 @@ pub(super) struct Quorums<'a> {
 
 impl<'a> Quorums<'a> {
     pub(super) fn of(table: &'a MemberTable, replies: &'a Replies<'a>, known_ring: Option<&'a Ring>) -> Self {
-        let staying = table.members().filter(|record| !record.leaving);
-        let ring_nodes: Vec<NodeId> = staying.map(|record| record.node()).collect();
+        let ring_records = table.members().filter(|record| !record.leaving);
+        let ring_nodes: Vec<NodeId> = ring_records.map(|record| record.node()).collect();
         let silent_count = ring_nodes.iter().filter(|node| !replies.contains_key(*node)).count();
         let mut stalls: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (node, status) in replies {
@@ -89,7 +91,10 @@ impl<'a> Quorums<'a> {
     /// still missing. By falsely reporting a stall, a node achieves no more than by not answering.
     fn missing_due_to_stalls(&self, replicas: &[NodeId], stalls: &BTreeMap<NodeId, &Stall>) -> Option<MissingQuorum> {
         let is_usable = |node: &NodeId| self.replies.contains_key(node) && !stalls.contains_key(node);
-        let needed = MissingQuorum::among(replicas, is_usable)?.needed;
+        let quorum = head_quorum(replicas.len());
+        if replicas.iter().filter(|node| is_usable(node)).count() >= quorum {
+            return None;
+        }
         // Report the stall that names the fewest nodes, as it gives the most specific advice.
         let stall = replicas.iter().filter_map(|node| stalls.get(node)).min_by_key(|stall| stall.awaited.len())?;
         let silent_nodes =
@@ -97,9 +102,10 @@ impl<'a> Quorums<'a> {
         let away = Vec::from_iter(silent_nodes.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
 
         let returned_count = stall.awaited.len().saturating_sub(away.len());
-        let still_lacking = (stall.lacking as usize).saturating_sub(returned_count);
-        // The stall is another node's claim, so cap it at what is possible.
-        let missing_count = still_lacking.min(away.len()).min(needed);
-        (missing_count > 0).then_some(MissingQuorum { up: needed - missing_count, needed, away })
+        let claimed_count = (stall.lacking as usize).saturating_sub(returned_count);
+        // The stall is another node's claim. No more nodes can return than are away, and no more than a quorum are
+        // needed.
+        let must_return_count = claimed_count.min(away.len()).min(quorum);
+        (must_return_count > 0).then_some(MissingQuorum { up: quorum - must_return_count, needed: quorum, away })
     }
 }

@@ -47,7 +47,7 @@ pub struct StripeTotals {
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
     pub repair_left_ms: u64,
-    /// `repair_left_ms` without the work that has to wait, for example for absent nodes.
+    /// The same, but only for the work that can run now. The rest has to wait, for example for absent nodes.
     pub repairing_ms: u64,
     /// Stripes queued for repair.
     pub queued: u64,
@@ -62,26 +62,16 @@ pub struct StripeTotals {
 }
 
 impl StripeTotals {
-    /// Sums the `replies`. `narrowest` is the fewest shards that any stripe has.
-    pub(super) fn sum(table: &MemberTable, replies: &Replies<'_>, narrowest: usize) -> Self {
+    /// Sums the `replies`. `min_stripe_width` is the fewest shards that any stripe has.
+    pub(super) fn sum(table: &MemberTable, replies: &Replies<'_>, min_stripe_width: usize) -> Self {
         let members: BTreeSet<NodeId> = table.members().map(|record| record.node()).collect();
         let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(replies.values().map(|status| figure(status)));
-        // A survey is current if it is younger than every node's uptime, and its node sees the same nodes up as the
-        // caller.
-        let max_age_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
-        let is_current = |node: NodeId, status: &StatusReply| {
-            let up = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));
-            let sees_the_same = if status.up.is_empty() {
-                status.members_up == replies.len() as u64
-            } else {
-                up.chain([node]).collect::<BTreeSet<_>>().iter().eq(replies.keys())
-            };
-            sees_the_same && !status.survey_outdated && status.survey_age_ms <= max_age_ms
-        };
-        let buckets =
+        let bucket_count =
             replies.values().map(|status| status.stripes_by_spare.len().min(SPARE_BUCKETS)).max().unwrap_or(0);
         let bucket = |spare: usize| sum(&|status| status.stripes_by_spare.get(spare).copied().unwrap_or(0));
-        let silent = members.len() - replies.len();
+        let silent_count = members.len() - replies.len();
+        // A reply's `margin` is the node's summary of its stripes and its repair work.
+        let unblocked_repair_times = replies.values().filter_map(|status| Some(status.margin.as_ref()?.repairing_ms));
         Self {
             whole: sum(&|status| status.stripes_whole),
             waiting: sum(&|status| status.stripes_waiting),
@@ -92,19 +82,14 @@ impl StripeTotals {
             malformed: sum(&|status| status.stripes_malformed),
             unknown: sum(&|status| status.stripes_unknown),
             members: members.len() as u64,
-            silent: silent as u64,
-            may_miss_stripes: silent >= narrowest,
-            unsurveyed: replies.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64,
+            silent: silent_count as u64,
+            may_miss_stripes: silent_count >= min_stripe_width,
+            unsurveyed: count_stale_surveys(&members, replies),
             shards: sum(&|status| status.shards),
             repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
-            repairing_ms: replies
-                .values()
-                .flat_map(|item| &item.margin)
-                .map(|item| item.repairing_ms)
-                .max()
-                .unwrap_or(0),
+            repairing_ms: unblocked_repair_times.max().unwrap_or(0),
             queued: sum(&|status| status.repair_queue),
-            by_spare: (0..buckets).map(bucket).collect(),
+            by_spare: (0..bucket_count).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
             moving_shards: sum(&|status| status.moving_shards),
             shortfalls: shortfall::sum(replies.values().flat_map(|status| &status.shortfalls)),
@@ -135,12 +120,16 @@ impl StripeTotals {
     /// Returns the worst condition, which is the field `verdict` of `cluster status --json`.
     #[must_use]
     pub fn worst_condition(&self) -> &'static str {
-        let in_doubt = self.may_miss_stripes || (self.unconfirmed > 0 && self.silent > 0);
+        // A stripe that looks like an interrupted upload may be a complete one, whose other shards are on silent nodes.
+        let may_hide_losses = self.may_miss_stripes || (self.unconfirmed > 0 && self.silent > 0);
+        // Shards without any stripe mean that the surveys have not covered them yet.
+        let has_uncounted_shards = self.total() == 0 && self.shards > 0;
+        let is_survey_incomplete = self.unsurveyed > 0 || self.unknown > 0 || has_uncounted_shards;
         if self.unreadable > 0 {
             "unreadable"
         } else if self.at_risk > 0 {
             "at risk"
-        } else if in_doubt || self.unsurveyed > 0 || self.unknown > 0 || (self.total() == 0 && self.shards > 0) {
+        } else if may_hide_losses || is_survey_incomplete {
             "not yet known"
         } else if self.degraded > 0 {
             "repairing"
@@ -150,4 +139,26 @@ impl StripeTotals {
             "safe"
         }
     }
+}
+
+/// Counts the nodes whose last survey may not describe the cluster as it is now.
+fn count_stale_surveys(members: &BTreeSet<NodeId>, replies: &Replies<'_>) -> u64 {
+    // A survey from before some node's start was made without that node.
+    let max_age_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
+    let is_current = |node: NodeId, status: &StatusReply| {
+        sees_same_nodes_up(node, status, members, replies)
+            && !status.survey_outdated
+            && status.survey_age_ms <= max_age_ms
+    };
+    replies.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64
+}
+
+/// Whether `node` considers exactly those members up that have sent the `replies`.
+fn sees_same_nodes_up(node: NodeId, status: &StatusReply, members: &BTreeSet<NodeId>, replies: &Replies<'_>) -> bool {
+    if status.up.is_empty() {
+        // The reply does not list the nodes, so only their number can be compared.
+        return status.members_up == replies.len() as u64;
+    }
+    let up_members = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));
+    up_members.chain([node]).collect::<BTreeSet<_>>().iter().eq(replies.keys())
 }

@@ -69,7 +69,7 @@ fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: Allow
         PeerRole::Device(_) => allowed == AllowedCallers::NodesAndDevices,
         PeerRole::Stranger => false,
     };
-    if !is_allowed || link.caller().is_relayed() {
+    if !is_allowed || link.current_peer().is_relayed() {
         return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
     }
 
@@ -97,7 +97,7 @@ pub(crate) async fn introduce(
         .filter(|target| matches!(target.caller.role, PeerRole::Node(_)));
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
-    let ends = [link, &target].map(|end| (end.caller(), end.hop()));
+    let ends = [link, &target].map(|end| (end.current_peer(), end.hop()));
     let new_circuit = context.random_token();
     let [dialler_address, target_address] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
     let opened = context.demux.relay.lock().open(ends, new_circuit, Instant::now());

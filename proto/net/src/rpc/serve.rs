@@ -67,7 +67,8 @@ async fn datagrams(context: Arc<EndpointContext>, link: Arc<Link>) {
             continue;
         }
         link.touch();
-        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| service.datagram(&link.caller(), data))) {
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| service.datagram(&link.current_peer(), data)))
+        {
             tracing::error!(panic = panic_message(&*panic), "a datagram made the service panic");
         }
     }
@@ -188,7 +189,7 @@ async fn serve(
         // Check before the request takes budget, and again once it has arrived, which may take minutes.
         context.gate.still_admitted(&link.caller)?;
         let bytes = head.payload.saturating_add(head.message.saturating_mul(DECODED_FACTOR));
-        let taken = context.request_budget.take(&link.request_shares, bytes).await;
+        let taken = context.request_budget.take(&link.peer_limits.request_bytes, bytes).await;
         Some(taken.ok_or_else(|| overloaded("bytes of requests"))?)
     } else {
         None
@@ -228,7 +229,7 @@ async fn serve(
             if matches!(link.caller.role, PeerRole::Device(_)) && !link.caller.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
-            let taken = context.response_budget.take(&link.response_shares, bytes).await;
+            let taken = context.response_budget.take(&link.peer_limits.response_bytes, bytes).await;
             Some(taken.ok_or_else(|| overloaded("bytes of answers"))?)
         }
     };
@@ -245,7 +246,7 @@ async fn call_service(
     let Some(service) = context.service.get().cloned() else {
         return Err(wire::Error::new(Code::NotAdmitted, "this process serves nobody"));
     };
-    let caller = link.caller();
+    let caller = link.current_peer();
     // The call itself is made inside, so that a panic before the first await is caught too.
     let call = AssertUnwindSafe(async move { service.call(caller, request, payload).await }).catch_unwind();
     match timeout(context.limits.service_timeout, call).await {

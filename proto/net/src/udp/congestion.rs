@@ -3,8 +3,14 @@
 //!
 //! Every connection has a delay-based window (`delay_window`). It grows while there is no queueing delay, despite
 //! random loss, and otherwise shrinks to what the link carries. If other traffic fills the queue, it shrinks to almost
-//! nothing, as in LEDBAT (RFC 6817). An endpoint's connections act as one flow (`uplink`), and a queue on the return
-//! path is ignored (`timestamps`).
+//! nothing, as in LEDBAT (RFC 6817).
+//!
+//! The queueing delay is the round-trip time minus its minimum. Two things keep that measurement accurate:
+//!
+//! - Every 30 seconds, all of an endpoint's connections *pause* briefly (`uplink`). The queue drains, so that each
+//!   connection can measure its minimum.
+//! - The peer sends *timestamps*, which are readings of its clock. They reveal a queue on the return path, which is
+//!   subtracted because sending less would not shorten it (`timestamps`).
 //!
 //! A *foreground* connection may also use CUBIC's window, which shares a link fairly with TCP. This combination comes
 //! from Compound TCP (Tan, Song, Zhang, Sridharan, INFOCOM 2006). Queueing delay also ends CUBIC's slow start, as in
@@ -33,7 +39,7 @@ use self::path::Ack;
 use self::timestamps::Timestamps;
 use self::uplink::{Uplink, UplinkHandle};
 
-/// A queue as long as this counts as a loss.
+/// A queueing delay as long as this counts as a loss.
 const LONG_QUEUE: Duration = Duration::from_millis(100);
 
 /// Creates the controllers of one endpoint's connections.
@@ -77,20 +83,21 @@ pub(crate) fn set_foreground(connection: &quinn::Connection) {
     }
 }
 
-/// Records a timestamp from the peer.
-pub(crate) fn record_timestamp(connection: &quinn::Connection, now: Instant, stamp: Duration) {
+/// Records a timestamp from the peer. The `timestamp` is the age of the connection by the peer's clock.
+pub(crate) fn record_timestamp(connection: &quinn::Connection, now: Instant, timestamp: Duration) {
     if let Some(controller) = controller_of(connection) {
-        controller.shared.stamps.lock().add(now, stamp);
+        controller.shared.stamps.lock().add(now, timestamp);
     }
 }
 
-/// Sends a timestamp. Its packet bypasses the window, because the peer would mistake that wait for queueing delay.
-pub(crate) fn send_timestamp(connection: &quinn::Connection, stamp: Duration) {
+/// Sends the connection's age as a timestamp. Its packet bypasses the window, because the peer would mistake that wait
+/// for queueing delay.
+pub(crate) fn send_timestamp(connection: &quinn::Connection, timestamp: Duration) {
     if let Some(controller) = controller_of(connection) {
         controller.shared.is_sending_timestamp.store(true, Ordering::Relaxed);
     }
     // A lost timestamp is harmless: the peer only yields more than it has to.
-    let _ = connection.send_datagram(timestamps::encode(stamp));
+    let _ = connection.send_datagram(timestamps::encode(timestamp));
 }
 
 /// Returns a connection's round-trip time without queueing delay.
@@ -123,9 +130,28 @@ struct CompoundController {
 }
 
 impl CompoundController {
-    /// CUBIC's window, if the connection may use it.
+    /// Returns CUBIC's window for a foreground connection, and zero for any other.
     fn competing_window(&self) -> u64 {
         if self.shared.is_foreground.load(Ordering::Relaxed) { self.cubic.window() } else { 0 }
+    }
+
+    /// Passes a complete acknowledgement to the delay-based window, and returns the queueing delay that it shows.
+    /// `app_limited` means that the connection had too little to send to fill its window.
+    fn update_delay_window(&mut self, now: Instant, newest_sent_at: Instant, ack: Ack, app_limited: bool) -> Duration {
+        let busy_connections = self.uplink_handle.record_and_count_busy(now, !app_limited);
+        let load = ConnectionLoad {
+            is_idle: app_limited || self.is_paused,
+            competing_window: self.competing_window(),
+            busy_connections,
+        };
+        self.delay_window.on_ack(now, newest_sent_at, ack, load)
+    }
+
+    /// Makes CUBIC shrink its window as after a loss, although no packet was lost.
+    fn slow_down_cubic(&mut self, now: Instant, newest_sent_at: Instant) {
+        let is_persistent_congestion = false;
+        let lost_bytes = 0;
+        self.cubic.on_congestion_event(now, newest_sent_at, is_persistent_congestion, lost_bytes);
     }
 }
 
@@ -142,21 +168,17 @@ impl Controller for CompoundController {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_packet_num_acked: Option<u64>) {
         let mut ack = std::mem::take(&mut self.ack);
-        if let Some(newest) = ack.newest_sent_at {
+        if let Some(newest_sent_at) = ack.newest_sent_at {
             ack.return_delay = self.shared.stamps.lock().on_ack(now);
-            let was_slow_start = self.delay_window.in_slow_start();
-            let busy_connections = self.uplink_handle.record_and_count_busy(now, !app_limited);
-            let load = ConnectionLoad {
-                is_idle: app_limited || self.is_paused,
-                competing_window: self.competing_window(),
-                busy_connections,
-            };
-            let queue = self.delay_window.on_ack(now, newest, ack, load);
-            self.is_paused =
-                !app_limited && self.uplink_handle.is_paused(now, self.delay_window.unloaded_rtt() + queue);
-            // A long queue, or the end of slow start, counts as a loss for CUBIC.
-            if queue >= LONG_QUEUE || was_slow_start != self.delay_window.in_slow_start() {
-                self.cubic.on_congestion_event(now, newest, false, 0);
+            let was_in_slow_start = self.delay_window.in_slow_start();
+            let queueing_delay = self.update_delay_window(now, newest_sent_at, ack, app_limited);
+
+            let rtt = self.delay_window.unloaded_rtt() + queueing_delay;
+            self.is_paused = !app_limited && self.uplink_handle.is_paused(now, rtt);
+
+            let has_left_slow_start = was_in_slow_start != self.delay_window.in_slow_start();
+            if queueing_delay >= LONG_QUEUE || has_left_slow_start {
+                self.slow_down_cubic(now, newest_sent_at);
             }
         }
         self.cubic.on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
@@ -178,8 +200,9 @@ impl Controller for CompoundController {
         } else {
             self.competing_window().max(self.delay_window.window())
         };
-        window
-            + if self.shared.is_sending_timestamp.load(Ordering::Relaxed) { self.delay_window.minimum() / 2 } else { 0 }
+        // The minimum window holds two packets.
+        let packet_bytes = self.delay_window.minimum() / 2;
+        if self.shared.is_sending_timestamp.load(Ordering::Relaxed) { window + packet_bytes } else { window }
     }
 
     fn metrics(&self) -> ControllerMetrics {

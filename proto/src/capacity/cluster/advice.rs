@@ -1,11 +1,13 @@
 //! Finds the schemes that a person is offered when the cluster does not change its scheme by itself.
 //!
-//! The cluster changes automatically only if no member (a person) loses much capacity. A trade-off needs a person's
-//! decision. A member's *share* is how much they may store. The *planner* rates schemes by the nodes' capacities and
-//! uptime alone. A node is *unvetted* during its first 30 days. A scheme's *overhead* is n / k.
+//! The nodes vote for another scheme only if no member (a person) loses much capacity. Any other trade of capacity
+//! against safety needs a person's decision. These methods of `CapacityModel`, the model of a cluster's disks and
+//! usage, find the trades that are worth offering. A cluster of more than 32 nodes does not vote, and computes its
+//! scheme.
 
 use super::budgets::GROWTH_MARGIN;
 use super::{CapacityModel, overhead};
+use crate::capacity::planner::SAFE_PARITY;
 use crate::id::VaultId;
 use crate::stripe::Scheme;
 
@@ -14,24 +16,32 @@ impl CapacityModel {
     /// automatically. It either tolerates a second failure, or makes files more available on nodes that are often off.
     #[must_use]
     pub fn safer_scheme(&self) -> Option<Scheme> {
-        let current = self.scheme();
-        let planner = self.without_unvetted_nodes().planner();
-        let changes_automatically = self.is_decided_by_votes && !self.is_manually_chosen();
+        let mut candidates = if self.scheme().m() < SAFE_PARITY { self.better_schemes() } else { Vec::new() };
+        candidates.extend(self.more_available_scheme());
 
-        let mut candidates = if current.m() < 2 { self.better_schemes() } else { Vec::new() };
-        let recommended = planner.recommended_scheme();
-        if changes_automatically && planner.capped_availability(recommended) > planner.capped_availability(current) {
-            candidates.push(recommended);
-        }
-
-        let safer = candidates.into_iter().find(|new| new.m() > current.m() && self.budgets().data_fits(*new))?;
+        let has_more_parity = |scheme: &Scheme| scheme.m() > self.scheme().m();
+        let safer = candidates.into_iter().filter(has_more_parity).find(|scheme| self.budgets().data_fits(*scheme))?;
+        // There is no need to ask a person if the cluster is about to change its scheme anyway.
         self.is_scheme_stable().then_some(safer)
+    }
+
+    /// Returns the scheme that is recommended for these nodes, if files would be readable more of the time with it.
+    fn more_available_scheme(&self) -> Option<Scheme> {
+        // A cluster that does not vote computes its scheme, and a scheme that a person has chosen is not questioned.
+        if !self.is_decided_by_votes || self.is_manually_chosen() {
+            return None;
+        }
+        let planner = self.without_unvetted_nodes().planner();
+        let recommended = planner.recommended_scheme();
+        let is_more_available =
+            planner.availability_up_to_target(recommended) > planner.availability_up_to_target(self.scheme());
+        is_more_available.then_some(recommended)
     }
 
     /// Whether the nodes could tolerate two failures, but will stay with a weaker scheme that nobody has chosen.
     #[must_use]
     pub fn could_tolerate_two_failures(&self) -> bool {
-        self.scheme().m() < 2 && self.has_better_scheme() && self.is_scheme_stable()
+        self.scheme().m() < SAFE_PARITY && self.has_better_scheme() && self.is_scheme_stable()
     }
 
     /// Whether the cluster will keep its scheme unless a person chooses another.
@@ -41,8 +51,8 @@ impl CapacityModel {
         improved_model.scheme() == self.scheme()
     }
 
-    /// Returns the safest scheme that lets a vault's member store a quarter more (`GROWTH_MARGIN`) than their present
-    /// limit or usage. It never gives up tolerating two failures.
+    /// Returns the safest scheme that lets a vault's member store a quarter more (`GROWTH_MARGIN`) than they may store
+    /// now, or than they do store if that is more. It never gives up tolerating two failures.
     #[must_use]
     pub fn scheme_with_more_capacity(&self, vault: &VaultId) -> Option<Scheme> {
         if !self.is_decided_by_votes {
@@ -50,25 +60,28 @@ impl CapacityModel {
         }
         let member_index = self.members.iter().position(|member| member.account.vaults.contains(vault))?;
         let current_limit = self.limits().long_term(self.decision)[member_index];
-        let wanted_bytes = GROWTH_MARGIN * self.members[member_index].uncapped_bytes().max(current_limit);
-        let gives_wanted_bytes = |new: Scheme| {
-            // Limits are in bytes of shards, and a scheme with more overhead needs more of those for the same files.
-            let overhead_growth = (overhead(new) / overhead(self.scheme())).max(1.0);
-            self.limits().long_term(new.into())[member_index] >= wanted_bytes * overhead_growth
+        let wanted_bytes =
+            GROWTH_MARGIN * self.members[member_index].stored_bytes_trusting_reports().max(current_limit);
+        let gives_wanted_bytes = |candidate: Scheme| {
+            // Limits are in bytes of shards. A scheme with more overhead (n / k) needs more of those for the same
+            // files.
+            let overhead_growth = (overhead(candidate) / overhead(self.scheme())).max(1.0);
+            self.limits().long_term(candidate.into())[member_index] >= wanted_bytes * overhead_growth
         };
-        let min_parity = self.scheme().m().min(2);
+        let min_parity = self.scheme().m().min(SAFE_PARITY);
         let mut safest_first = self.schemes_to_offer().into_iter().rev();
-        safest_first.find(|new| new.m() >= min_parity && gives_wanted_bytes(*new))
+        safest_first.find(|candidate| candidate.m() >= min_parity && gives_wanted_bytes(*candidate))
     }
 
-    /// Whether doubling the disks of a vault's member would raise their share by more than a quarter. A node holds only
+    /// Whether doubling the disks of a vault's member would let them store over a quarter more. A node holds only
     /// one shard of each stripe, so a disk that is far larger than all others cannot be filled, and adds nothing.
     #[must_use]
     pub fn would_larger_disk_raise_share(&self, vault: &VaultId) -> bool {
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
+        // A member's disks are those in the member's zone.
         let Some(zone) = member.and_then(|member| member.zone.as_deref()) else { return false };
         let mut enlarged_model = self.clone();
-        for disk in enlarged_model.disks.iter_mut().filter(|disk| disk.profile.zone == zone) {
+        for disk in enlarged_model.member_disks.iter_mut().filter(|disk| disk.profile.zone == zone) {
             disk.profile.capacity = disk.profile.capacity.saturating_mul(2);
         }
         enlarged_model.limits().fully_earned_share(zone) > GROWTH_MARGIN * self.limits().fully_earned_share(zone)
@@ -78,6 +91,7 @@ impl CapacityModel {
     #[must_use]
     pub fn schemes_to_offer(&self) -> Vec<Scheme> {
         let planner = self.planner();
+        // Offer up to one more parity shard than the cluster has, or than it should have.
         let max_parity = self.scheme().m().max(planner.target_parity()) + 1;
         let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_with_parity(min_parity)));
         schemes.push(self.scheme());

@@ -1,14 +1,24 @@
-//! Computes how many bytes of shards each member (a person) may store in the model of a cluster.
+//! Computes how many bytes of shards each member may store in the model of a cluster.
 //!
-//! A member's *limit* is their fixed quota, or else their *share*: a part of the cluster's space that grows with what
-//! their own nodes provide. A member *earns* the share when those nodes serve reliably. What a member has earned falls
-//! only slowly, so the limit right after a change can be higher than the limit in the long run. Space that a member
-//! could borrow beyond their share is never counted here.
+//! A member is a person, identified by the zone of their nodes. Their limit is a fixed quota, or else their *share*.
+//! They *earn* the share by serving reliably, up to 80 % of the space that stripes can fill on their own nodes. So
+//! reliable nodes with 100 GB of such usable space earn a share of 80 GB.
+//!
+//! What a member has earned falls only slowly. If those nodes shrink, the limit right after the change can therefore be
+//! higher than the limit in the long run. Space that a member could borrow beyond their share is never counted here.
 
 use super::CapacityModel;
-use crate::capacity::shares::{self, AccountDraft, INITIAL_CREDIT};
+use crate::capacity::shares::{self, AccountUsage, INITIAL_CREDIT, UsableSpace};
 use crate::records::advertisement::SchemeDecision;
 
+/// The time for which limits are computed.
+#[derive(Clone, Copy)]
+enum Horizon {
+    /// The members still have all that they earned before the last change.
+    RightAfterChange,
+    /// What the members have earned has adjusted to their present nodes.
+    LongTerm,
+}
 /// The members' limits in one model. Each list of limits has the order of the model's members.
 pub(super) struct MemberLimits<'a> {
     pub(super) model: &'a CapacityModel,
@@ -19,40 +29,53 @@ impl MemberLimits<'_> {
     pub(super) fn fully_earned_share(&self, zone: &str) -> f64 {
         let space = self.model.disks();
         let Some(&contribution) = space.contributions().get(zone) else { return 0.0 };
+        // A newcomer is trusted with a whole share, so that fraction is also what reliable nodes earn.
         space.share(contribution, INITIAL_CREDIT * contribution.usable)
     }
 
-    /// Returns the limits under the scheme and reserve of `decision`, once the shares have adjusted to the nodes.
+    /// Returns the limits in the long run. `decision` has the scheme, and says how much space a very small cluster
+    /// keeps free for further copies.
     pub(super) fn long_term(&self, decision: SchemeDecision) -> Vec<f64> {
-        self.compute(decision, |_| 0.0)
+        self.limits_at(Horizon::LongTerm, decision)
     }
 
     /// Returns the limits while the members still have all that they earned before the last change.
     pub(super) fn right_after_change(&self) -> Vec<f64> {
-        self.compute(self.model.decision, |member| member.earned_bytes.unwrap_or(0.0))
+        self.limits_at(Horizon::RightAfterChange, self.model.decision)
     }
 
-    /// Returns the limits under `decision`, where each member counts as having earned at least `min_earned` bytes.
-    fn compute(&self, decision: SchemeDecision, min_earned: fn(&AccountDraft) -> f64) -> Vec<f64> {
+    fn limits_at(&self, horizon: Horizon, decision: SchemeDecision) -> Vec<f64> {
         let space = self.model.usable_space_under(decision);
+        let members = self.members_at(horizon, &space);
+        let mut limits = Vec::new();
+        for (member, share) in members.iter().zip(shares::compute_shares(&space, &members)) {
+            // A member without a share has a fixed quota, or else may fill the whole cluster.
+            let quota = member.account.allowed_bytes.unwrap_or(u64::MAX);
+            limits.push(share.unwrap_or(quota as f64).min(space.total() as f64));
+        }
+        limits
+    }
+
+    /// Returns the members, each with the bytes that they will have earned at the `horizon`.
+    fn members_at(&self, horizon: Horizon, space: &UsableSpace) -> Vec<AccountUsage> {
         let contributions = space.contributions();
         let mut members = self.model.members.clone();
         for member in &mut members {
+            let earned_so_far = member.earned_bytes.unwrap_or(0.0);
             if let Some(zone) = member.zone.as_deref()
                 && let Some(contribution) = contributions.get(zone)
                 && contribution.usable > 0.0
             {
-                let long_term_earned = contribution.usable * self.model.earned_fraction(zone);
-                member.earned_bytes = Some(min_earned(member).max(long_term_earned));
+                let earned_in_long_run = contribution.usable * self.model.earned_fraction(zone);
+                member.earned_bytes = Some(match horizon {
+                    Horizon::RightAfterChange => earned_so_far.max(earned_in_long_run),
+                    Horizon::LongTerm => earned_in_long_run.max(0.0),
+                });
             } else {
                 // A member whose nodes are all lost has only what they have earned so far.
-                member.earned_bytes.get_or_insert(0.0);
+                member.earned_bytes = Some(earned_so_far);
             }
         }
-        let limit_of = |(member, share): (&AccountDraft, Option<f64>)| {
-            let quota = member.account.allowed_bytes.unwrap_or(u64::MAX);
-            share.unwrap_or(quota as f64).min(space.total() as f64)
-        };
-        members.iter().zip(shares::compute_shares(&space, &members)).map(limit_of).collect()
+        members
     }
 }

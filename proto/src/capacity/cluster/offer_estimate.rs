@@ -1,8 +1,8 @@
 //! Estimates how much a newcomer could store for the space that they offer. The setup wizard shows this.
 //!
-//! A member is a person, and all of their nodes are in one *zone*, whose name identifies the member. A member is
-//! limited by a *share*, which is in proportion to their offer, or by a fixed quota. Space beyond the share can only be
-//! *borrowed* while nobody else needs it, and is not counted here.
+//! A member is a person, and all of their nodes are in one zone, whose name identifies the member. A member is limited
+//! by a fixed quota, or by a *share*: up to 80 % of the space that stripes can fill on their own nodes. Unreliable
+//! nodes lower the share later, but a newcomer starts with all of it.
 
 use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shard_space;
@@ -28,11 +28,12 @@ pub struct OfferEstimate {
 }
 
 impl OfferEstimate {
-    /// Estimates a founder's offer, assuming that two friends will offer as much, and that all keep three copies.
+    /// Estimates the offer of the person who founds a cluster, assuming that two friends will offer as much, and that
+    /// all keep three copies.
     #[must_use]
     pub fn of_founder(offered_bytes: u64) -> Self {
         let copies = 3.0;
-        // A newcomer's share is the fraction `INITIAL_CREDIT` of the space that their node can fill with shards.
+        // With three equal disks, stripes can fill all the space that each has for shards.
         let share_bytes = INITIAL_CREDIT * shard_space(offered_bytes) as f64;
         Self { offered_bytes, file_bytes: (share_bytes / copies) as u64, tolerated_failures: 2, limiting_disk: None }
     }
@@ -40,6 +41,7 @@ impl OfferEstimate {
     /// Estimates an offer, perhaps of 0 bytes, by the member with this `zone`. A `quota` of 0 means none.
     #[must_use]
     pub fn of(table: &MemberTable, zone: &str, quota: u64, offered_bytes: u64) -> Self {
+        // Passing no aged nodes is harmless, because `apply` treats all nodes as old enough to vote.
         let mut model = CapacityModel::of(table, &AgedNodes::default());
         assume_even_usage(&mut model);
         let joining_node = model.next_joining_id();
@@ -47,22 +49,14 @@ impl OfferEstimate {
         if offered_bytes > 0 {
             model.apply(&[ClusterChange::Join { zone: zone.into(), capacity: offered_bytes }]);
         } else {
-            // No node joins, but the scheme still makes the changes that are due.
+            // No node joins, so this only recomputes the scheme for the present nodes.
             model.apply(&[]);
         }
 
-        let space = model.disks();
-        // `fillable_fraction` leaves out the space that a very small cluster keeps free for further copies.
-        let shard_bytes = if quota > 0 {
-            space.fillable_fraction * quota.min(space.total()) as f64
-        } else if model.has_shares {
-            model.limits().fully_earned_share(zone)
-        } else {
-            // Without a quota and without shares, the member may fill the cluster.
-            space.fillable_fraction * space.total() as f64
-        };
+        let quota = (quota > 0).then_some(quota);
+        let shard_bytes = allowed_shard_bytes(&model, zone, quota);
         // If a part of the offer cannot be used, the smallest other disk is the reason.
-        let is_partly_unusable = shard_space(offered_bytes) > space.usable(&joining_node);
+        let is_partly_unusable = shard_space(offered_bytes) > model.disks().usable(&joining_node);
         let limiting_disk = if is_partly_unusable { smallest_disk } else { None };
         Self {
             offered_bytes,
@@ -75,6 +69,19 @@ impl OfferEstimate {
     }
 }
 
+/// Returns the bytes of shards that the member with this `zone` may store without borrowing from others.
+fn allowed_shard_bytes(model: &CapacityModel, zone: &str, quota: Option<u64>) -> f64 {
+    let space = model.disks();
+    // `fillable_fraction` is below 1 in a very small cluster. Two nodes, for example, keep a third of their space free
+    // for the third copy that comes with a third node.
+    match quota {
+        Some(quota) => space.fillable_fraction * quota.min(space.total()) as f64,
+        None if model.has_shares => model.limits().fully_earned_share(zone),
+        // Without a quota and without shares, the member may fill the cluster.
+        None => space.fillable_fraction * space.total() as f64,
+    }
+}
+
 /// Guesses each member's usage, since a newcomer may not read the nodes' usage reports. Every member is assumed to fill
 /// the same fraction of what they may store, so that the total matches what the nodes hold.
 fn assume_even_usage(model: &mut CapacityModel) {
@@ -83,5 +90,5 @@ fn assume_even_usage(model: &mut CapacityModel) {
     for (member, limit) in model.members.iter_mut().zip(limits) {
         member.account.stored_bytes = (filled_fraction * limit) as u64;
     }
-    model.has_usage = true;
+    model.is_usage_known = true;
 }

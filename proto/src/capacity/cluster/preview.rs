@@ -165,7 +165,7 @@ fn compare_capacities(before: &CapacityModel, after: &CapacityModel) -> Vec<Memb
             capacity_before: old_limit.map(|limit| (limit / overhead(before.scheme())) as u64),
             capacity: (new_limit / overhead(after.scheme())) as u64,
             initial_capacity: (initial_limits[index] / overhead(after.scheme())) as u64,
-            is_crowded_out: limit_falls && new_limit < member.uncapped_bytes(),
+            is_crowded_out: limit_falls && new_limit < member.stored_bytes_trusting_reports(),
             gives_nothing: member.has_share && !has_node,
         });
     }
@@ -195,7 +195,7 @@ fn scheme_with_less_data(original: &CapacityModel) -> Option<Scheme> {
 fn scheme_with_more_uptime(original: &CapacityModel) -> Option<Scheme> {
     let mut model = original.clone();
     for _ in 0..3 {
-        for disk in &mut model.disks {
+        for disk in &mut model.member_disks {
             disk.profile.uptime += (1.0 - disk.profile.uptime) / 4.0;
         }
         model.improve_if_harmless();

@@ -102,7 +102,7 @@ impl VotingCluster {
 
     /// The cluster while nobody stores anything.
     fn model(&self) -> CapacityModel {
-        CapacityModel { has_usage: true, ..CapacityModel::of(&self.0, &AgedNodes::default()) }
+        CapacityModel { is_usage_known: true, ..CapacityModel::of(&self.0, &AgedNodes::default()) }
     }
 }
 
@@ -129,7 +129,7 @@ fn price(model: &CapacityModel) -> f64 {
 #[test]
 fn laptops_are_offered_more_parity_and_pay_only_for_that() {
     let mut model = VotingCluster::of(&[2000; 8]).model();
-    model.disks.iter_mut().for_each(|disk| disk.profile.uptime = 0.4);
+    model.member_disks.iter_mut().for_each(|disk| disk.profile.uptime = 0.4);
     assert_eq!(model.safer_scheme(), Some(scheme("2+6")));
     model.apply(&[ClusterChange::Choose(scheme("2+6"))]);
     assert!(price(&model) <= 5.5);
@@ -437,14 +437,14 @@ fn a_preview_counts_data_that_only_one_machine_holds() {
     let after = model.preview(&[ClusterChange::Resize { node: node(2), capacity: 200 * GB }]);
     assert!(after.members[0].is_crowded_out && !after.members[1].is_crowded_out, "{after:?}");
     model.apply(&[ClusterChange::Leave(node(0))]);
-    assert_eq!(model.members[0].uncapped_bytes() as u64, 200 * GB);
+    assert_eq!(model.members[0].stored_bytes_trusting_reports() as u64, 200 * GB);
 }
 
 #[test]
 fn an_evicted_machine_earns_nothing_beside_its_successor() {
     let mut signed = VotingCluster::of(&[100; 4]);
     let mut record = MemberRecord::clone(signed.0.record(&node(3)).unwrap());
-    let earnable = |signed: &VotingCluster| signed.model().disks().contributions()["3"].earnable;
+    let earnable = |signed: &VotingCluster| signed.model().disks().contributions()["3"].usable_with_lost_nodes;
     let before = earnable(&signed);
     signed.0.add_statement(RemovalStatement::issue(&key(99), node(3), RemovalReason::Evicted, 0));
     assert!(earnable(&signed) > 0.0, "the share of a thief's victim falls slowly");
@@ -503,7 +503,7 @@ fn a_leaving_machines_shards_move_only_if_the_others_lack_a_shard_of_those_strip
 fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
     for count in [4, 6] {
         let mut model = VotingCluster::of(&vec![100; count]).model();
-        model.nodes.get_mut(&node(1)).unwrap().is_unvetted = true;
+        model.nodes.get_mut(&node(1)).unwrap().is_excluded_from_vote = true;
         assert!(!model.has_better_scheme(), "{count}");
     }
 }
@@ -550,7 +550,7 @@ fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
 fn a_preview_names_a_scheme_that_waits_only_for_a_holiday_to_fade() {
     let mut model = VotingCluster::of(&[120, 200, 160, 160]).model();
     model.decision = replication_scheme(3).into();
-    model.disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.profile.uptime = uptime);
+    model.member_disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.profile.uptime = uptime);
     let after = model.preview(&[ClusterChange::Join { zone: "new".into(), capacity: 360 * GB }]);
     assert_eq!((after.scheme, after.scheme_if_conditions_improve), ("1+2".into(), Some("2+2".into())));
 }

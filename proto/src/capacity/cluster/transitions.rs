@@ -1,72 +1,89 @@
 //! The rules by which a cluster changes its scheme automatically.
 //!
-//! An automatic change never lets new data tolerate fewer failures than the old scheme does on the same nodes. Unless
-//! the ring forces it, a change also requires that everybody's data still fits, and that nobody loses much capacity.
+//! Each node applies these rules to its `CapacityModel`, a model of the cluster's disks and usage, and votes for the
+//! resulting scheme. There are two kinds of change:
 //!
-//! - A *decision* is a scheme together with a *reserve*: space that a very small cluster keeps free for a further copy.
-//! - A *choice* is a scheme that a person has picked.
-//! - The *planner* ranks schemes by the nodes' capacities and uptime. It decides alone if the nodes do not vote.
-//! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. Only those nodes vote.
+//! - The ring forces one. For example, four nodes use 2+2 and one is lost, so new data gets 1+2.
+//! - A better scheme becomes possible, such as 2+2 instead of 1+2 when a fourth node joins. It is adopted only if it is
+//!   *harmless*: everybody's data still fits, and nobody loses much capacity.
 //!
-//! For example, two nodes store two copies (1+1). Their stripe headers name three, and the reserve `ForThreeCopies`
-//! keeps space for the third. When a third node joins, repair adds that copy, and the cluster normally moves to 1+2. If
-//! 1+2 would harm somebody, the scheme stays, and the reserve becomes `KeptAfterThirdNode`, or is given up if space is
-//! short.
+//! Neither kind lets new data tolerate fewer failures than the old scheme does on the same nodes.
+//!
+//! The nodes vote on a *decision*, which is the scheme together with a *reserve*. The reserve is the space that two
+//! nodes keep free for the third copy, which repair adds when a third node joins. A node is *vetted*, and may vote,
+//! once it has been known for 30 days or the cluster key has confirmed it.
 
 use super::CapacityModel;
 use super::budgets::{MIN_CAPACITY_KEPT, NEARLY_ALL};
-use crate::capacity::planner::{SchemePlanner, failures_tolerated, replication_scheme};
+use crate::capacity::planner::{SAFE_PARITY, SchemePlanner, failures_tolerated, replication_scheme};
 use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeVote};
 use crate::stripe::Scheme;
 
-/// The fraction of their capacity that a change must leave every member if it brings a major benefit. Other changes
-/// must leave `MIN_CAPACITY_KEPT`.
+/// A change with a major benefit must leave every member this fraction of their capacity. Other changes must leave
+/// `MIN_CAPACITY_KEPT`.
 const MIN_CAPACITY_KEPT_FOR_GAIN: f64 = 1.0 / 3.0;
 
 /// The factor by which the total capacity must grow to count as a major benefit.
 const MAJOR_GAIN: f64 = 1.25;
 
 impl CapacityModel {
-    /// Makes the changes that a changed ring forces, without a vote. If the ring is the previous one again, its scheme
-    /// comes back. A scheme with more shards than the ring has nodes is narrowed, and one without parity gets a second
-    /// copy.
+    /// Makes the changes that a changed ring forces. They take effect at once, without a new vote.
     pub(crate) fn adapt_scheme_to_ring(&mut self) {
         if !self.is_decided_by_votes {
+            // The cluster is too large to vote, or too few nodes have voted yet. So the disks and uptimes alone decide.
             self.decision = self.planner().best_scheme().into();
             return;
         }
+        self.restore_decision_of_returning_ring();
+
+        let had_third_copy = self.scheme().n() > 2 || self.decision.reserve == CapacityReserve::KeptAfterThirdNode;
+        self.decision.scheme = self.scheme_fitted_to_node_count();
+        if self.nodes.len() < 3 && had_third_copy {
+            // Keep space free for the third copy, which repair adds again when a third node joins.
+            self.decision.reserve = CapacityReserve::ForThreeCopies;
+        }
+    }
+
+    /// Moves the decision to the current ring. If that is the previous ring again, because a lost node has returned,
+    /// the previous decision comes back.
+    fn restore_decision_of_returning_ring(&mut self) {
+        // The rule is the same as for a single vote, so put the model's decisions into one. Its choice number is not
+        // read.
         let current = RingDecision { decision: self.decision, ring_hash: self.ring_hash };
         let old_vote = SchemeVote { current, former: self.previous_decision, choice_number: 0 };
         let vote = old_vote.adjusted_to_ring(self.hash_of_ring(), self.voters().count());
         self.decision = vote.current.decision;
         self.ring_hash = vote.current.ring_hash;
         self.previous_decision = vote.former;
+    }
 
+    /// Returns the current scheme, unless it has more shards than there are nodes, or has no parity although there is a
+    /// second node.
+    fn scheme_fitted_to_node_count(&self) -> Scheme {
+        let scheme = self.scheme();
         let node_count = self.nodes.len();
-        let old = self.decision;
-        if old.scheme.n() > node_count {
-            self.decision.scheme = best_scheme_tolerating(&self.planner(), failures_tolerated(old.scheme, node_count));
-        } else if old.scheme.m() == 0 && node_count > 1 {
-            self.decision.scheme = replication_scheme(2);
-        }
-        let had_third_copy = old.scheme.n() > 2 || old.reserve == CapacityReserve::KeptAfterThirdNode;
-        if node_count < 3 && had_third_copy {
-            // Keep space free for the third copy, which repair adds again when a third node joins.
-            self.decision.reserve = CapacityReserve::ForThreeCopies;
+        if scheme.n() > node_count {
+            best_scheme_tolerating(&self.planner(), failures_tolerated(scheme, node_count))
+        } else if scheme.m() == 0 && node_count > 1 {
+            replication_scheme(2)
+        } else {
+            scheme
         }
     }
 
-    /// Adopts the best scheme that stops nobody's backups. Returns whether the decision has changed.
+    /// Adopts the best harmless scheme. Returns whether the decision has changed.
     ///
-    /// Call this only if [`CapacityModel::has_seen_all_voters`] is true.
+    /// Call this only if [`CapacityModel::has_seen_all_voters`] is true. Otherwise the new scheme might rely on a dead
+    /// node.
     pub fn improve_if_harmless(&mut self) -> bool {
         let before = self.decision;
         while let Some(scheme) = self.best_harmless_scheme() {
             self.decision = scheme.into();
         }
         let stays_at_two_copies = self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThreeCopies;
-        if self.has_usage && stays_at_two_copies {
-            // Repair still adds a third copy to the older stripes. Keep space for it, unless that would use up a share.
+        if self.is_usage_known && stays_at_two_copies {
+            // Repair still adds a third copy to the older stripes. Keep space for it, unless a member would then be
+            // full.
             self.decision.reserve = if self.budgets().third_copy_fits() {
                 CapacityReserve::KeptAfterThirdNode
             } else {
@@ -92,18 +109,22 @@ impl CapacityModel {
         if self.is_manually_chosen() || !self.is_decided_by_votes {
             return Vec::new();
         }
-        let old = self.scheme();
+        let old_scheme = self.scheme();
         // A scheme must be better both with and without the unvetted nodes, which an attacker may have made up. The
         // vetted nodes alone may be too few for the scheme that suits the whole cluster.
         let vetted_planner = self.without_unvetted_nodes().planner();
         let full_planner = self.planner();
         let mut schemes = vetted_planner.ranked_schemes();
-        schemes.retain(|new| is_improvement(&vetted_planner, old, *new) && is_improvement(&full_planner, old, *new));
+        schemes.retain(|new_scheme| {
+            is_improvement(&vetted_planner, old_scheme, *new_scheme)
+                && is_improvement(&full_planner, old_scheme, *new_scheme)
+        });
         self.choice_to_restore().into_iter().chain(schemes).collect()
     }
 
-    /// Returns a person's chosen scheme that had to be narrowed, once the cluster is as large again. A vote remembers
-    /// only the previous ring, so after several changes of the ring it cannot bring that scheme back.
+    /// Returns the scheme that a person chose and that the loss of nodes has reduced, once the cluster is as large
+    /// again. A vote remembers only the previous ring, so after several changes of the ring it cannot bring that scheme
+    /// back.
     fn choice_to_restore(&self) -> Option<Scheme> {
         let choice = self.choice.filter(|choice| choice.scheme.m() > self.scheme().m())?;
         let is_as_large_again = choice.node_count == self.nodes.len() && choice.node_count == self.voters().count();
@@ -117,18 +138,19 @@ impl CapacityModel {
             return None;
         }
         let vetted_model = self.without_unvetted_nodes();
-        candidates.into_iter().find(|new| self.is_harmless(*new) && vetted_model.is_harmless(*new))
+        candidates.into_iter().find(|new_scheme| self.is_harmless(*new_scheme) && vetted_model.is_harmless(*new_scheme))
     }
 
-    /// Whether a `new` scheme leaves everybody enough of their capacity, and has space for their data.
-    fn is_harmless(&self, new: Scheme) -> bool {
-        let old = self.scheme();
+    /// Whether `new_scheme` leaves everybody enough of their capacity, and has space for their data.
+    fn is_harmless(&self, new_scheme: Scheme) -> bool {
+        let old_scheme = self.scheme();
         let planner = self.planner();
-        let gains_much_capacity = planner.capacity(new) as f64 >= MAJOR_GAIN * planner.capacity(old) as f64;
-        let is_too_weak_now = old.m() < 2;
-        let has_major_benefit = is_too_weak_now || gains_much_capacity || self.choice_to_restore() == Some(new);
+        let gains_much_capacity =
+            planner.capacity(new_scheme) as f64 >= MAJOR_GAIN * planner.capacity(old_scheme) as f64;
+        let is_too_weak_now = old_scheme.m() < SAFE_PARITY;
+        let has_major_benefit = is_too_weak_now || gains_much_capacity || self.choice_to_restore() == Some(new_scheme);
         let min_fraction = if has_major_benefit { MIN_CAPACITY_KEPT_FOR_GAIN } else { MIN_CAPACITY_KEPT };
-        self.budgets().keep_capacity(new, min_fraction) && self.budgets().data_fits(new)
+        self.budgets().keep_capacity(new_scheme, min_fraction) && self.budgets().data_fits(new_scheme)
     }
 }
 
@@ -139,9 +161,9 @@ fn best_scheme_tolerating(planner: &SchemePlanner, failure_count: usize) -> Sche
     best.or(plain_copies).unwrap_or(replication_scheme(1))
 }
 
-/// Whether the `new` scheme ranks above the `old` one, without less parity or noticeably less availability.
-fn is_improvement(planner: &SchemePlanner, old: Scheme, new: Scheme) -> bool {
-    new.m() >= old.m()
-        && planner.rank(new) > planner.rank(old)
-        && planner.capped_availability(new) >= NEARLY_ALL * planner.capped_availability(old)
+/// Whether `new_scheme` ranks above `old_scheme`, without less parity or noticeably less availability.
+fn is_improvement(planner: &SchemePlanner, old_scheme: Scheme, new_scheme: Scheme) -> bool {
+    new_scheme.m() >= old_scheme.m()
+        && planner.rank(new_scheme) > planner.rank(old_scheme)
+        && planner.availability_up_to_target(new_scheme) >= NEARLY_ALL * planner.availability_up_to_target(old_scheme)
 }

@@ -1,16 +1,14 @@
 //! Casts and counts the nodes' votes on the cluster's scheme. The median vote is in force.
 //!
-//! Each *vetted* node (known for 30 days, or confirmed by the cluster key) puts its vote into its *advertisement*, a
-//! signed entry of the member table. So no particular node has to be up for the scheme to change, and a stolen node
-//! that may invite has one vote like any other. In a cluster that is too large to vote, the *planner* computes the
-//! scheme. Layout: FORMAT.md, "Advertisements".
+//! Each *vetted* node (known for 30 days, or confirmed by the cluster key) publishes a signed vote in the member table.
+//! So no particular node has to be up for the scheme to change, and a stolen node that may invite has one vote like any
+//! other. A scheme that a person chooses overrides older votes. Layout: FORMAT.md, "Advertisements".
 //!
 //! A vote has a *decision*: a scheme with a *reserve*, the space that a very small cluster keeps free for further
-//! copies. A *choice* is a scheme that a person has picked, and overrides older votes.
+//! copies. It names the ring that the decision is for by a hash of the nodes' zones and capacities.
 //!
-//! A vote names its ring by a hash of the nodes' zones and capacities. It also remembers the decision for the `former`
-//! ring, so that a scheme comes back with a lost node: four nodes use 2+2, one is lost and the scheme narrows to 1+2,
-//! the node returns and 2+2 applies again.
+//! A vote also remembers the decision for the previous ring, so that a scheme comes back with a lost node: four nodes
+//! use 2+2, one is lost and the scheme becomes 1+2, the node returns and 2+2 applies again.
 
 use super::CapacityModel;
 use crate::capacity::planner::failures_tolerated;
@@ -19,7 +17,8 @@ use crate::member::MemberTable;
 use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeVote};
 use crate::stripe::Scheme;
 
-/// A cluster with more vetted nodes than this does not vote. There, one node hardly changes the planner's result.
+/// A cluster with more vetted nodes than this does not vote, but computes its scheme from the disks and uptimes. There,
+/// one node hardly changes the result.
 pub const VOTERS_LIMIT: usize = 32;
 
 /// A *founder* is a cluster's only node so far. Once this many sixteenths of its disk are in use, its member stores too
@@ -44,43 +43,46 @@ pub(crate) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 
 impl SchemeVote {
     /// Translates this vote to the ring with `ring_hash`, which has `vetted_count` vetted nodes.
+    ///
+    /// | the scheme that is remembered for that ring | result |
+    /// |---|---|
+    /// | tolerates as many failures as the current one | it comes back |
+    /// | will do so once more nodes are vetted | the current scheme stays, and the other stays remembered |
+    /// | has less parity, or there is none | the current scheme stays |
     pub(crate) fn adjusted_to_ring(self, ring_hash: u64, vetted_count: usize) -> Self {
-        let unchanged = RingDecision { ring_hash, ..self.current };
-        let for_previous_ring = if self.current.ring_hash == ring_hash { None } else { Some(self.current) };
-        let Some(remembered) = self.former.filter(|former| former.ring_hash == ring_hash) else {
-            // Nothing is remembered for this ring, so the current decision carries over.
-            return Self { current: unchanged, former: for_previous_ring.or(self.former), ..self };
-        };
+        let carried_over = RingDecision { ring_hash, ..self.current };
+        let has_ring_changed = self.current.ring_hash != ring_hash;
 
-        // The hash ignores node ids, so an attacker could bring a ring back with a made-up node. Therefore the
-        // remembered scheme is judged on the vetted nodes alone.
-        let remembered_scheme = remembered.decision.scheme;
-        let current_scheme = self.current.decision.scheme;
-        if failures_tolerated(remembered_scheme, vetted_count) >= failures_tolerated(current_scheme, vetted_count) {
-            Self { current: remembered, former: for_previous_ring, ..self }
-        } else if remembered_scheme.m() >= current_scheme.m() {
-            // The remembered scheme is weaker only until the new nodes are vetted, and comes back then.
-            Self { current: unchanged, former: Some(remembered), ..self }
-        } else {
-            // The remembered scheme has less parity, and does not come back.
-            Self { current: unchanged, former: for_previous_ring.or(self.former), ..self }
+        if let Some(remembered) = self.former.filter(|previous| previous.ring_hash == ring_hash) {
+            // The hash ignores node ids, so an attacker could bring a ring back with a made-up node. Therefore the
+            // remembered scheme is judged on the vetted nodes alone.
+            let remembered_scheme = remembered.decision.scheme;
+            let current_scheme = self.current.decision.scheme;
+            if failures_tolerated(remembered_scheme, vetted_count) >= failures_tolerated(current_scheme, vetted_count) {
+                return Self { current: remembered, former: has_ring_changed.then_some(self.current), ..self };
+            }
+            if remembered_scheme.m() >= current_scheme.m() {
+                return Self { current: carried_over, ..self };
+            }
         }
+        let previous = if has_ring_changed { Some(self.current) } else { self.former };
+        Self { current: carried_over, former: previous, ..self }
     }
 }
 
 impl CapacityModel {
     /// Returns the nodes whose votes count.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &NodeId> {
-        self.nodes.iter().filter(|(_, node)| !node.is_unvetted).map(|(id, _)| id)
+        self.nodes.iter().filter(|(_, node)| !node.is_excluded_from_vote).map(|(id, _)| id)
     }
 
-    /// Whether the nodes' votes decide. If not, the planner does.
+    /// Whether the nodes' votes decide. If not, the scheme is computed from the disks and uptimes.
     #[must_use]
     pub fn is_decided_by_votes(&self) -> bool {
         self.is_decided_by_votes
     }
 
-    /// Fails unless a person may choose this scheme.
+    /// Fails unless a person may choose this scheme. Only the model is consulted, not the table.
     pub fn check_choice(&self, _table: &MemberTable, scheme: Scheme) -> Result<(), SchemeChoiceError> {
         let node_count = self.nodes.len();
         if self.voters().count() > VOTERS_LIMIT {
@@ -107,10 +109,11 @@ impl CapacityModel {
 
     /// Whether each voter has been seen since the ring last changed: it has voted on this ring, or it `is_up` now.
     ///
-    /// A change of scheme must wait for that. Otherwise it could count both a dead node and its successor.
+    /// A change of scheme must wait for that. Otherwise a dead node and its replacement would look like two nodes, and
+    /// the cluster could adopt a scheme with more shards than it has live nodes.
     #[must_use]
     pub fn has_seen_all_voters(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
-        let mut voters = self.nodes.iter().filter(|(_, node)| !node.is_unvetted);
+        let mut voters = self.nodes.iter().filter(|(_, node)| !node.is_excluded_from_vote);
         self.is_decided_by_votes && voters.all(|(id, node)| node.last_voted_ring == Some(self.ring_hash) || is_up(id))
     }
 
@@ -129,8 +132,7 @@ impl CapacityModel {
 
     /// Returns the median vote. If the votes are split evenly, the safer scheme wins.
     ///
-    /// Returns `None` if the cluster is too large to vote, or if fewer nodes have voted than have restarted without
-    /// voting. So after an upgrade from a version that did not vote, the first vote does not decide alone.
+    /// Returns `None` if the cluster is too large to vote, or if too few nodes have voted.
     pub(crate) fn median_vote(&self, table: &MemberTable) -> Option<SchemeVote> {
         if self.voters().count() > VOTERS_LIMIT {
             return None;
@@ -141,29 +143,35 @@ impl CapacityModel {
         votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
         votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.current.decision.reserve));
 
+        if votes.is_empty() || votes.len() < self.abstention_count(table) {
+            return None;
+        }
+        Some(votes[votes.len() / 2])
+    }
+
+    /// Counts the voters that have restarted and still have no vote, as happens under a release that does not vote. The
+    /// votes must be at least as many, so that the first node to be upgraded does not decide alone.
+    fn abstention_count(&self, table: &MemberTable) -> usize {
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.start_count > 1);
-        let abstention_count =
-            self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
-        (!votes.is_empty() && votes.len() >= abstention_count).then(|| votes[votes.len() / 2])
+        self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count()
     }
 
     /// Returns the vote that `node` should cast for the current scheme; `None` if the cluster is too large to vote.
     #[must_use]
     pub fn vote_to_cast(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
         let record = table.record(&node)?;
-        if !self.is_decided_by_votes && self.voters().count() > VOTERS_LIMIT {
+        let is_too_large_to_vote = !self.is_decided_by_votes && self.voters().count() > VOTERS_LIMIT;
+        if is_too_large_to_vote {
             return None;
         }
         let previous_vote = self.counted_vote(table, &node);
         let mut decision = self.decision;
-        if self.is_founding {
-            // A founder who stored data before the first vote keeps the whole disk, without a reserve.
-            let keeps_reserve =
-                if previous_vote.is_some() { decision.reserve != CapacityReserve::None } else { record.fill == 0 };
-            decision.reserve = if keeps_reserve { founder_reserve(record.fill) } else { CapacityReserve::None };
+        if self.has_only_had_one_node {
+            decision.reserve = founder_reserve(decision.reserve, previous_vote, record.fill);
         }
 
-        // Each node remembers from its own vote. If it copied the median's, one stolen node could invent a history.
+        // The decision for the previous ring comes from the node's own last vote. If it came from the median vote, one
+        // stolen node could invent a history.
         let mut former = previous_vote.and_then(|vote| vote.former);
         let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         if has_scheme_changed {
@@ -178,9 +186,18 @@ impl CapacityModel {
     }
 }
 
-/// Returns the reserve of a founder whose disk has this many sixteenths in use.
-fn founder_reserve(used_sixteenths: u8) -> CapacityReserve {
-    if used_sixteenths < SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES {
+/// Returns the reserve that a founder votes for, if this many sixteenths of its disk are in use. A founder that has no
+/// reserve, or that stored data before its first vote, keeps the whole disk.
+fn founder_reserve(
+    current_reserve: CapacityReserve,
+    previous_vote: Option<SchemeVote>,
+    used_sixteenths: u8,
+) -> CapacityReserve {
+    let keeps_whole_disk =
+        if previous_vote.is_some() { current_reserve == CapacityReserve::None } else { used_sixteenths > 0 };
+    if keeps_whole_disk {
+        CapacityReserve::None
+    } else if used_sixteenths < SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES {
         CapacityReserve::ForThreeCopies
     } else {
         CapacityReserve::ForTwoCopies

@@ -1,8 +1,9 @@
 //! Estimates a scheme's availability (how often a file can be read) and durability (the annual probability of loss).
 //!
-//! Nodes are assumed to fail independently. Data is lost if more than m holders of a stripe fail before repair has
-//! finished, so the estimate depends mostly on the rebuild time.
-//! A scheme's *holders* are the nodes that have a shard of one stripe. The planner's nodes are sorted largest first.
+//! These are methods of `SchemePlanner`, which rates schemes for a list of nodes, sorted largest first.
+//!
+//! Nodes are assumed to fail independently. Data is lost if more than m of a stripe's *holders*, the nodes that have
+//! its shards, fail before repair has finished. So the durability depends mostly on the rebuild time.
 
 use std::time::Duration;
 
@@ -26,8 +27,14 @@ const ANNUAL_FAILURE_RATE: f64 = 0.2424;
 
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 
-/// How long repair is assumed to wait for an absent node. The rebuild is then assumed to take at least a day.
+/// How long repair is assumed to wait for an absent node.
 const REPAIR_DELAY_MS: u64 = 3 * DAY_MS;
+
+/// The transfers of a rebuild are assumed to take at least this long, however little was lost.
+const MIN_TRANSFER_MS: u64 = DAY_MS;
+
+/// A case that is less likely than this is left out of the availability.
+const NEGLIGIBLE_CHANCE: f64 = 1e-12;
 
 /// How long people are assumed to need to add a node. A stripe that is as wide as the cluster has to wait for one.
 pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(30 * DAY_MS);
@@ -64,14 +71,26 @@ struct Layout {
     small_node_uptime: f64,
 }
 
+impl Layout {
+    /// Returns, for each number below k, the probability that this many of one stripe's holders among the small nodes
+    /// are up, if `small_up_count` small nodes are up in all.
+    fn small_holders_up_chances(&self, scheme: Scheme, small_up_count: usize) -> Vec<f64> {
+        let small_holder_count = scheme.n() - self.large_node_uptimes.len();
+        (0..scheme.k().min(small_holder_count + 1))
+            .map(|holders_up| hypergeometric(self.small_node_count, small_up_count, small_holder_count, holders_up))
+            .collect()
+    }
+}
+
 impl SchemePlanner {
     /// Estimates a scheme on these nodes, assuming that they hold so little that a rebuild takes one day.
     #[must_use]
     pub fn estimate(&self, scheme: Scheme) -> DurabilityEstimate {
-        self.estimate_with_rebuild(scheme, DAY_MS, 0)
+        self.estimate_with_rebuild(scheme, MIN_TRANSFER_MS, 0)
     }
 
-    /// Estimates a scheme in a real cluster, from what its fullest node holds and how fast its nodes repair.
+    /// Estimates a scheme in a real cluster, from what its fullest node holds and how fast its nodes repair. `replies`
+    /// are the status replies of the nodes that are up.
     #[must_use]
     pub fn estimate_for_cluster<'a>(
         table: &MemberTable,
@@ -85,6 +104,8 @@ impl SchemePlanner {
         let repair_rates = replies.iter().map(|status| status.repair_rate);
         let transfer_ms = planner.transfer_time_ms(scheme, on_fullest_node.unwrap_or(0), repair_rates);
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
+        // The records cover all nodes but are rough, and the replies are exact but may lack nodes. So take the larger
+        // sum.
         let total_by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
         let total_by_replies = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
         let total_bytes = total_by_records.max(total_by_replies);
@@ -92,14 +113,15 @@ impl SchemePlanner {
     }
 
     /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes`. For each shard, one of them
-    /// reads k shards and writes one, at the median of the known `rates`.
+    /// reads k shards and writes one, at the median of the known `rates`. The result is at least `MIN_TRANSFER_MS`.
     pub(crate) fn transfer_time_ms(&self, scheme: Scheme, lost_bytes: u64, rates: impl Iterator<Item = u64>) -> u64 {
-        let mut rates = Vec::from_iter(rates.filter(|median_rate| *median_rate > 0));
+        let mut rates = Vec::from_iter(rates.filter(|rate| *rate > 0));
         rates.sort_unstable();
         let median_rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(ASSUMED_REPAIR_RATE);
         let survivor_count = self.nodes.len().saturating_sub(1).max(1);
-        ((lost_bytes as f64 * (scheme.k() + 1) as f64 * 1e3 / (survivor_count as f64 * median_rate as f64)) as u64)
-            .max(DAY_MS)
+        let transferred_bytes = lost_bytes as f64 * (scheme.k() + 1) as f64;
+        let total_rate = survivor_count as f64 * median_rate as f64;
+        ((transferred_bytes * 1e3 / total_rate) as u64).max(MIN_TRANSFER_MS)
     }
 
     /// Estimates a scheme whose rebuild transfers data for `transfer_ms`. `total_bytes` is the bytes of shards on all
@@ -114,23 +136,27 @@ impl SchemePlanner {
         // largest node.
         let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
         let has_spare_node =
-            scheme.n() < self.substantial_node_count() && shards_fit(without_largest, scheme.n(), total_bytes);
+            scheme.n() < self.node_count_without_tiny() && shards_fit(without_largest, scheme.n(), total_bytes);
         let replacement_ms = if has_spare_node { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
         let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
-        let certain_loss =
-            DurabilityEstimate { availability: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
-        let Some(scheme) = self.narrowed_to_node_count(scheme) else { return certain_loss };
+        let (availability, yearly_loss) = match self.narrowed_to_node_count(scheme) {
+            Some(scheme) => {
+                (self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)), self.yearly_loss(scheme, rebuild_ms))
+            }
+            // Fewer than k nodes cannot hold the data at all.
+            None => (0.0, 1.0),
+        };
+        DurabilityEstimate { availability, yearly_loss, rebuild_ms, replacement_ms, scrub_ms: None }
+    }
 
+    /// Returns the probability that a vault loses any data within a year.
+    fn yearly_loss(&self, scheme: Scheme, rebuild_ms: u64) -> f64 {
         // Take the lower of two upper bounds: any m + 1 nodes of the cluster fail, or the holders of any one stripe do.
         let cluster_rate = annual_loss_rate(self.nodes.len(), scheme.m(), rebuild_ms);
         let stripe_rate = annual_loss_rate(scheme.n(), scheme.m(), rebuild_ms);
         let loss_rate = cluster_rate.min(stripe_rate * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
-        DurabilityEstimate {
-            availability: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
-            // This is 1 - e^(-rate), the probability of at least one loss.
-            yearly_loss: -(-loss_rate).exp_m1(),
-            ..certain_loss
-        }
+        // This is 1 - e^(-rate), the probability of at least one loss.
+        -(-loss_rate).exp_m1()
     }
 
     /// Returns a scheme without the shards that have no node; `None` if there are fewer than k nodes.
@@ -142,23 +168,21 @@ impl SchemePlanner {
     }
 
     /// Returns the fraction of the time for which all of `stripe_count` stripes can be read.
+    ///
+    /// The model has large nodes, which hold a shard of every stripe, and a pool of identical small nodes, from which
+    /// each stripe draws its remaining holders at random. A stripe can be read while at least k of its holders are up.
     #[must_use]
     pub fn availability(&self, scheme: Scheme, stripe_count: u64) -> f64 {
         let Some(scheme) = self.narrowed_to_node_count(scheme) else { return 0.0 };
-        let Layout { large_node_uptimes, small_node_count, small_node_uptime } = self.layout(scheme);
-        let small_holder_count = scheme.n() - large_node_uptimes.len();
-        let large_up_chances = chances_by_up_count(large_node_uptimes);
-        let small_up_chances = chances_by_up_count(vec![small_node_uptime; small_node_count]);
+        let layout = self.layout(scheme);
+        let large_up_chances = chances_by_up_count(&layout.large_node_uptimes);
+        let small_up_chances = chances_by_up_count(&vec![layout.small_node_uptime; layout.small_node_count]);
 
         // Sum over how many of the small nodes and how many of the large nodes are up.
         let mut availability = 0.0;
-        for (small_up_count, small_chance) in
-            small_up_chances.into_iter().enumerate().filter(|(_, chance)| *chance > 1e-12)
-        {
-            // For each number below k, the probability that this many of one stripe's small holders are up.
-            let holders_up_chances: Vec<f64> = (0..scheme.k().min(small_holder_count + 1))
-                .map(|holders_up| hypergeometric(small_node_count, small_up_count, small_holder_count, holders_up))
-                .collect();
+        let likely_cases = small_up_chances.into_iter().enumerate().filter(|(_, chance)| *chance > NEGLIGIBLE_CHANCE);
+        for (small_up_count, small_chance) in likely_cases {
+            let holders_up_chances = layout.small_holders_up_chances(scheme, small_up_count);
             for (large_up_count, large_chance) in large_up_chances.iter().enumerate() {
                 let needed_small_holders = scheme.k().saturating_sub(large_up_count);
                 let stripe_unavailability: f64 = holders_up_chances.iter().take(needed_small_holders).sum();
@@ -171,6 +195,7 @@ impl SchemePlanner {
 
     /// Splits the nodes into the large ones, which hold a shard of every stripe, and the small ones.
     fn layout(&self, scheme: Scheme) -> Layout {
+        // A shard is 1/k of its stripe's data, so a node with a shard of every stripe holds 1/k of the cluster's files.
         let bytes_per_large_node = self.capacity(scheme) / scheme.k() as u64;
         let large_count =
             self.nodes.iter().take(scheme.n()).take_while(|node| node.capacity >= bytes_per_large_node).count();
@@ -204,9 +229,9 @@ fn annual_loss_rate(node_count: usize, parity: usize, rebuild_ms: u64) -> f64 {
 }
 
 /// Returns the probabilities that none, one, two and so on of the nodes with these uptimes are up.
-fn chances_by_up_count(uptimes: Vec<f64>) -> Vec<f64> {
+fn chances_by_up_count(uptimes: &[f64]) -> Vec<f64> {
     let mut chances = vec![1.0];
-    for uptime in uptimes {
+    for &uptime in uptimes {
         // With one more node, a count is reached if that node is down, or if it is up and one fewer was up before.
         let mut chance_of_one_fewer = 0.0;
         chances.push(0.0);

@@ -2,8 +2,9 @@
 //!
 //! A node holds at most one shard of each stripe. So a large disk is usable only as far as the other disks match it.
 //!
-//! A set of stripes is measured by its *column*: the bytes of one shard of each stripe. Those stripes occupy n columns
-//! on the disks, and hold k columns of files. A node's *weight* is the capacity by which the ring assigns it shards.
+//! A set of stripes is measured by its *column*: the bytes of one shard of each stripe, which is the most that one node
+//! can hold of them. For example, 100 stripes of 4+2 with shards of 1 MB have a column of 100 MB. They occupy n = k + m
+//! columns on the disks, 600 MB, and hold k columns of files, 400 MB.
 
 use std::cmp::Reverse;
 
@@ -50,8 +51,8 @@ impl FreeCapacity {
             ideal_column
         } else {
             let disks = nodes.iter().map(|node| RingDisk {
-                weight: point_count_for(node.record.weight()) as f64,
-                free: node.free_bytes as f64,
+                ring_points: point_count_for(node.record.weight()) as f64,
+                free_bytes: node.free_bytes as f64,
             });
             simulate_fill(disks.collect(), scheme.n()).min(ideal_column)
         };
@@ -96,62 +97,67 @@ fn describe_bottleneck<'a>(
 /// A disk as the ring sees it.
 struct RingDisk {
     /// The number of the node's points on the ring, which is at least 64.
-    weight: f64,
-    free: f64,
+    ring_points: f64,
+    free_bytes: f64,
 }
 
 /// Simulates filling the disks through the ring until fewer than `n` have space. Returns the column that was placed.
 ///
-/// The ring draws disks by their weights, and skips full ones. A draw never repeats a disk, so the small disks get more
-/// than their proportion, and fill up first.
+/// The ring draws disks in proportion to their points, and skips full ones. A draw never repeats a disk, so the small
+/// disks get more than their proportion, and fill up first.
 fn simulate_fill(mut disks: Vec<RingDisk>, n: usize) -> u64 {
     let mut column_bytes = 0.0;
     loop {
-        disks.retain(|disk| disk.free >= 1.0);
+        disks.retain(|disk| disk.free_bytes >= 1.0);
         if disks.len() < n {
             return f64::round(column_bytes) as u64;
         }
         let fractions = stripe_fractions(&disks, n);
-        let column_until_full = |(disk, fraction): (&RingDisk, &f64)| disk.free / fraction;
-        // Advance to the moment at which the next disk is full.
-        let step = disks.iter().zip(&fractions).map(column_until_full).fold(f64::INFINITY, f64::min);
+        let column_until_full = |(disk, fraction): (&RingDisk, &f64)| disk.free_bytes / fraction;
+        // Place just enough to fill the next disk.
+        let added_column = disks.iter().zip(&fractions).map(column_until_full).fold(f64::INFINITY, f64::min);
         for (disk, fraction) in disks.iter_mut().zip(&fractions) {
-            disk.free = (column_until_full((disk, fraction)) - step) * fraction;
+            // This is `free_bytes - added_column * fraction`, in a form that gives exactly 0 for the disk that is now
+            // full.
+            disk.free_bytes = (column_until_full((disk, fraction)) - added_column) * fraction;
         }
-        column_bytes += step;
+        column_bytes += added_column;
     }
 }
 
 /// Returns the fraction of all stripes of which each disk gets a shard. It uses the approximation of Rosén (1972) for
-/// drawing without replacement: each disk is drawn at a random time, at the rate of its weight, and the draw ends at
-/// the time when `n` disks are expected to have been drawn.
+/// drawing without replacement: each disk is drawn at a random time, at a rate equal to its points, and the draw ends
+/// at the time when `n` disks are expected to have been drawn.
 fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
-    // A disk has been drawn by a given time with the probability 1 - e^(-weight * time).
-    let chances_by = |time: f64| disks.iter().map(move |disk| -(-disk.weight * time).exp_m1());
-    // Find the end of the draw by bisection. No weight is below 64, so every disk has been drawn by the time 1.
-    let mut early = 0.0;
-    let mut late = 1.0;
+    // A disk has been drawn by a given time with the probability 1 - e^(-points * time).
+    let chances_by = |time: f64| disks.iter().map(move |disk| -(-disk.ring_points * time).exp_m1());
+    // Find the end of the draw by bisection. No disk has fewer than 64 points, so all have been drawn by the time 1.
+    let mut lower_bound = 0.0;
+    let mut upper_bound = 1.0;
     for _ in 0..48 {
-        let middle = f64::midpoint(early, late);
+        let middle = f64::midpoint(lower_bound, upper_bound);
         if chances_by(middle).sum::<f64>() <= n as f64 {
-            early = middle;
+            lower_bound = middle;
         } else {
-            late = middle;
+            upper_bound = middle;
         }
     }
-    chances_by(late).collect()
+    chances_by(upper_bound).collect()
 }
 
-/// Whether `stored` bytes of shards fit on nodes with these `capacities`, if each stripe has `n` shards. A stripe that
-/// is too wide for the nodes omits some shards. A tenth stays free for the backups that continue meanwhile.
+/// Whether `stored_bytes` of shards fit on nodes with these `capacities`, if each stripe has `n` shards. A tenth stays
+/// free for the backups that continue meanwhile.
 ///
 /// The durability estimate, leaving and shrinking a node all use this for the nodes that would remain.
 #[must_use]
-pub fn shards_fit(capacities: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
+pub fn shards_fit(capacities: impl IntoIterator<Item = u64>, n: usize, stored_bytes: u64) -> bool {
     let capacities = Vec::from_iter(capacities);
-    let width = n.min(capacities.len());
-    let fitting_bytes = max_column_bytes(capacities, width).saturating_mul(n as u64);
-    fitting_bytes / 10 * 9 >= stored
+    // With fewer than n nodes, a stripe keeps only one shard for each node.
+    let kept_shard_count = n.min(capacities.len());
+    let column_bytes = max_column_bytes(capacities, kept_shard_count);
+    // `stored_bytes` still counts all n shards of each stripe, so it is compared with n columns.
+    let fitting_bytes = column_bytes.saturating_mul(n as u64);
+    fitting_bytes / 10 * 9 >= stored_bytes
 }
 
 /// Returns how many of the bytes that a node offers can hold shards.
@@ -227,7 +233,9 @@ mod tests {
         for (terabytes, k) in [(&[1, 1, 2, 2, 2][..], 2), (&[2; 6], 3), (&[1, 2, 4, 8], 2), (&[1, 1, 2, 2, 3, 4, 4], 2)]
         {
             let sizes = Vec::from_iter(terabytes.iter().map(|size| size * TB));
-            let disks = sizes.iter().map(|size| RingDisk { weight: point_count_for(*size) as f64, free: *size as f64 });
+            let disks = sizes
+                .iter()
+                .map(|size| RingDisk { ring_points: point_count_for(*size) as f64, free_bytes: *size as f64 });
             let estimated = simulate_fill(disks.collect(), 2 * k);
             let real = fill(&sizes, Scheme::new(k, k).unwrap());
             assert!(estimated.abs_diff(real) < real / 15, "{terabytes:?}: {estimated}, not {real}");

@@ -1,10 +1,11 @@
 //! Ranks the schemes that fit a cluster, and picks the best ones for each number of tolerated failures.
 //!
-//! A scheme's parity, m, is the number of node failures that it tolerates. There are three results:
+//! A scheme's parity, m, is the number of node failures that it tolerates. There are two orderings:
 //!
-//! - `ranked_schemes` orders the schemes for automatic changes in a cluster whose nodes vote on the scheme.
-//! - `best_with_parity` picks the schemes that a person is offered, for each amount of parity.
-//! - `recommended_scheme` is the one of those picks that is recommended.
+//! - `ranked_schemes` is for automatic changes, which must not cost anybody much space. Once two failures are
+//!   tolerated, it goes mainly by capacity. So five equal nodes rank 2+2 above 2+3.
+//! - `best_with_parity` and `recommended_scheme` are for a person, who may give up space. They go by availability
+//!   first. So if those five nodes are often off, 2+3 can come before 2+2.
 //!
 //! Schemes are compared by their *zone-weighted* capacity, which counts for less if one failure domain would have to
 //! hold more than m shards of a stripe.
@@ -29,6 +30,17 @@ const NEARLY_BEST_CAPACITY: f64 = 0.95;
 /// In the ranking, each further tolerated failure is worth this factor of capacity.
 const VALUE_PER_PARITY_SHARD: f64 = 1.05;
 
+/// How good a scheme is; greater is better. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SchemeRank {
+    /// The parity, up to `SAFE_PARITY`. Tolerating two failures takes priority over capacity.
+    parity_up_to_safe: usize,
+    /// The zone-weighted capacity, with a bonus for each parity shard.
+    value: u128,
+}
+
+/// From this many nodes on, the cluster has more nodes than the widest scheme with equal data and parity has shards.
+const LARGE_CLUSTER_NODES: usize = 2 * MAX_DATA_SHARDS + 1;
 impl SchemePlanner {
     /// Returns all schemes that fit these nodes, the best first.
     pub(crate) fn ranked_schemes(&self) -> Vec<Scheme> {
@@ -37,18 +49,21 @@ impl SchemePlanner {
         schemes
     }
 
-    /// Returns a scheme's rank; greater is better. Tolerating two failures takes priority over capacity.
-    pub(crate) fn rank(&self, scheme: Scheme) -> (usize, u128) {
-        let parity_up_to_two = scheme.m().min(2);
+    /// Returns how good a scheme is for an automatic change.
+    pub(crate) fn rank(&self, scheme: Scheme) -> SchemeRank {
         let value = self.zone_weighted_capacity(scheme) * VALUE_PER_PARITY_SHARD.powi(scheme.m() as i32);
-        (parity_up_to_two, value as u128)
+        SchemeRank { parity_up_to_safe: scheme.m().min(super::SAFE_PARITY), value: value as u128 }
     }
 
     /// Returns the schemes that fit these nodes, and tolerate at least `min_parity` failures.
     fn fitting_schemes(&self, min_parity: usize) -> impl Iterator<Item = Scheme> {
-        // Require at least as much parity as data, because otherwise an upload would need nearly all nodes.
-        let schemes_with_k =
-            move |k: usize| (k.max(min_parity)..=(MAX_OVERHEAD - 1) * k).flat_map(move |m| Scheme::new(k, m));
+        let schemes_with_k = move |k: usize| {
+            // Require at least as much parity as data. With less, an upload would need nearly all nodes, since it must
+            // store more than k shards to be safe.
+            let min_m = k.max(min_parity);
+            let max_m = (MAX_OVERHEAD - 1) * k;
+            (min_m..=max_m).flat_map(move |m| Scheme::new(k, m))
+        };
         (1..=MAX_DATA_SHARDS).flat_map(schemes_with_k).filter(|scheme| scheme.n() <= self.nodes.len())
     }
 
@@ -60,9 +75,9 @@ impl SchemePlanner {
 
     /// Returns the fewest failures that data should tolerate on these nodes.
     pub(crate) fn target_parity(&self) -> usize {
-        if self.substantial_node_count() >= MIN_NODES_FOR_THREE_PARITY {
+        if self.node_count_without_tiny() >= MIN_NODES_FOR_THREE_PARITY {
             3
-        } else if self.candidates().is_empty() {
+        } else if self.schemes_tolerating_two_failures().is_empty() {
             // The disks allow no scheme that tolerates two failures at an acceptable cost.
             1
         } else {
@@ -70,12 +85,16 @@ impl SchemePlanner {
         }
     }
 
-    /// Returns the best schemes that tolerate at least `min_parity` failures. The most available ones come first,
-    /// followed by those that only have the most capacity.
+    /// Returns the best schemes that tolerate at least `min_parity` failures, in this order:
+    ///
+    /// 1. in a large cluster, the scheme that balances capacity against availability;
+    /// 2. among the most available schemes, those with the most capacity;
+    /// 3. among all schemes, those with the most capacity.
     pub(crate) fn best_with_parity(&self, min_parity: usize) -> Vec<Scheme> {
         let mut best = Vec::new();
-        // With more nodes than the widest stripe has shards, a file depends on more of them, and needs more parity.
-        if self.nodes.len() > 2 * MAX_DATA_SHARDS {
+        // In a large cluster, a file's stripes lie on different nodes. The file depends on all of those, and needs more
+        // parity.
+        if self.nodes.len() >= LARGE_CLUSTER_NODES {
             let for_large_cluster = self.best_scheme();
             if for_large_cluster.m() >= min_parity {
                 best.push(for_large_cluster);
@@ -93,15 +112,15 @@ impl SchemePlanner {
         best
     }
 
-    /// Returns all of the schemes that have the highest capped availability.
+    /// Returns those of the schemes that are the most available. All that reach the target count as equal.
     fn most_available(&self, schemes: &[Scheme]) -> Vec<Scheme> {
-        let rated = Vec::from_iter(schemes.iter().map(|scheme| (*scheme, self.capped_availability(*scheme))));
+        let rated = Vec::from_iter(schemes.iter().map(|scheme| (*scheme, self.availability_up_to_target(*scheme))));
         let highest = rated.iter().map(|(_, availability)| *availability).fold(0.0, f64::max);
         rated.into_iter().filter(|(_, availability)| *availability >= highest).map(|(scheme, _)| scheme).collect()
     }
 
     /// Returns the availability of a file, capped at the target, above which it makes no difference.
-    pub(crate) fn capped_availability(&self, scheme: Scheme) -> f64 {
+    pub(crate) fn availability_up_to_target(&self, scheme: Scheme) -> f64 {
         self.estimate(scheme).availability.min(TARGET_AVAILABILITY)
     }
 

@@ -1,8 +1,12 @@
 //! Adds up the nodes' usage reports into one account for each member.
 //!
-//! A *member* is a person, identified by the zone of their nodes. A node's *usage report* says how many bytes of shards
-//! each vault stores on that node, and how many each member has *earned* by serving reliably. The result is a *draft*
-//! for each account: its usage is known, but its limits are not computed yet.
+//! A *member* is a person, identified by the zone of their nodes. Their *share* is the space that they may use, which
+//! they *earn* by offering space and serving it reliably. All vaults that use a member's share go into one account. Any
+//! other vault, such as one with a fixed quota, gets an account of its own.
+//!
+//! A node's usage report says how many bytes of shards each vault stores on that node, and how many each member has
+//! earned. Some nodes send no report and some may lie, so sums are not simply added. `UsableSpace`, which knows the
+//! size of each node, extrapolates to the missing nodes and caps outliers.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +18,9 @@ use crate::verdict::{VAULTS_LIMIT, vault_prefix};
 use crate::wire::UsageReport;
 use crate::wire::usage_report::Earned;
 
-/// An account whose limits have not been computed yet.
+/// What the usage reports say about one account. The account's limits have not been computed yet.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AccountDraft {
+pub(crate) struct AccountUsage {
     pub(crate) account: MemberAccount,
     /// The zone of the member's nodes.
     pub(crate) zone: Option<String>,
@@ -26,21 +30,20 @@ pub(crate) struct AccountDraft {
     pub(crate) is_active: bool,
     /// The bytes that the member has earned. If the member's nodes serve worse, this falls only slowly.
     pub(crate) earned_bytes: Option<f64>,
-    /// The bytes that `earned_bytes` would be if it fell at once.
-    pub(crate) unsmoothed_earned_bytes: Option<f64>,
+    /// The bytes that the member earns by how the nodes serve now, without that slow fall.
+    pub(crate) latest_earned_bytes: Option<f64>,
     /// The average growth, in bytes per day.
     pub(crate) daily_growth: f64,
     /// The bytes stored on each node that has sent a report.
     pub(crate) bytes_by_node: BTreeMap<NodeId, u64>,
 }
 
-impl AccountDraft {
-    /// Returns the stored bytes, trusting every report.
+impl AccountUsage {
+    /// Returns the stored bytes, without capping any node's report.
     ///
-    /// The account's own figure comes from `UsableSpace::estimate_total`, which caps a node that reports far more than
-    /// the others, and so misses data that has only one copy. That is right for a limit, but not for checking that data
-    /// fits.
-    pub(crate) fn uncapped_bytes(&self) -> f64 {
+    /// For example, one node reports 500 GB and two others 10 GB each. `account.stored_bytes` caps the first at 20 GB,
+    /// so that a lying node cannot use up a share. But a check that the data fits must assume that all 520 GB are real.
+    pub(crate) fn stored_bytes_trusting_reports(&self) -> f64 {
         self.bytes_by_node.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.stored_bytes as f64)
     }
 
@@ -78,41 +81,44 @@ struct UsageOnNode {
 }
 
 /// Groups the vaults into accounts, and adds up what the usage reports say about each.
-pub(crate) fn build_drafts(
+pub(crate) fn usage_by_account(
     table: &MemberTable,
     space: &UsableSpace,
     reports: &[(NodeId, &UsageReport)],
-) -> Vec<AccountDraft> {
-    let mut usages = usage_by_vault(space, reports);
+) -> Vec<AccountUsage> {
+    let mut vault_usages = usage_by_vault(space, reports);
     // `raised` is the part of the earned bytes that remains only because they fall slowly.
-    let unsmoothed_earned = earned_by_member(table, reports, |entry| entry.bytes.saturating_sub(entry.raised));
-    let smoothed_earned = earned_by_member(table, reports, |entry| entry.bytes);
+    let latest_earned = earned_by_member(table, reports, |entry| entry.bytes.saturating_sub(entry.raised));
+    let slowly_falling_earned = earned_by_member(table, reports, |entry| entry.bytes);
 
-    let mut drafts: BTreeMap<AccountKey<'_>, AccountDraft> = BTreeMap::new();
+    let mut accounts: BTreeMap<AccountKey<'_>, AccountUsage> = BTreeMap::new();
     for cert in table.vaults() {
         let vault = cert.vault();
         let zone = table.admin_records().owner(&vault).map(|owner| owner.zone.as_str());
         let has_share = table.admin_records().is_limited_by_share(&vault);
         let bytes_of_member = |by_member: &BTreeMap<u64, u64>| Some(*by_member.get(&member_hash(zone?))? as f64);
         let key = AccountKey { zone, separate_vault: (!has_share).then_some(vault) };
-        let draft = drafts.entry(key).or_insert_with(|| AccountDraft {
+        let account_usage = accounts.entry(key).or_insert_with(|| AccountUsage {
             account: empty_account(table, cert),
             zone: zone.map(String::from),
             has_share,
-            earned_bytes: bytes_of_member(&smoothed_earned),
-            unsmoothed_earned_bytes: bytes_of_member(&unsmoothed_earned),
-            ..AccountDraft::default()
+            earned_bytes: bytes_of_member(&slowly_falling_earned),
+            latest_earned_bytes: bytes_of_member(&latest_earned),
+            ..AccountUsage::default()
         });
-        draft.is_active |= !table.vault_states().has_ended(&vault);
-        draft.add_vault(vault, usages.remove(&vault_prefix(&vault)).unwrap_or_default());
+        account_usage.is_active |= !table.vault_states().has_ended(&vault);
+        account_usage.add_vault(vault, vault_usages.remove(&vault_prefix(&vault)).unwrap_or_default());
     }
-    drafts.into_values().collect()
+    accounts.into_values().collect()
 }
 
 /// Returns the total bytes on each node that has sent a report.
 pub(crate) fn total_bytes_by_node(reports: &[(NodeId, &UsageReport)]) -> BTreeMap<NodeId, u64> {
-    let total = |report: &UsageReport| report.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
-    reports.iter().map(|(node, report)| (*node, total(report))).collect()
+    let total_bytes = |report: &UsageReport| {
+        let vault_entries = &report.taken;
+        vault_entries.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add)
+    };
+    reports.iter().map(|(node, report)| (*node, total_bytes(report))).collect()
 }
 
 /// Returns an account that has only the owner's name and the quota of the vault with this certificate.
@@ -127,16 +133,16 @@ fn empty_account(table: &MemberTable, cert: &VaultCert) -> MemberAccount {
 fn usage_by_vault(space: &UsableSpace, reports: &[(NodeId, &UsageReport)]) -> BTreeMap<u64, VaultUsage> {
     let mut by_vault: BTreeMap<u64, BTreeMap<NodeId, UsageOnNode>> = BTreeMap::new();
     for (node, report) in reports {
-        for entry in report.taken.iter().take(VAULTS_LIMIT) {
-            let usage = UsageOnNode { bytes: entry.bytes, daily_growth: entry.daily };
-            by_vault.entry(entry.vault).or_default().insert(*node, usage);
+        for vault_entry in report.taken.iter().take(VAULTS_LIMIT) {
+            let usage = UsageOnNode { bytes: vault_entry.bytes, daily_growth: vault_entry.daily };
+            by_vault.entry(vault_entry.vault).or_default().insert(*node, usage);
         }
     }
 
     let add_up = |by_node: BTreeMap<NodeId, UsageOnNode>| {
         let estimate_total = |bytes_of: fn(&UsageOnNode) -> u64| {
-            let answers = reports.iter().map(|(node, _)| (*node, by_node.get(node).map_or(0, bytes_of)));
-            space.estimate_total(&Vec::from_iter(answers))
+            let reported_bytes = reports.iter().map(|(node, _)| (*node, by_node.get(node).map_or(0, bytes_of)));
+            space.estimate_total(&Vec::from_iter(reported_bytes))
         };
         // The estimate takes no negative figures, so growth and shrinkage are estimated apart.
         let growth = estimate_total(|usage| usage.daily_growth.max(0).unsigned_abs());

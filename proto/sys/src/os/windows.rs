@@ -33,15 +33,16 @@ use super::DiskSpace;
 /// The name of the node's service, and of its rule in the firewall.
 pub const SERVICE: &str = "potluck-node";
 
-/// No file is opened for direct I/O.
+/// The flag that opens a file for direct I/O. It is empty, because Potluck uses no direct I/O on Windows.
 pub const DIRECT: u32 = 0;
 
-/// Windows reports a socket's buffer size as it was requested.
+/// The factor by which the system inflates the buffer size that it reports for a socket. Windows reports it as
+/// requested.
 pub const BUFFER_FACTOR: usize = 1;
 
 /// The longest pause between retries on a locked file, in milliseconds. Many short pauses are likelier to find it
 /// unlocked.
-const LONGEST_PAUSE: u64 = 64;
+const LONGEST_PAUSE_MS: u64 = 64;
 
 /// Encodes text as null-terminated UTF-16, for Win32 calls.
 pub fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
@@ -62,16 +63,17 @@ pub fn is_among(error: &io::Error, codes: &[u32]) -> bool {
 /// Converts a path to the verbatim form (`\\?\`), which may have any length, and in which `nul` and `a.` are ordinary
 /// names.
 pub fn verbatim(path: &Path) -> io::Result<PathBuf> {
-    let is_plain =
+    // A path such as `a\b` or `..\a`, unlike `\a` or `C:a`.
+    let is_simple_relative =
         matches!(path.components().next(), Some(Component::Normal(_) | Component::CurDir | Component::ParentDir));
-    let whole = if path.is_absolute() {
+    let absolute_path = if path.is_absolute() {
         path.into()
-    } else if is_plain {
+    } else if is_simple_relative {
         std::env::current_dir()?.join(path)
     } else {
         std::path::absolute(path)?
     };
-    Ok(with_prefix(&whole, r"\\?\", r"\\?\UNC\"))
+    Ok(with_prefix(&absolute_path, r"\\?\", r"\\?\UNC\"))
 }
 
 /// Returns the absolute path with links resolved, without the verbatim prefix.
@@ -79,27 +81,29 @@ pub fn canonical(path: &Path) -> io::Result<PathBuf> {
     Ok(with_prefix(&path.canonicalize()?, "", r"\\"))
 }
 
-/// Rewrites a path's prefix: `of_drive` goes before a drive letter, and `of_share` before a server's name.
-fn with_prefix(path: &Path, of_drive: &str, of_share: &str) -> PathBuf {
-    let mut parts = path.components();
-    let Some(Component::Prefix(prefix)) = parts.next() else { return path.into() };
-    let mut new = match prefix.kind() {
+/// Rewrites a path's prefix: `drive_prefix` goes before a drive letter, and `share_prefix` before a server's name.
+fn with_prefix(path: &Path, drive_prefix: &str, share_prefix: &str) -> PathBuf {
+    let mut components = path.components();
+    let Some(Component::Prefix(prefix)) = components.next() else { return path.into() };
+    let mut new_path = match prefix.kind() {
         Prefix::Disk(letter) | Prefix::VerbatimDisk(letter) => {
-            PathBuf::from(format!(r"{of_drive}{}:\", char::from(letter)))
+            PathBuf::from(format!(r"{drive_prefix}{}:\", char::from(letter)))
         }
         Prefix::UNC(server, share) | Prefix::VerbatimUNC(server, share) => {
-            OsString::from_iter([of_share.as_ref(), server, r"\".as_ref(), share, r"\".as_ref()]).into()
+            OsString::from_iter([share_prefix.as_ref(), server, r"\".as_ref(), share, r"\".as_ref()]).into()
         }
         _ => return path.into(),
     };
-    new.extend(parts.filter(|part| *part != Component::RootDir));
-    new
+    new_path.extend(components.filter(|component| *component != Component::RootDir));
+    new_path
 }
 
 /// Measures the file system that holds `path`.
 pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let path = path.canonicalize()?;
-    let (free, total) = calls::space(&path.parent().filter(|_| path.is_file()).unwrap_or(&path).join(""))?;
+    let folder = if path.is_file() { path.parent().unwrap_or(&path) } else { path.as_path() };
+    // Joining "" adds the trailing backslash that Windows requires for a network share.
+    let (free, total) = calls::space(&folder.join(""))?;
     Ok(DiskSpace { free, total })
 }
 
@@ -133,9 +137,10 @@ pub fn open_folder(path: &Path) -> io::Result<File> {
     File::options().access_mode(0).custom_flags(FILE_FLAG_BACKUP_SEMANTICS | FILE_FLAG_OPEN_REPARSE_POINT).open(path)
 }
 
-/// Returns `refusal`: Windows has no weaker sync to fall back to.
-pub fn sync_fallback(_: &File, refusal: io::Error) -> io::Result<()> {
-    Err(refusal)
+/// Handles a file system's refusal of a full sync. macOS falls back to a weaker one, but Windows has none, so this
+/// returns the error.
+pub fn sync_fallback(_: &File, sync_error: io::Error) -> io::Result<()> {
+    Err(sync_error)
 }
 
 /// Makes a folder's entries durable.
@@ -149,10 +154,11 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Does nothing: an administrator's new file inherits its folder's access list, and so locks nobody out.
+/// On Unix, this gives a file that root has created to the owner of its folder. Here it does nothing: an
+/// administrator's new file inherits its folder's access list, and so locks nobody out.
 pub fn hand_over(_: &File, _: &Path) {}
 
-/// Does nothing, because large pages need a privilege.
+/// On Linux, this asks for huge pages for a buffer. Here it does nothing, because they need a privilege.
 pub fn prefer_huge_pages(_: &MmapMut) {}
 
 /// Returns whether an error means that another program has locked the file.
@@ -163,14 +169,14 @@ pub fn is_in_use(error: &io::Error) -> bool {
 
 /// Runs an operation that opens, renames or removes a file, and retries it for two seconds while the file is locked.
 /// "Access denied" is retried too, since a virus scanner can cause it.
-pub fn retry_while_locked<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for pause in (1..=LONGEST_PAUSE).map(Duration::from_millis) {
-        match change() {
+pub fn retry_while_locked<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    for pause in (1..=LONGEST_PAUSE_MS).map(Duration::from_millis) {
+        match operation() {
             Err(error) if is_in_use(&error) || is_among(&error, &[ERROR_ACCESS_DENIED]) => std::thread::sleep(pause),
-            done => return done,
+            result => return result,
         }
     }
-    change()
+    operation()
 }
 
 /// Returns the time on a monotonic clock that stops while the machine is suspended. [`Instant::now`] keeps running
@@ -186,9 +192,9 @@ pub fn running_time() -> Instant {
                 let _ = running_time();
             }
         });
-        Mutex::new(Clock { shown: Instant::now(), awake: calls::time_awake() })
+        Mutex::new(Clock { last_reading: Instant::now(), last_time_awake: calls::time_awake() })
     });
-    CLOCK.lock().read(calls::time_awake())
+    CLOCK.lock().advance(calls::time_awake())
 }
 
 /// The most that the clock advances between two readings. In Modern Standby, Windows counts as awake although its
@@ -197,22 +203,26 @@ const LONGEST_STEP: Duration = Duration::from_secs(3);
 
 /// The time that `running_time` last returned, and the system's time awake at that moment.
 struct Clock {
-    shown: Instant,
-    awake: Duration,
+    last_reading: Instant,
+    last_time_awake: Duration,
 }
 
 impl Clock {
-    fn read(&mut self, awake: Duration) -> Instant {
-        self.shown += awake.saturating_sub(std::mem::replace(&mut self.awake, awake)).min(LONGEST_STEP);
-        self.shown
+    /// Advances the clock by the time that the system has been awake since the last call, and returns the new reading.
+    fn advance(&mut self, time_awake: Duration) -> Instant {
+        let elapsed = time_awake.saturating_sub(self.last_time_awake);
+        self.last_time_awake = time_awake;
+        self.last_reading += elapsed.min(LONGEST_STEP);
+        self.last_reading
     }
 }
 
-/// Sets "don't fragment" on a socket for the transport's fallback mode. Windows always uses that mode, because it can
-/// be tested under Wine. An error means that packets may be fragmented.
+/// Sets "don't fragment" on a UDP socket that the transport uses with ordinary sends and receives, instead of quinn's
+/// batched ones. Unix returns `None`, because it does not use sockets in that way. Windows always does, because that
+/// can be tested under Wine. An error means that packets may be fragmented.
 pub fn prepare_plain_socket(socket: &UdpSocket) -> Option<io::Result<()>> {
     let for_ipv4 = calls::switch_on(socket, IPPROTO_IP, IP_DONTFRAGMENT);
-    let is_ipv4 = socket.local_addr().is_ok_and(|own| own.is_ipv4());
+    let is_ipv4 = socket.local_addr().is_ok_and(|address| address.is_ipv4());
     Some(if is_ipv4 { for_ipv4 } else { calls::switch_on(socket, IPPROTO_IPV6, IPV6_DONTFRAG).and(for_ipv4) })
 }
 
@@ -224,20 +234,26 @@ pub fn is_transient_receive_error(error: &io::Error) -> bool {
 
 /// Receives requests to stop: a named event with the process id in its name, Ctrl-Break, and the closing of the
 /// console.
-pub struct Termination(watch::Receiver<()>, CtrlBreak, CtrlClose);
+pub struct Termination {
+    stop_requests: watch::Receiver<()>,
+    ctrl_break: CtrlBreak,
+    console_close: CtrlClose,
+}
 
 impl Termination {
-    fn event(process: u32) -> String {
-        format!(r"Local\potluck-stop-{process}")
+    fn event_name(process_id: u32) -> String {
+        format!(r"Local\potluck-stop-{process_id}")
     }
 
     /// Installs the handlers.
     pub fn listen() -> io::Result<Self> {
         static REQUESTS: LazyLock<io::Result<watch::Sender<()>>> = LazyLock::new(|| {
-            let event = calls::new_event(&Termination::event(std::process::id()))?;
+            let event_name = Termination::event_name(std::process::id());
+            let event = calls::new_event(&event_name)?;
             let requests = watch::Sender::new(());
-            // If this fails, only processes with the same rights can ask.
-            let _ = access::lend_event(&Termination::event(std::process::id()));
+            // Let processes with fewer rights set the event. If this fails, only those with the same rights can request
+            // a stop.
+            let _ = access::lend_event(&event_name);
             let sender = requests.clone();
             std::thread::Builder::new().spawn(move || {
                 while calls::wait(&event) {
@@ -246,21 +262,22 @@ impl Termination {
             })?;
             Ok(requests)
         });
-        Ok(Self(REQUESTS.as_ref().map_err(io::Error::other)?.subscribe(), ctrl_break()?, ctrl_close()?))
+        let stop_requests = REQUESTS.as_ref().map_err(io::Error::other)?.subscribe();
+        Ok(Self { stop_requests, ctrl_break: ctrl_break()?, console_close: ctrl_close()? })
     }
 
-    /// Waits for the next request.
+    /// Waits for the next request to stop.
     pub async fn asked(&mut self) {
         tokio::select! {
-            _ = self.0.changed() => {}
-            _ = self.1.recv() => {}
-            _ = self.2.recv() => {}
+            _ = self.stop_requests.changed() => {}
+            _ = self.ctrl_break.recv() => {}
+            _ = self.console_close.recv() => {}
         }
     }
 
     /// Asks another Potluck process in this logon session to stop. Fails if that process does not listen yet.
-    pub fn ask(process: u32) -> io::Result<()> {
-        calls::set_event(&Self::event(process))
+    pub fn ask(process_id: u32) -> io::Result<()> {
+        calls::set_event(&Self::event_name(process_id))
     }
 }
 
@@ -304,8 +321,8 @@ mod tests {
     #[test]
     fn a_standby_counts_as_one_step() {
         let begun = Instant::now();
-        let mut clock = Clock { shown: begun, awake: Duration::ZERO };
-        assert_eq!([1, 90_000, 90_001].map(|at| (clock.read(Duration::from_secs(at)) - begun).as_secs()), [1, 4, 5]);
+        let mut clock = Clock { last_reading: begun, last_time_awake: Duration::ZERO };
+        assert_eq!([1, 90_000, 90_001].map(|at| (clock.advance(Duration::from_secs(at)) - begun).as_secs()), [1, 4, 5]);
     }
 
     #[tokio::test]

@@ -43,8 +43,8 @@ fn combine(vectors: GfniAvx512, matrix: &CodingMatrix, inputs: &[&[u8]], outputs
 impl Vectors for GfniAvx512 {
     const LEN: usize = 64;
     type Vector = __m512i;
-    type Parts = __m512i;
-    type Factor = __m512i;
+    type Operand = __m512i;
+    type Multiplier = __m512i;
 
     #[inline(always)]
     fn zero(self) -> __m512i {
@@ -68,33 +68,33 @@ impl Vectors for GfniAvx512 {
 
     /// Other kernels split each byte into nibbles here, but GFNI multiplies whole bytes.
     #[inline(always)]
-    fn parts(self, vector: __m512i) -> __m512i {
+    fn prepare_operand(self, vector: __m512i) -> __m512i {
         vector
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> __m512i {
+    fn prepare_multiplier(self, coefficient: u8) -> __m512i {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm512_set1_epi64(MATRICES[usize::from(coefficient)].cast_signed()) }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: __m512i, factor: __m512i, parts: __m512i) -> __m512i {
+    fn add_product(self, sum: __m512i, multiplier: __m512i, operand: __m512i) -> __m512i {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { _mm512_xor_si512(sum, _mm512_gf2p8affine_epi64_epi8::<0>(parts, factor)) }
+        unsafe { _mm512_xor_si512(sum, _mm512_gf2p8affine_epi64_epi8::<0>(operand, multiplier)) }
     }
 
     /// AVX-512 has an XOR of three vectors, which adds two products in one instruction.
     const ADDS_PAIRS: bool = true;
 
     #[inline(always)]
-    fn add_two_products(self, sum: __m512i, factors: (__m512i, __m512i), parts: (__m512i, __m512i)) -> __m512i {
+    fn add_two_products(self, sum: __m512i, multipliers: (__m512i, __m512i), operands: (__m512i, __m512i)) -> __m512i {
         /// The truth table of the XOR of three bits.
         const THREE_WAY_XOR: i32 = 0x96;
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let first_product = _mm512_gf2p8affine_epi64_epi8::<0>(parts.0, factors.0);
-            let second_product = _mm512_gf2p8affine_epi64_epi8::<0>(parts.1, factors.1);
+            let first_product = _mm512_gf2p8affine_epi64_epi8::<0>(operands.0, multipliers.0);
+            let second_product = _mm512_gf2p8affine_epi64_epi8::<0>(operands.1, multipliers.1);
             _mm512_ternarylogic_epi64::<THREE_WAY_XOR>(sum, first_product, second_product)
         }
     }

@@ -1,16 +1,18 @@
-//! The matrix multiplication loop that all SIMD kernels of the Reed-Solomon codec share. It computes a *group* of
-//! output shards at a time, one *block* of bytes after another.
+//! The matrix multiplication loop that all SIMD kernels of the Reed-Solomon codec share.
 //!
-//! A few vectors of several outputs stay in registers while the inputs stream by. Each input is thus loaded once for
-//! several outputs, and each output is stored once. A block's outputs are all computed while its inputs are in the
-//! cache. The loop has no `unsafe`, and is compiled once per instruction set.
+//! The work is divided at three levels. The shards are cut into *blocks*, which fit into the cache. For each block, the
+//! output shards are computed a *group* of up to six at a time. A group advances through the block in *steps* of a few
+//! vectors, whose sums stay in registers while all inputs stream by.
+//!
+//! Each input is thus loaded once for several outputs, and each output is stored once. The loop has no `unsafe`, and is
+//! compiled once per instruction set.
 
 use super::portable::combine_short_shards;
 use super::{CodingMatrix, Group};
 
-/// Bytes of each shard per block. On a Zen 4 with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory. So was
-/// 32 KiB for 29+51, whose block overflows the L2 cache. Prefetching inputs 384 to 2,048 bytes ahead cost up to a
-/// quarter of the speed with few shards and changed little with many: the hardware prefetcher is enough.
+/// Bytes of each shard per block. At this size, the blocks of all shards fit into the L2 cache together. On a Zen 4
+/// with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory, and so was 32 KiB with the scheme 29+51.
+/// Prefetching inputs 384 to 2,048 bytes ahead cost up to a quarter of the speed: the hardware prefetcher is enough.
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// The vector operations of one instruction set. A value of the type is the proof that this processor has them.
@@ -20,9 +22,9 @@ pub(super) trait Vectors: Copy {
     /// Bytes of shards, or sums of products.
     type Vector: Copy;
     /// A vector prepared for multiplication.
-    type Parts: Copy;
+    type Operand: Copy;
     /// A coefficient prepared for multiplication.
-    type Factor: Copy;
+    type Multiplier: Copy;
 
     /// A vector of zeros.
     fn zero(self) -> Self::Vector;
@@ -31,11 +33,11 @@ pub(super) trait Vectors: Copy {
     /// Overwrites the first [`Self::LEN`] bytes, which must exist.
     fn store(self, vector: Self::Vector, bytes: &mut [u8]);
     /// Prepares a vector for multiplication, for example by splitting its bytes into nibbles.
-    fn parts(self, vector: Self::Vector) -> Self::Parts;
+    fn prepare_operand(self, vector: Self::Vector) -> Self::Operand;
     /// Loads the table or the bit matrix of a coefficient.
-    fn factor(self, coefficient: u8) -> Self::Factor;
+    fn prepare_multiplier(self, coefficient: u8) -> Self::Multiplier;
     /// Adds a product to `sum`.
-    fn add_product(self, sum: Self::Vector, factor: Self::Factor, parts: Self::Parts) -> Self::Vector;
+    fn add_product(self, sum: Self::Vector, multiplier: Self::Multiplier, operand: Self::Operand) -> Self::Vector;
 
     /// Whether adding two products at once is faster, and worth the registers for two inputs.
     const ADDS_PAIRS: bool = false;
@@ -44,17 +46,17 @@ pub(super) trait Vectors: Copy {
     fn add_two_products(
         self,
         sum: Self::Vector,
-        factors: (Self::Factor, Self::Factor),
-        parts: (Self::Parts, Self::Parts),
+        multipliers: (Self::Multiplier, Self::Multiplier),
+        operands: (Self::Operand, Self::Operand),
     ) -> Self::Vector {
-        self.add_product(self.add_product(sum, factors.0, parts.0), factors.1, parts.1)
+        self.add_product(self.add_product(sum, multipliers.0, operands.0), multipliers.1, operands.1)
     }
 }
 
 /// Computes each output `o` as the sum of `matrix[o][i] * inputs[i]` over all inputs `i`.
 ///
 /// A group has up to `MAX_OUTPUTS` outputs. One step computes `VECTORS_PER_STEP` vectors of each. Groups of 5 or 6
-/// would run out of registers, so they compute only `VECTORS_IN_WIDE_GROUP`, which must not be more.
+/// would run out of registers, so they compute only `VECTORS_PER_WIDE_STEP`, which is at most `VECTORS_PER_STEP`.
 ///
 /// The caller must be compiled for the instruction set. Everything is inlined into it, so nothing here is a closure.
 #[inline(always)]
@@ -62,18 +64,18 @@ pub(super) fn combine<
     V: Vectors,
     const MAX_OUTPUTS: usize,
     const VECTORS_PER_STEP: usize,
-    const VECTORS_IN_WIDE_GROUP: usize,
+    const VECTORS_PER_WIDE_STEP: usize,
 >(
-    vectors: V,
+    cpu: V,
     matrix: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
 ) {
     let Some(first) = inputs.first() else { return };
     if first.len() >= V::LEN * VECTORS_PER_STEP {
-        multiply_blocks::<V, MAX_OUTPUTS, VECTORS_PER_STEP, VECTORS_IN_WIDE_GROUP>(vectors, matrix, inputs, outputs);
+        multiply_blocks::<V, MAX_OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_WIDE_STEP>(cpu, matrix, inputs, outputs);
     } else if first.len() >= V::LEN {
-        multiply_blocks::<V, MAX_OUTPUTS, 1, 1>(vectors, matrix, inputs, outputs);
+        multiply_blocks::<V, MAX_OUTPUTS, 1, 1>(cpu, matrix, inputs, outputs);
     } else {
         // The shards are shorter than one vector.
         combine_short_shards(matrix, inputs, outputs);
@@ -86,9 +88,9 @@ fn multiply_blocks<
     V: Vectors,
     const MAX_OUTPUTS: usize,
     const VECTORS_PER_STEP: usize,
-    const VECTORS_IN_WIDE_GROUP: usize,
+    const VECTORS_PER_WIDE_STEP: usize,
 >(
-    vectors: V,
+    cpu: V,
     matrix: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
@@ -104,21 +106,18 @@ fn multiply_blocks<
             let (group_outputs, later_outputs) = remaining_outputs.split_at_mut(group.outputs);
             let block = InputBlock { inputs, start, end: end.min(len) };
             match group.outputs {
-                1 => block.multiply_group::<V, 1, VECTORS_PER_STEP>(vectors, group, group_outputs),
-                2 if MAX_OUTPUTS >= 2 => block.multiply_group::<V, 2, VECTORS_PER_STEP>(vectors, group, group_outputs),
-                3 if MAX_OUTPUTS >= 3 => block.multiply_group::<V, 3, VECTORS_PER_STEP>(vectors, group, group_outputs),
-                4 if MAX_OUTPUTS >= 4 => block.multiply_group::<V, 4, VECTORS_PER_STEP>(vectors, group, group_outputs),
-                5 if MAX_OUTPUTS >= 5 => {
-                    block.multiply_group::<V, 5, VECTORS_IN_WIDE_GROUP>(vectors, group, group_outputs)
-                }
-                6 if MAX_OUTPUTS >= 6 => {
-                    block.multiply_group::<V, 6, VECTORS_IN_WIDE_GROUP>(vectors, group, group_outputs)
-                }
+                1 => block.multiply_group::<V, 1, VECTORS_PER_STEP>(cpu, group, group_outputs),
+                2 if MAX_OUTPUTS >= 2 => block.multiply_group::<V, 2, VECTORS_PER_STEP>(cpu, group, group_outputs),
+                3 if MAX_OUTPUTS >= 3 => block.multiply_group::<V, 3, VECTORS_PER_STEP>(cpu, group, group_outputs),
+                4 if MAX_OUTPUTS >= 4 => block.multiply_group::<V, 4, VECTORS_PER_STEP>(cpu, group, group_outputs),
+                5 if MAX_OUTPUTS >= 5 => block.multiply_group::<V, 5, VECTORS_PER_WIDE_STEP>(cpu, group, group_outputs),
+                6 if MAX_OUTPUTS >= 6 => block.multiply_group::<V, 6, VECTORS_PER_WIDE_STEP>(cpu, group, group_outputs),
                 _ => unreachable!("groups have at most {MAX_OUTPUTS} outputs"),
             }
             remaining_outputs = later_outputs;
         }
-        (start, end) = (end, end + BLOCK_BYTES);
+        start = end;
+        end += BLOCK_BYTES;
     }
 }
 
@@ -135,7 +134,7 @@ impl InputBlock<'_> {
     #[inline(always)]
     fn multiply_group<V: Vectors, const OUTPUTS: usize, const VECTORS_PER_STEP: usize>(
         &self,
-        vectors: V,
+        cpu: V,
         group: &Group,
         outputs: &mut [&mut [u8]],
     ) {
@@ -146,43 +145,77 @@ impl InputBlock<'_> {
         let mut next_offset = self.start;
         while next_offset < self.end {
             let offset = next_offset.min(last_step_offset);
-            let mut sums = [[vectors.zero(); VECTORS_PER_STEP]; OUTPUTS];
-            let mut unpaired_inputs = self.inputs;
-            let mut unpaired_rows = all_rows;
+            let mut sums = [[cpu.zero(); VECTORS_PER_STEP]; OUTPUTS];
+            let mut remaining_inputs = self.inputs;
+            let mut remaining_rows = all_rows;
             if V::ADDS_PAIRS {
-                let (input_pairs, odd_input) = unpaired_inputs.as_chunks::<2>();
-                let (row_pairs, odd_row) = unpaired_rows.as_chunks::<2>();
-                for ([first_input, second_input], [first_row, second_row]) in input_pairs.iter().zip(row_pairs) {
-                    let first_parts: [_; VECTORS_PER_STEP] = load(vectors, first_input, offset);
-                    let second_parts: [_; VECTORS_PER_STEP] = load(vectors, second_input, offset);
-                    for ((output_sums, &first_coefficient), &second_coefficient) in
-                        sums.iter_mut().zip(first_row).zip(second_row)
-                    {
-                        let factors = (vectors.factor(first_coefficient), vectors.factor(second_coefficient));
-                        for ((sum, &first), &second) in output_sums.iter_mut().zip(&first_parts).zip(&second_parts) {
-                            *sum = vectors.add_two_products(*sum, factors, (first, second));
-                        }
-                    }
+                let (input_pairs, odd_input) = remaining_inputs.as_chunks::<2>();
+                let (row_pairs, odd_row) = remaining_rows.as_chunks::<2>();
+                for (input_pair, row_pair) in input_pairs.iter().zip(row_pairs) {
+                    add_input_pair(cpu, &mut sums, input_pair, row_pair, offset);
                 }
-                (unpaired_inputs, unpaired_rows) = (odd_input, odd_row);
+                remaining_inputs = odd_input;
+                remaining_rows = odd_row;
             }
-            // Add the remaining inputs one at a time.
-            for (input, row) in unpaired_inputs.iter().zip(unpaired_rows) {
-                let parts: [_; VECTORS_PER_STEP] = load(vectors, input, offset);
-                for (output_sums, &coefficient) in sums.iter_mut().zip(row) {
-                    let factor = vectors.factor(coefficient);
-                    for (sum, &part) in output_sums.iter_mut().zip(&parts) {
-                        *sum = vectors.add_product(*sum, factor, part);
-                    }
-                }
+            for (input, row) in remaining_inputs.iter().zip(remaining_rows) {
+                add_input(cpu, &mut sums, input, row, offset);
             }
-            for (output, output_sums) in outputs.iter_mut().zip(&sums) {
-                let step_bytes = &mut output[offset..offset + step_len];
-                for (&sum, bytes) in output_sums.iter().zip(step_bytes.chunks_exact_mut(V::LEN)) {
-                    vectors.store(sum, bytes);
-                }
-            }
+            store_sums(cpu, &sums, outputs, offset);
             next_offset += step_len;
+        }
+    }
+}
+
+/// Multiplies one step of an input by each output's coefficient in `row`, and adds the products to that output's sums.
+#[inline(always)]
+fn add_input<V: Vectors, const OUTPUTS: usize, const VECTORS_PER_STEP: usize>(
+    cpu: V,
+    sums: &mut [[V::Vector; VECTORS_PER_STEP]; OUTPUTS],
+    input: &[u8],
+    row: &[u8; OUTPUTS],
+    offset: usize,
+) {
+    let operands: [_; VECTORS_PER_STEP] = load(cpu, input, offset);
+    for (output_sums, &coefficient) in sums.iter_mut().zip(row) {
+        let multiplier = cpu.prepare_multiplier(coefficient);
+        for (sum, &operand) in output_sums.iter_mut().zip(&operands) {
+            *sum = cpu.add_product(*sum, multiplier, operand);
+        }
+    }
+}
+
+/// Like `add_input`, but for two inputs at once.
+#[inline(always)]
+fn add_input_pair<V: Vectors, const OUTPUTS: usize, const VECTORS_PER_STEP: usize>(
+    cpu: V,
+    sums: &mut [[V::Vector; VECTORS_PER_STEP]; OUTPUTS],
+    [first_input, second_input]: &[&[u8]; 2],
+    [first_row, second_row]: &[[u8; OUTPUTS]; 2],
+    offset: usize,
+) {
+    let first_operands: [_; VECTORS_PER_STEP] = load(cpu, first_input, offset);
+    let second_operands: [_; VECTORS_PER_STEP] = load(cpu, second_input, offset);
+    for ((output_sums, &first_coefficient), &second_coefficient) in sums.iter_mut().zip(first_row).zip(second_row) {
+        let multipliers = (cpu.prepare_multiplier(first_coefficient), cpu.prepare_multiplier(second_coefficient));
+        for ((sum, &first), &second) in output_sums.iter_mut().zip(&first_operands).zip(&second_operands) {
+            *sum = cpu.add_two_products(*sum, multipliers, (first, second));
+        }
+    }
+}
+
+/// Writes each output's sums to that output, starting at `offset`.
+#[inline(always)]
+fn store_sums<V: Vectors, const OUTPUTS: usize, const VECTORS_PER_STEP: usize>(
+    cpu: V,
+    sums: &[[V::Vector; VECTORS_PER_STEP]; OUTPUTS],
+    outputs: &mut [&mut [u8]],
+    offset: usize,
+) {
+    let step_len = V::LEN * VECTORS_PER_STEP;
+    for (output, output_sums) in outputs.iter_mut().zip(sums) {
+        let step_bytes = &mut output[offset..offset + step_len];
+        for (&sum, bytes) in output_sums.iter().zip(step_bytes.chunks_exact_mut(V::LEN)) {
+            cpu.store(sum, bytes);
         }
     }
 }
@@ -190,15 +223,15 @@ impl InputBlock<'_> {
 /// Loads `VECTORS_PER_STEP` vectors of an input from `offset`, prepared for multiplication.
 #[inline(always)]
 fn load<V: Vectors, const VECTORS_PER_STEP: usize>(
-    vectors: V,
+    cpu: V,
     input: &[u8],
     offset: usize,
-) -> [V::Parts; VECTORS_PER_STEP] {
+) -> [V::Operand; VECTORS_PER_STEP] {
     let step_len = V::LEN * VECTORS_PER_STEP;
     let bytes = &input[offset..offset + step_len];
-    let mut parts = [vectors.parts(vectors.zero()); VECTORS_PER_STEP];
-    for (part, bytes) in parts.iter_mut().zip(bytes.chunks_exact(V::LEN)) {
-        *part = vectors.parts(vectors.load(bytes));
+    let mut operands = [cpu.prepare_operand(cpu.zero()); VECTORS_PER_STEP];
+    for (operand, bytes) in operands.iter_mut().zip(bytes.chunks_exact(V::LEN)) {
+        *operand = cpu.prepare_operand(cpu.load(bytes));
     }
-    parts
+    operands
 }

@@ -41,8 +41,8 @@ fn combine(vectors: GfniAvx2, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &m
 impl Vectors for GfniAvx2 {
     const LEN: usize = 32;
     type Vector = __m256i;
-    type Parts = __m256i;
-    type Factor = __m256i;
+    type Operand = __m256i;
+    type Multiplier = __m256i;
 
     #[inline(always)]
     fn zero(self) -> __m256i {
@@ -66,19 +66,19 @@ impl Vectors for GfniAvx2 {
 
     /// Other kernels split each byte into nibbles here, but GFNI multiplies whole bytes.
     #[inline(always)]
-    fn parts(self, vector: __m256i) -> __m256i {
+    fn prepare_operand(self, vector: __m256i) -> __m256i {
         vector
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> __m256i {
+    fn prepare_multiplier(self, coefficient: u8) -> __m256i {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm256_set1_epi64x(MATRICES[usize::from(coefficient)].cast_signed()) }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: __m256i, factor: __m256i, parts: __m256i) -> __m256i {
+    fn add_product(self, sum: __m256i, multiplier: __m256i, operand: __m256i) -> __m256i {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { _mm256_xor_si256(sum, _mm256_gf2p8affine_epi64_epi8::<0>(parts, factor)) }
+        unsafe { _mm256_xor_si256(sum, _mm256_gf2p8affine_epi64_epi8::<0>(operand, multiplier)) }
     }
 }

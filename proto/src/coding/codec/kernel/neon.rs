@@ -8,10 +8,15 @@ use super::CodingMatrix;
 use super::factors::NIBBLE_TABLES;
 use super::fused::{self, Vectors};
 
-/// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 16 of
-/// the 32 registers; an input takes 8, and the rest are for tables and products.
+/// The most output shards that are computed together, in one pass over the inputs.
 pub(super) const OUTPUTS: usize = 4;
+
+/// The vectors of each output that one step, an iteration of the loop, computes. Their sums take
+/// 4 x 4 = 16 of the 32 registers. An input takes 8, and the rest are for tables and products.
 const VECTORS_PER_STEP: usize = 4;
+
+/// The shared loop allows shorter steps for more than four outputs at once, which this kernel never computes.
+const VECTORS_PER_WIDE_STEP: usize = VECTORS_PER_STEP;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,27 +27,37 @@ impl Neon {
         std::arch::is_aarch64_feature_detected!("neon").then_some(Self(()))
     }
 
-    /// See [`CodingMatrix::combine`].
-    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// Computes `outputs = matrix x inputs`, where each input and each output is a shard.
+    pub(super) fn combine(self, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { combine(self, rows, inputs, outputs) }
+        unsafe { combine(self, matrix, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "neon")]
-fn combine(vectors: Neon, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    // A step has the same length for every size of group.
-    fused::combine::<Neon, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
+fn combine(cpu: Neon, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    fused::combine::<Neon, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_WIDE_STEP>(cpu, matrix, inputs, outputs);
 }
 
-/// The low and the high nibbles of all bytes, or the tables for them.
-type Nibbles = (uint8x16_t, uint8x16_t);
+/// A vector whose bytes are split into their low and high four bits.
+#[derive(Clone, Copy)]
+pub(super) struct Nibbles {
+    low: uint8x16_t,
+    high: uint8x16_t,
+}
+
+/// The products of one coefficient with each of the 16 possible low nibbles, and with each high one.
+#[derive(Clone, Copy)]
+pub(super) struct ProductTables {
+    low: uint8x16_t,
+    high: uint8x16_t,
+}
 
 impl Vectors for Neon {
     const LEN: usize = 16;
     type Vector = uint8x16_t;
-    type Parts = Nibbles;
-    type Factor = Nibbles;
+    type Operand = Nibbles;
+    type Multiplier = ProductTables;
 
     #[inline(always)]
     fn zero(self) -> uint8x16_t {
@@ -65,24 +80,24 @@ impl Vectors for Neon {
     }
 
     #[inline(always)]
-    fn parts(self, vector: uint8x16_t) -> Nibbles {
+    fn prepare_operand(self, vector: uint8x16_t) -> Nibbles {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { (vandq_u8(vector, vdupq_n_u8(15)), vshrq_n_u8::<4>(vector)) }
+        unsafe { Nibbles { low: vandq_u8(vector, vdupq_n_u8(15)), high: vshrq_n_u8::<4>(vector) } }
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> Nibbles {
+    fn prepare_multiplier(self, coefficient: u8) -> ProductTables {
         let tables = &NIBBLE_TABLES[usize::from(coefficient)];
         // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
-        unsafe { (vld1q_u8(tables.low.as_ptr()), vld1q_u8(tables.high.as_ptr())) }
+        unsafe { ProductTables { low: vld1q_u8(tables.low.as_ptr()), high: vld1q_u8(tables.high.as_ptr()) } }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: uint8x16_t, factor: Nibbles, parts: Nibbles) -> uint8x16_t {
+    fn add_product(self, sum: uint8x16_t, tables: ProductTables, nibbles: Nibbles) -> uint8x16_t {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let low = vqtbl1q_u8(factor.0, parts.0);
-            let high = vqtbl1q_u8(factor.1, parts.1);
+            let low = vqtbl1q_u8(tables.low, nibbles.low);
+            let high = vqtbl1q_u8(tables.high, nibbles.high);
             veorq_u8(veorq_u8(sum, low), high)
         }
     }

@@ -11,10 +11,15 @@ use super::CodingMatrix;
 use super::factors::NIBBLE_TABLES;
 use super::fused::{self, Vectors};
 
-/// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
-/// the 16 registers; an input takes 4, and the rest are for intermediate products.
+/// The most output shards that are computed together, in one pass over the inputs.
 pub(super) const OUTPUTS: usize = 4;
+
+/// The vectors of each output that one step, an iteration of the loop, computes. Their sums take
+/// 4 x 2 = 8 of the 16 registers. An input takes 4, and the rest are for products.
 const VECTORS_PER_STEP: usize = 2;
+
+/// The shared loop allows shorter steps for more than four outputs at once, which this kernel never computes.
+const VECTORS_PER_WIDE_STEP: usize = VECTORS_PER_STEP;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,27 +30,37 @@ impl Ssse3 {
         is_x86_feature_detected!("ssse3").then_some(Self(()))
     }
 
-    /// See [`CodingMatrix::combine`].
-    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// Computes `outputs = matrix x inputs`, where each input and each output is a shard.
+    pub(super) fn combine(self, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { combine(self, rows, inputs, outputs) }
+        unsafe { combine(self, matrix, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "ssse3")]
-fn combine(vectors: Ssse3, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    // A step has the same length for every size of group.
-    fused::combine::<Ssse3, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
+fn combine(cpu: Ssse3, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    fused::combine::<Ssse3, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_WIDE_STEP>(cpu, matrix, inputs, outputs);
 }
 
-/// The low and the high nibbles of all bytes, or the tables for them.
-type Nibbles = (__m128i, __m128i);
+/// A vector whose bytes are split into their low and high four bits.
+#[derive(Clone, Copy)]
+pub(super) struct Nibbles {
+    low: __m128i,
+    high: __m128i,
+}
+
+/// The products of one coefficient with each of the 16 possible low nibbles, and with each high one.
+#[derive(Clone, Copy)]
+pub(super) struct ProductTables {
+    low: __m128i,
+    high: __m128i,
+}
 
 impl Vectors for Ssse3 {
     const LEN: usize = 16;
     type Vector = __m128i;
-    type Parts = Nibbles;
-    type Factor = Nibbles;
+    type Operand = Nibbles;
+    type Multiplier = ProductTables;
 
     #[inline(always)]
     fn zero(self) -> __m128i {
@@ -68,27 +83,35 @@ impl Vectors for Ssse3 {
     }
 
     #[inline(always)]
-    fn parts(self, vector: __m128i) -> Nibbles {
+    fn prepare_operand(self, vector: __m128i) -> Nibbles {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let nibble_mask = _mm_set1_epi8(15);
-            (_mm_and_si128(vector, nibble_mask), _mm_and_si128(_mm_srli_epi64::<4>(vector), nibble_mask))
+            Nibbles {
+                low: _mm_and_si128(vector, nibble_mask),
+                high: _mm_and_si128(_mm_srli_epi64::<4>(vector), nibble_mask),
+            }
         }
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> Nibbles {
+    fn prepare_multiplier(self, coefficient: u8) -> ProductTables {
         let tables = &NIBBLE_TABLES[usize::from(coefficient)];
         // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
-        unsafe { (_mm_loadu_si128(tables.low.as_ptr().cast()), _mm_loadu_si128(tables.high.as_ptr().cast())) }
+        unsafe {
+            ProductTables {
+                low: _mm_loadu_si128(tables.low.as_ptr().cast()),
+                high: _mm_loadu_si128(tables.high.as_ptr().cast()),
+            }
+        }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: __m128i, factor: Nibbles, parts: Nibbles) -> __m128i {
+    fn add_product(self, sum: __m128i, tables: ProductTables, nibbles: Nibbles) -> __m128i {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let low = _mm_shuffle_epi8(factor.0, parts.0);
-            let high = _mm_shuffle_epi8(factor.1, parts.1);
+            let low = _mm_shuffle_epi8(tables.low, nibbles.low);
+            let high = _mm_shuffle_epi8(tables.high, nibbles.high);
             _mm_xor_si128(_mm_xor_si128(sum, low), high)
         }
     }

@@ -1,0 +1,101 @@
+//! Computes each member's limit: their *share*, which they may always store, plus the unused space that they can
+//! borrow.
+//!
+//! For example, three members provide 100 GB of usable space each, so each has a share of 80 GB. Shares and loans may
+//! take 90 % of the space, 270 GB, which leaves 30 GB to lend. So one member may store 110 GB, as long as all three
+//! together use less than half of the space.
+//!
+//! Only *charged* bytes count against a share or a loan. Those are the bytes in the part of the disks that stripes can
+//! fill, which is all of them unless one disk is far larger than the others.
+
+use std::collections::BTreeMap;
+
+use super::charges::{Demand, charged_lower_bounds, compute_demands};
+use super::{AccountUsage, MemberAccount, UsableSpace};
+use crate::id::NodeId;
+
+/// Shares and loans together take at most this fraction of the usable space, so that no loan cuts into a share. The
+/// rest is for padding, and for the ring's uneven placement.
+const MAX_ALLOCATED_FRACTION: f64 = 0.9;
+
+/// Nothing is lent once this fraction of the usable space is in use.
+const LENDING_THRESHOLD: f64 = 0.5;
+
+/// A member is warned this many days before reaching their limit.
+const WARNING_DAYS: f64 = 31.0;
+
+/// The space that can still be lent. Either figure is negative once its limit is exceeded.
+struct LendingPool {
+    /// The bytes that no share or loan claims.
+    unclaimed: f64,
+    /// The bytes that can be stored before `LENDING_THRESHOLD` is reached.
+    below_threshold: f64,
+}
+
+impl LendingPool {
+    fn new(space: &UsableSpace, demands: &[Demand]) -> Self {
+        let usable_bytes = space.total() as f64;
+        // Two nodes keep a third of their space free for a third copy, and lend none of that. A lone node is the
+        // exception: it may be filled to the threshold, and its other half is for the next member.
+        let lendable_bytes =
+            if space.is_lone_node_with_reserve() { usable_bytes } else { space.fillable_fraction * usable_bytes };
+        let claimed_bytes: f64 = demands.iter().map(|demand| demand.charged.max(demand.share.unwrap_or(0.0))).sum();
+        let charged_bytes: f64 = demands.iter().map(|demand| demand.charged).sum();
+        Self {
+            unclaimed: lendable_bytes.min(MAX_ALLOCATED_FRACTION * usable_bytes) - claimed_bytes,
+            below_threshold: LENDING_THRESHOLD * lendable_bytes - charged_bytes,
+        }
+    }
+
+    /// Returns how many more bytes a member with this share can store by borrowing, beyond those `charged` already.
+    fn headroom(&self, share: f64, charged: f64) -> f64 {
+        let ceiling_by_threshold = charged + self.below_threshold;
+        let ceiling_by_claims = charged.max(share) + self.unclaimed;
+        ceiling_by_threshold.min(ceiling_by_claims) - charged
+    }
+}
+
+/// Computes the limits of these accounts, in their order. `node_totals` has the total bytes on each node that has
+/// reported.
+pub(super) fn compute_limits(
+    space: &UsableSpace,
+    usages: &[AccountUsage],
+    node_totals: &BTreeMap<NodeId, u64>,
+) -> Vec<MemberAccount> {
+    let demands = compute_demands(space, usages, node_totals);
+    let lower_bounds = charged_lower_bounds(space, usages, node_totals);
+    let pool = LendingPool::new(space, &demands);
+    let contributions = space.contributions();
+
+    let mut accounts = Vec::with_capacity(usages.len());
+    for ((usage, demand), certainly_charged) in usages.iter().zip(&demands).zip(lower_bounds) {
+        let mut account = usage.account.clone();
+        let contribution = usage.zone.as_deref().and_then(|zone| contributions.get(zone));
+        account.offered_bytes = contribution.map_or(0, |contribution| contribution.offered_bytes);
+        if let Some(share) = demand.share {
+            let left_in_share = share - certainly_charged;
+            let left_by_borrowing = pool.headroom(share, demand.charged) + discount_for_missing_reports(space, usage);
+            account.share_bytes = Some(share as u64);
+            account.allowed_bytes = Some((account.stored_bytes as f64 + left_in_share.max(left_by_borrowing)) as u64);
+        }
+        if let Some(allowed_bytes) = account.allowed_bytes {
+            let days = (allowed_bytes as f64 - account.stored_bytes as f64) / usage.daily_growth;
+            let is_near_limit = usage.daily_growth > 0.0 && (0.0..WARNING_DAYS).contains(&days);
+            account.days_left = is_near_limit.then(|| days.ceil() as u64);
+        }
+        accounts.push(account);
+    }
+    accounts
+}
+
+/// Returns the bytes that do not count against a member's loan because they are only guessed to be on nodes without a
+/// usage report. It is only half of the guess, since a loan must not cut into any share.
+fn discount_for_missing_reports(space: &UsableSpace, usage: &AccountUsage) -> f64 {
+    if space.has_sampled_reports() {
+        // In so large a cluster, a node without a report was just not asked, and the guess is good.
+        return 0.0;
+    }
+    let reported_bytes = usage.bytes_by_node.values().copied().fold(0, u64::saturating_add);
+    let guessed_bytes = usage.account.stored_bytes.saturating_sub(reported_bytes);
+    guessed_bytes as f64 / 2.0
+}

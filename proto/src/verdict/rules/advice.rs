@@ -1,0 +1,136 @@
+//! The advice that comes with a verdict on the data's safety.
+//!
+//! Most advice has two versions: one for the terminal, which names commands, and one for the web UI, which avoids
+//! technical terms. Repair is *stuck* if it needs a person's help. An *entry point* is a publicly reachable node.
+
+use super::SentenceBuilder;
+use crate::verdict::entry_points::EntryPoints;
+use crate::verdict::shortfall::Reason;
+use crate::verdict::verdict_text::{VerdictAdvice, VerdictRemedy};
+
+const BRING_BACK: &str = "Bring machines back, or check the network.";
+pub(super) const SWITCH_ON: &str = "Ask your friends to switch their machines on, and check your own connection.";
+
+impl SentenceBuilder<'_> {
+    /// Picks the version of some advice that suits the reader.
+    pub(super) fn advise(&self, at_terminal: &str, in_web_ui: &str) -> VerdictAdvice {
+        VerdictAdvice { text: if self.audience.is_web_ui() { in_web_ui } else { at_terminal }.into(), remedy: None }
+    }
+
+    pub(super) fn advise_bringing_back(&self) -> VerdictAdvice {
+        self.advise(BRING_BACK, SWITCH_ON)
+    }
+
+    pub(super) fn advise_asking_again(&self) -> VerdictAdvice {
+        self.advise("Ask again in a moment.", "This page asks again in a moment.")
+    }
+
+    /// Returns the advice on how to get more redundancy. It depends on why repair is stuck, or else on whether it is
+    /// running.
+    pub(super) fn advise_more_redundancy(&self) -> VerdictAdvice {
+        const WEB_UI_ADVICE: &str =
+            "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
+        match (self.cluster.stuck_reason, self.describe_repair()) {
+            _ if self.has_no_entry_point() => self.advise_opening_port(),
+            (Some(reason), _) => self.advise_on_stuck_repair(reason),
+            (None, Some(repair)) => {
+                VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
+            }
+            (None, None) if !self.cluster.away.is_empty() => self.advise_bringing_back(),
+            (None, None) if self.stripes.queued > 0 || !self.cluster.being_rebuilt.is_empty() => {
+                VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
+            }
+            (None, None) if self.stripes.members == 1 => self
+                .advise(
+                    "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault \
+                     recode --prune' spreads the older data.",
+                    "One machine cannot keep a spare copy. Invite a friend.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            (None, None) if self.audience.is_vault_owner => self.advise(
+                "Run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
+                WEB_UI_ADVICE,
+            ),
+            (None, None) => self.advise(
+                "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
+                WEB_UI_ADVICE,
+            ),
+        }
+    }
+
+    /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
+    pub(super) fn advise_on_stuck_repair(&self, reason: Reason) -> VerdictAdvice {
+        let are_all_up = self.cluster.away.is_empty();
+        match reason {
+            Reason::TooFewShards if are_all_up => self.advise(
+                "'potluck check' tells whether files are affected.",
+                "The nightly checks find out whether files are affected.",
+            ),
+            Reason::TooFewNodes if are_all_up => self
+                .advise(
+                    "To replace the spare copies of a machine that has gone, add one.",
+                    "The club needs one more machine, to replace the spare copies of one that has gone.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            Reason::CutOff if are_all_up => self.advise(
+                "Some machines miss each other: check the network.",
+                "Some machines cannot reach each other. Under Club, each member can test the own machine.",
+            ),
+            Reason::Full => self
+                .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
+                .with_remedy(VerdictRemedy::GiveSpace),
+            Reason::Quota => self.advise(
+                "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
+                "Some machines run an old Potluck, which stops the repair. Ask their owners to upgrade.",
+            ),
+            Reason::TooFewNodes => self
+                .advise(
+                    "Repair needs more machines: bring some back, or add some.",
+                    "Repair needs more machines. Have some switched on, or have a friend invited.",
+                )
+                .with_remedy(VerdictRemedy::Invite),
+            Reason::Malformed => self.advise(
+                "A faulty program stored some data: back up the files again that 'potluck check' names.",
+                "A faulty program has stored that data. Upgrade Potluck on your computers, and back up again.",
+            ),
+            Reason::Unknown => self.advise(
+                "Repair stops for a reason that this version does not know: update it.",
+                "Repair has stopped for a reason that this Potluck does not know. Upgrade it.",
+            ),
+            Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => self.advise_bringing_back(),
+        }
+    }
+
+    pub(super) fn advise_opening_port(&self) -> VerdictAdvice {
+        let advice = match &self.cluster.entry_points {
+            EntryPoints::Missing(absent) if !absent.is_empty() => {
+                let names = self.list_nodes(absent);
+                self.advise(
+                    &format!("Bring {names} back, or open a port for another machine: 'potluck node doctor' says how."),
+                    &format!("Have {names} switched on, or let your friends reach another machine."),
+                )
+            }
+            _ => self.advise(
+                "Open a port for a machine: 'potluck node doctor' says how.",
+                "Let your friends reach one of the machines.",
+            ),
+        };
+        advice.with_remedy(VerdictRemedy::OpenPort)
+    }
+
+    /// Returns a warning if only one node is publicly reachable.
+    pub(super) fn warn_of_single_entry_point(&self) -> Option<VerdictAdvice> {
+        let EntryPoints::One(node) = self.cluster.entry_points else { return None };
+        let name = self.list_nodes([&node]);
+        Some(self.advise(
+            &format!(
+                "Only {name} can be reached from outside: while it is away, a machine that starts cannot find the \
+                 others. Open a port for a second machine: 'potluck node doctor' says how."
+            ),
+            &format!(
+                "Only {name} can be reached from other homes. While it is off, a new computer cannot find the \
+                 club. It helps if any other member chooses “Set the address” under Club."
+            ),
+        ))
+    }
+}

@@ -1,0 +1,105 @@
+//! Composes the text of the three main verdicts on the data's safety: No, Careful and Yes.
+//!
+//! `spare` is the number of further node failures that the weakest data tolerates. A node is *away* if it has not
+//! answered. Repair is *stuck* if it needs a person's help.
+
+use super::SentenceBuilder;
+use super::advice::SWITCH_ON;
+use super::phrases::{NO_ENTRY_POINT, spell_count, spell_number};
+use crate::verdict::SafetyAnswer;
+use crate::verdict::findings::DataAmount;
+use crate::verdict::shortfall::Reason;
+use crate::verdict::verdict_text::VerdictText;
+
+impl SentenceBuilder<'_> {
+    /// Returns the No for data that cannot be read.
+    pub(super) fn verdict_unreadable(&self, amount: &DataAmount) -> VerdictText {
+        let findings = self.findings;
+        // At least `needed` of the `awaited` nodes must return.
+        let needed = self.findings.nodes_needed as usize;
+        let awaited = &findings.awaited;
+        let names = self.list_nodes(awaited);
+        let verb = if needed == 1 { "is" } else { "are" };
+        let bring_back_advice = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
+        let (condition, advice) = if awaited.len() < needed {
+            let advice = self.advise(
+                "'potluck check' names the files: back them up again.",
+                "Keep your files as they are: the next backups store again what you still have.",
+            );
+            (", as too many of its pieces are lost".into(), advice)
+        } else if awaited.len() == needed {
+            (format!(" until {names} {verb} back"), bring_back_advice)
+        } else {
+            (
+                format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)),
+                bring_back_advice,
+            )
+        };
+        let reason = format!(
+            "{} cannot be read{condition}.{}{}",
+            self.describe_amount(amount),
+            self.describe_owners(amount),
+            self.describe_limited_view()
+        );
+        VerdictText::new(SafetyAnswer::No, reason, Some(advice), Some(0))
+    }
+
+    /// Returns the Careful for data that tolerates only `spare` more failures, which is 0 or 1.
+    pub(super) fn verdict_at_risk(&self, spare: i64) -> VerdictText {
+        let amount = self.describe_amount(&self.findings.weakest);
+        // A node that is away may still have the other shards.
+        let outcome = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
+        let risk = match spare {
+            0 if self.audience.is_web_ui() && self.cluster.away.is_empty() => {
+                format!("if one machine fails, {amount} {outcome}")
+            }
+            0 => format!("if one more machine fails, {amount} {outcome}"),
+            _ if self.audience.is_web_ui() => format!("if two more machines fail, {amount} {outcome}"),
+            _ => format!("one more machine may fail, after that {amount} {outcome}"),
+        };
+        let away_nodes = self.describe_away_nodes().map(|away_nodes| format!(" {away_nodes}.")).unwrap_or_default();
+        let other_problem = if self.has_no_entry_point() {
+            format!(" Also, {NO_ENTRY_POINT}.")
+        } else if self.cluster.has_majority && !self.findings.without_quorum.is_empty() {
+            format!(" Also, {}.", self.describe_missing_quorum())
+        } else {
+            String::new()
+        };
+        let reason = format!(
+            "{risk}.{}{away_nodes}{other_problem}{}",
+            self.describe_owners(&self.findings.weakest),
+            self.describe_limited_view()
+        );
+        VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
+    }
+
+    /// Returns the Yes for data that tolerates `spare` more failures.
+    pub(super) fn verdict_safe(&self, spare: i64) -> VerdictText {
+        // A clause about repair goes between the Yes and its reason.
+        let repair = match (self.cluster.stuck_reason, self.describe_repair()) {
+            // Repair has no work: a node has left, and each remaining node already has a shard of the stripe.
+            (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
+            (Some(_), _) => Some("but repair cannot go on".into()),
+            (None, Some(repair)) if self.audience.is_web_ui() => Some(repair),
+            (None, repair) => repair.map(|repair| format!("and {repair}")),
+        };
+        let margin = match self.describe_away_nodes() {
+            Some(away) => format!("{away}; {} more may fail.", spell_number(spare as usize)),
+            None if self.audience.is_web_ui() => {
+                format!("Your backups survive the loss of {}.", spell_count(spare as usize, "machine"))
+            }
+            None => format!("Any {} may fail.", spell_count(spare as usize, "machine")),
+        };
+        let advice = self
+            .cluster
+            .stuck_reason
+            .map(|reason| self.advise_on_stuck_repair(reason))
+            .or_else(|| self.warn_of_single_entry_point());
+        let wording =
+            VerdictText::new(SafetyAnswer::Yes, margin + &self.describe_critical_zones(), advice, Some(spare));
+        match repair {
+            Some(repair) => wording.qualified(&repair),
+            None => wording,
+        }
+    }
+}
