@@ -499,7 +499,9 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Agent(args) => agent::run(&context()?, args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => vault::device::run(&context()?, args).await,
-            Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|(ending, _)| ending.code),
+            Command::Backup(args) => {
+                backups::backup::backup(&context()?, args).await.map(|outcome| outcome.step_result.code)
+            }
             Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
             Command::Restore(args) => backups::restore::restore(&context()?, args).await,
             Command::Copy(args) => maintenance::copy::copy(&context()?, args).await,

@@ -3,7 +3,7 @@
 //! An error's `Display` text only states what went wrong, in technical terms. Everything else is in its
 //! `Explanation`. The explanation is chosen by the error's type, never by its text. An error of an unknown type has
 //! none; the web UI then shows a generic failure and collapses the text. Code that wants a specific wording fails with
-//! a `Message`.
+//! a `Message`, which pairs a wording for the web UI (its field `plain`) with one for a terminal.
 
 mod engine;
 mod system;
@@ -33,7 +33,7 @@ struct Explanation {
     /// The code that a command exits with. `None` leaves the choice to the error's cause.
     exit_code: Option<ExitCode>,
     /// Full sentences for the web UI, without commands or ids. `None` leaves the wording to the error's cause.
-    plain: Option<String>,
+    web_text: Option<String>,
     /// What a terminal appends to the error's text, usually the command to run next. It begins with its own
     /// punctuation, and may be empty.
     advice: String,
@@ -44,8 +44,8 @@ impl Explanation {
         Self { exit_code: Some(code), ..Self::default() }
     }
 
-    fn plain(self, plain: impl Into<String>) -> Self {
-        Self { plain: Some(plain.into()), ..self }
+    fn plain(self, web_text: impl Into<String>) -> Self {
+        Self { web_text: Some(web_text.into()), ..self }
     }
 
     /// Uses the error's own text as the wording for the web UI. That text must contain no command and no id.
@@ -55,12 +55,12 @@ impl Explanation {
 
     /// Says `what_failed` in the web UI, followed by the wording of `cause` if it has one.
     fn plain_with_cause(self, what_failed: &str, cause: &(dyn Error + 'static)) -> Self {
-        self.plain(format!("{what_failed} {}", first_plain(cause).unwrap_or_default()).trim())
+        self.plain(format!("{what_failed} {}", first_web_text(cause).unwrap_or_default()).trim())
     }
 
     /// Uses a generic sentence for the exit code as the wording for the web UI, if there is one.
     fn plain_by_exit_code(self) -> Self {
-        let plain = match self.exit_code {
+        let web_text = match self.exit_code {
             Some(ExitCode::Unavailable) => {
                 "The machines that answer now are not enough. Try again when more are switched on."
             }
@@ -70,7 +70,7 @@ impl Explanation {
             Some(ExitCode::Missing) => "That is not there.",
             _ => return self,
         };
-        self.plain(plain)
+        self.plain(web_text)
     }
 
     fn advice(self, advice: impl Into<String>) -> Self {
@@ -130,23 +130,26 @@ pub(crate) fn with_advice(error: &anyhow::Error) -> String {
 /// Returns the message for an `anyhow` error, including a `Message` that was attached as context.
 pub(crate) fn failure(error: &anyhow::Error) -> Message {
     let mut sentences = Vec::from_iter(error.downcast_ref::<Message>().map(|context| context.plain.clone()));
-    sentences.extend(first_plain(error.as_ref()));
+    sentences.extend(first_web_text(error.as_ref()));
     sentences.dedup();
     build_message(sentences.join(" "), error_line(error.as_ref()))
 }
 
 /// Returns the message for any other error.
 pub(crate) fn error(error: &(dyn Error + 'static)) -> Message {
-    build_message(first_plain(error).unwrap_or_default(), error_line(error))
+    build_message(first_web_text(error).unwrap_or_default(), error_line(error))
 }
 
-fn build_message(plain: String, text: String) -> Message {
-    if plain == sentence(&text) { Message::plain(text) } else { Message::new(plain.trim(), text) }
+/// Pairs the two wordings. An empty `web_text` makes the web UI show a generic failure.
+fn build_message(web_text: String, terminal_text: String) -> Message {
+    // If both say the same, the web UI must not repeat the terminal's text as details.
+    let is_same_wording = web_text == sentence(&terminal_text);
+    if is_same_wording { Message::plain(terminal_text) } else { Message::new(web_text.trim(), terminal_text) }
 }
 
 /// Returns the web UI's wording for the outermost cause that has one.
-fn first_plain(error: &(dyn Error + 'static)) -> Option<String> {
-    explanations(error).find_map(|explanation| explanation.plain)
+fn first_web_text(error: &(dyn Error + 'static)) -> Option<String> {
+    explanations(error).find_map(|explanation| explanation.web_text)
 }
 
 impl Explain for Message {
@@ -157,7 +160,7 @@ impl Explain for Message {
 
 impl Explain for io::Error {
     fn explain(&self) -> Explanation {
-        let plain = match self.kind() {
+        let web_text = match self.kind() {
             ErrorKind::NotFound => return Explanation::exit(ExitCode::Missing).plain("A file or a folder is missing."),
             ErrorKind::PermissionDenied => "Your user lacks the permission.",
             ErrorKind::ReadOnlyFilesystem => "The disk is read-only.",
@@ -165,7 +168,7 @@ impl Explain for io::Error {
             ErrorKind::NotADirectory => "A file stands where a folder should be.",
             _ => return Explanation::default(),
         };
-        Explanation::default().plain(plain)
+        Explanation::default().plain(web_text)
     }
 }
 

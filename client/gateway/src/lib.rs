@@ -15,6 +15,7 @@ mod restic;
 mod s3;
 mod server;
 mod settings;
+mod store;
 mod tls;
 mod webdav;
 

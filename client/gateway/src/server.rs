@@ -32,12 +32,13 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::body::{self, ReadAhead, RequestBody};
-use crate::caller::{Caller, VaultStore};
+use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::interim::InterimSignal;
 use crate::keys::{AccessKey, AccessKeyStore, AccessRights, constant_time_eq};
 use crate::metrics::Metrics;
 use crate::settings::{GatewayProtocol, GatewaySettings, GatewaySetupError, url};
+use crate::store::VaultStore;
 use crate::tls::{self, SelfIssuedCertificate};
 use crate::{restic, s3, webdav};
 

@@ -173,7 +173,8 @@ pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Re
 /// Runs the agent in this process until a signal arrives, unless another agent is running.
 async fn run_in_foreground(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let home = Home::at(std::path::absolute(context.home.path())?);
-    let has_run = Box::pin(supervisor::run(home, &program()?, signalled())).await.context("the agent cannot run")?;
+    let outcome = Box::pin(supervisor::run(home, &program()?, signalled())).await.context("the agent cannot run")?;
+    let has_run = outcome == supervisor::AgentOutcome::Stopped;
     if !has_run {
         context.screen.remark("The agent runs already: 'potluck agent log' says what it does.")?;
     }

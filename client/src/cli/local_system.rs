@@ -1,6 +1,7 @@
-//! Connects the commands to `system`: builds the `HostContext`, prints setup events, and checks on the local node.
+//! Connects the commands to `crate::system`, which installs and controls this computer's node and agent.
 //!
-//! `system` never prints. A `HostContext` gives it this computer's vaults and the callbacks to which it reports events.
+//! That module never prints. It gets a `HostContext`, with this computer's vaults and two callbacks: `observer` for the
+//! progress of the engine's tasks, and `listener` for the events of a setup. Here both print on the command's screen.
 
 mod events;
 
@@ -21,13 +22,20 @@ pub(super) fn host_context<'a>(context: &'a CommandContext<'_>) -> HostContext<'
     HostContext { home, vault: vault.as_deref(), recovery_phrase, environment, observer: *screen, listener: context }
 }
 
+/// Finds the node in this computer's default data directory.
+fn find_default_node<'a>(context: &'a CommandContext<'_>) -> Result<LocalNode<'a>, crate::system::SystemError> {
+    let explicit_data_dir = None;
+    LocalNode::find(host_context(context), explicit_data_dir)
+}
+
 /// Starts the local node if no service manager does. A failure only causes a warning.
 pub(super) fn resume_node(context: &CommandContext<'_>) {
     // Check for an enabled agent, because leaving the cluster disables it but may keep the node's data directory.
-    let is_enabled = |vault| AgentSettings::read(&vault).is_ok_and(|settings| settings.is_some_and(|it| it.enabled));
-    let names = context.home.vaults().unwrap_or_default();
-    if names.iter().flat_map(|name| context.home.vault(name)).any(is_enabled)
-        && let Err(why) = LocalNode::find(host_context(context), None).and_then(|node| node.resume_background_process())
+    let is_enabled =
+        |vault| AgentSettings::read(&vault).is_ok_and(|settings| settings.is_some_and(|settings| settings.enabled));
+    let vault_names = context.home.vaults().unwrap_or_default();
+    if vault_names.iter().flat_map(|name| context.home.vault(name)).any(is_enabled)
+        && let Err(why) = find_default_node(context).and_then(|node| node.resume_background_process())
     {
         context.screen.warn(why);
     }
@@ -35,19 +43,30 @@ pub(super) fn resume_node(context: &CommandContext<'_>) {
 
 /// Adds a problem to `status` if the node that a join has set up here is not running.
 pub(super) fn note_absent_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
+    if let Ok(node) = find_default_node(context)
+        && let Some(reason) = why_node_is_down(&node)
+    {
+        status.own_node_down_reason = Some(reason);
+        status.local.can_start_node = !node.is_in_container();
+    }
+}
+
+/// Explains why the node does not run and what to do. Returns `None` unless it is stopped or its folder is missing.
+fn why_node_is_down(node: &LocalNode<'_>) -> Option<String> {
     const STOPPED: &str = "this machine's own node does not run";
-    let Ok(node) = LocalNode::find(host_context(context), None) else { return };
-    status.own_node_down_reason = Some(match node.missing_folder() {
-        Some(folder) => format!(
+    if let Some(folder) = node.missing_folder() {
+        Some(format!(
             "the folder of this machine's own node is gone: {}. If it is lost for good, ask for a new token and give \
-             it to 'potluck join'. Otherwise connect its disk first",
+                 it to 'potluck join'. Otherwise connect its disk first",
             human::path(&folder)
-        ),
-        None if !node.is_stopped() => return,
-        None if node.is_in_container() => format!("{STOPPED}: start the container 'node', and read its log"),
-        None => format!("{STOPPED}. If its disk is unplugged, connect that first"),
-    });
-    status.local.can_start_node = !node.is_in_container();
+        ))
+    } else if !node.is_stopped() {
+        None
+    } else if node.is_in_container() {
+        Some(format!("{STOPPED}: start the container 'node', and read its log"))
+    } else {
+        Some(format!("{STOPPED}. If its disk is unplugged, connect that first"))
+    }
 }
 
 impl SetupListener for CommandContext<'_> {
@@ -55,6 +74,7 @@ impl SetupListener for CommandContext<'_> {
         let screen = self.screen;
         match event {
             SetupEvent::Warnings(lines) => eprint!("{lines}"),
+            // The setup has searched for what the thief of a stolen computer could read.
             SetupEvent::ExposureSearched { exposure, knows_time } => warn_after_theft(screen, exposure, knows_time),
             SetupEvent::Opened(session) => {
                 screen.track_offline_nodes(session.cluster().members().absent_members());
@@ -63,8 +83,8 @@ impl SetupListener for CommandContext<'_> {
             }
             event => match events::describe(event) {
                 Some(EventText::Warning(message)) => screen.warn_message(message),
-                Some(EventText::Note(text)) => screen.note(text),
-                Some(EventText::Remark(text)) => _ = screen.remark(text),
+                Some(EventText::Hint(text)) => screen.note(text),
+                Some(EventText::Progress(text)) => _ = screen.remark(text),
                 None => {}
             },
         }

@@ -3,40 +3,29 @@
 //! The engine's `HealthStatus` is filled in two steps: first from this computer's own files, mounts and timers, then
 //! from the cluster. If the second step fails, what is known is still printed, followed by the error. The agent's
 //! health check uses the same steps.
-//!
-//! A member's *share* is the space that they may use, in return for what they offer. They may also *borrow* space that
-//! the other members do not use.
 
 mod backups;
 mod brief;
 mod displaced;
+mod full;
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::Args;
-use potluck_engine::health::{Effect, HealthStatus, LocalFacts, NodeReports, NotificationState, ProblemKind};
+use potluck_engine::ExitCode;
+use potluck_engine::health::{HealthStatus, LocalFacts, NotificationState};
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{self, AgentFile, AgentSettings};
 use potluck_engine::session::Session;
-use potluck_engine::{ExitCode, human};
-use potluck_proto::capacity::shares::MemberAccount;
 use serde_json::json;
 
 use super::cluster::reports::{StatusOptions, through_node};
 use super::cluster::verdict;
 use super::context::CommandContext;
 use super::failure;
-use super::terminal::table::{Cell, Table};
 use crate::system::agent_report::AgentReport;
 use crate::system::gateway::GatewayStatus;
 use crate::system::{copies, scheduled};
-
-/// The most members in the table of shares. JSON has all.
-const MAX_SHOWN_ACCOUNTS: usize = 12;
-
-/// The most gaps that are listed.
-const MAX_SHOWN_GAPS: usize = 4;
 
 #[derive(Debug, Args)]
 #[command(after_help = verdict::EXIT_CODES)]
@@ -48,12 +37,12 @@ pub(super) struct StatusArgs {
     pub(super) source: StatusOptions,
 }
 
-/// Runs `potluck status`. Without a vault, the local node supplies the other nodes' reports.
+/// Runs `potluck status`.
 pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let mut status = HealthStatus::default();
-    let query_result = if let Some(data) = args.source.node_folder(context)? {
-        through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
+    let query_result = if let Some(node_data_dir) = args.source.node_folder(context)? {
+        query_through_node(context, &node_data_dir, &mut status).await
     } else {
         status = local_status(context, &context.vault_folder()?).await;
         status.local.has_queried_cluster = true;
@@ -61,7 +50,6 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
     };
     status.now_ms = (context.environment.clock)();
     check_local_node(context, &mut status);
-
     let error = query_result.as_ref().err().map(failure::text);
     let agent = status.vault.as_ref().and_then(|vault| AgentReport::of(vault, status.now_ms).ok()?);
     if screen.json {
@@ -69,8 +57,8 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
     } else if screen.is_interactive() && !args.all && status.vault.is_some() {
         verdict::print(screen, &status.vault_verdict(), &[brief::table(&status, agent.as_ref())])?;
     } else {
-        let mut tables = vec![full_table(&status, agent.as_ref())];
-        tables.extend(shares_table(&status));
+        let mut tables = vec![full::full_table(&status, agent.as_ref())];
+        tables.extend(full::shares_table(&status));
         verdict::print(screen, &status.vault_verdict(), &tables)?;
     }
 
@@ -79,6 +67,16 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
         screen.error(&error, code);
     }
     Ok(code)
+}
+
+/// Adds the reports of all nodes to `status`, by asking the local node for them. This needs no vault.
+async fn query_through_node(
+    context: &CommandContext<'_>,
+    node_data_dir: &std::path::Path,
+    status: &mut HealthStatus,
+) -> anyhow::Result<()> {
+    status.reports = Some(through_node(context.screen, node_data_dir).await?);
+    Ok(())
 }
 
 /// Returns the output of `--json`. `error` says why the cluster could not be queried.
@@ -91,6 +89,7 @@ fn status_json(status: &HealthStatus, agent: Option<&AgentReport>, error: Option
     object["error"] = json!(error);
     object
 }
+
 /// Collects what this computer knows about a vault without contacting the cluster.
 pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFolder) -> HealthStatus {
     let now_ms = (context.environment.clock)();
@@ -104,6 +103,7 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     status.pending_vault_work = pending_uploads.into_iter().map(|(description, _)| description).collect();
     status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|gateway| gateway.is_down());
     status.applies_retention = agent_applies_retention(vault);
+    // A timer whose profile is invalid is also added to the pending work.
     status.scheduled = scheduled::scheduled_backups(
         vault,
         &context.environment,
@@ -119,9 +119,11 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
 /// passphrase.
 fn agent_applies_retention(vault: &VaultFolder) -> bool {
     let settings = AgentSettings::read(vault).ok().flatten();
-    let is_retention_enabled = settings.is_some_and(|settings| settings.enabled && settings.thin);
+    let is_retention_enabled =
+        settings.is_some_and(|AgentSettings { enabled, thin: applies_retention, .. }| enabled && applies_retention);
     is_retention_enabled && matches!(vault.needs_passphrase(), Ok(Some(false)))
 }
+
 /// Opens a session, and adds the state of the cluster and the vault to `status`.
 async fn query_cluster(
     context: &CommandContext<'_>,
@@ -135,7 +137,7 @@ async fn query_cluster(
 }
 
 /// Collects the status for the agent, without prompting. If a part cannot be determined, the verdict says so.
-/// `theft_search_timeout` limits the search for signs of a theft.
+/// `theft_search_timeout` limits the search of the vault's history for signs of a theft, such as large deletions.
 pub(super) async fn unattended_status(
     context: &CommandContext<'_>,
     theft_search_timeout: Option<Duration>,
@@ -143,6 +145,7 @@ pub(super) async fn unattended_status(
     let vault = context.vault_folder()?;
     let mut status = local_status(context, &vault).await;
     status.theft_search_timeout = theft_search_timeout;
+    // Without a key that works unattended, the query below cannot reach the cluster.
     status.local.has_queried_cluster = !nightly::lacks_key(&vault);
     let open = async { Ok(Session::open(&context.environment, nightly::unattended_key_folder(&vault)?, None).await?) };
     if let Err(why) = query_cluster(context, open, &mut status).await {
@@ -157,241 +160,4 @@ fn check_local_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if status.may_miss_a_node() {
         super::local_system::note_absent_node(context, status);
     }
-}
-
-/// Returns the full table, for `--all` and for output that is no terminal.
-fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
-    let mut table = Table::new(0, &[]);
-    table.labelled_row("vault", status.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
-    add_last_backup(status, &mut table);
-    add_gaps(status, &mut table);
-    if let Some(agent) = agent {
-        add_agent(agent, &mut table);
-    }
-    if let Some(gateway) = status.vault.as_ref().and_then(GatewayStatus::of) {
-        table.labelled_row("gateway", gateway.text());
-    }
-    let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
-    for line in status.vault.iter().flat_map(|vault| copies::status_lines(vault, backup_ms, status.now_ms)) {
-        table.labelled_row("copy", line);
-    }
-    displaced::add_to(status, &mut table);
-    add_history(status, &mut table);
-    add_problems(status, &mut table);
-    if let Some(reports) = &status.reports {
-        add_nodes(status, &mut table, reports);
-        add_free_space(status, &mut table, reports);
-        add_durability(&mut table, reports);
-    }
-    for work in status.all_pending_work() {
-        table.labelled_row("waiting", human::name(work.as_bytes()));
-    }
-    table
-}
-
-/// Adds the time of the last backup or, if there is none, of the vault's last change.
-fn add_last_backup(status: &HealthStatus, table: &mut Table) {
-    if let Some(backups) = &status.backups {
-        backups::add_to(backups, table, status.now_ms);
-    } else if status.vault.is_some() {
-        table.labelled_row("last backup", "not known just now: try 'potluck snapshots'");
-    }
-    if status.last_backup().is_none()
-        && let Some(changed_ms) = status.changed_ms()
-    {
-        let time = backups::time_with_age(changed_ms, status.now_ms);
-        table.labelled_row("last change", format!("{time}, as far as this device has seen"));
-    }
-}
-
-/// Adds the gaps in this computer's backups: first the open ones, then those that the user has accepted.
-fn add_gaps(status: &HealthStatus, table: &mut Table) {
-    let Some(computer) = &status.own_backups else { return };
-    let open_gaps = Vec::from_iter(computer.gaps.open());
-    for gap in open_gaps.iter().take(MAX_SHOWN_GAPS) {
-        table.labelled_row("gap", super::backups::gaps::format_gap(gap));
-    }
-    if open_gaps.len() > MAX_SHOWN_GAPS {
-        table.labelled_row("", format!("and {} more: 'potluck gaps' lists all", open_gaps.len() - MAX_SHOWN_GAPS));
-    }
-    let accepted_gaps = status.own_backups.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
-    for gap in accepted_gaps.take(MAX_SHOWN_GAPS) {
-        table.labelled_row("accepted gap", super::backups::gaps::format_gap(gap));
-    }
-}
-
-/// Adds the agent's activity, the outcome of its last run, and its undelivered notifications.
-fn add_agent(agent: &AgentReport, table: &mut Table) {
-    let last_run =
-        agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
-    table.labelled_row("agent", agent.describe() + &last_run.unwrap_or_default());
-    for why in agent.undelivered().iter() {
-        table.labelled_row("", format!("a notice is not delivered yet by {why}"));
-    }
-}
-
-/// Adds the rows on theft protection and on recently forgotten snapshots.
-fn add_history(status: &HealthStatus, table: &mut Table) {
-    if let Some(protection) = &status.theft_protection {
-        table.labelled_row("theft", human::name(protection.text().as_bytes()));
-        if !protection.is_search_complete && protection.grace_period_seconds > 0 && status.backups.is_some() {
-            let what = if protection.unchecked.is_empty() {
-                "large deletions".into()
-            } else {
-                protection.unchecked.join(" and ")
-            };
-            table.labelled_row("history", format!("not searched for {what} in time: 'potluck check' does that"));
-        }
-    }
-    match status.forgotten_count {
-        Some(0) => {}
-        Some(count) => {
-            let snapshots = human::count(count, "snapshot");
-            table.labelled_row(
-                "deleted",
-                format!("{snapshots} in the last days: 'potluck undelete' may bring them back"),
-            );
-        }
-        None if status.backups.is_some() => {
-            table.labelled_row("deleted", "not known: 'potluck undelete' searches longer")
-        }
-        None => {}
-    }
-}
-
-/// Adds a row for each problem except the leading one, which the verdict above the table already states.
-fn add_problems(status: &HealthStatus, table: &mut Table) {
-    let problems = status.problems();
-    let leading_index = status.leading_problem(&problems);
-    for (index, problem) in problems.iter().enumerate() {
-        if Some(index) == leading_index {
-            continue;
-        }
-        let label = match problem.kind {
-            // These kinds are the nodes' answers to "Is the data safe?", which the row "stored data" shows.
-            ProblemKind::VerdictNo | ProblemKind::VerdictCareful | ProblemKind::VerdictUnknown => continue,
-            ProblemKind::MassDeletionInVault => "MUCH IS GONE",
-            ProblemKind::MassDeletionOnComputer => "files gone",
-            ProblemKind::NodeJoined => "new machines",
-            _ if problem.effect == Effect::None => "note",
-            _ => "careful",
-        };
-        table.labelled_row(label, human::name(problem.terminal_text().as_bytes()));
-    }
-    if problems.iter().all(|problem| problem.kind != ProblemKind::NodeJoined)
-        && let Some(text) = status.unvetted_nodes_line()
-    {
-        table.labelled_row("new machines", text);
-    }
-    add_differing_verdicts(status, table);
-}
-
-/// Adds the nodes' verdicts on this vault's data and on the whole cluster, where they differ from what is shown above
-/// them. The overall verdict can differ from the nodes', because it includes local problems.
-fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
-    let overall_verdict = status.vault_verdict();
-    let vault_verdict = status.nodes_vault_verdict();
-    let cluster_verdict = status.nodes_cluster_verdict();
-    if overall_verdict != vault_verdict {
-        table.labelled_row("stored data", status.verdict_line());
-    }
-    if cluster_verdict.answer != vault_verdict.answer {
-        let sentences = Vec::from_iter([cluster_verdict.text].into_iter().chain(cluster_verdict.advice));
-        table.labelled_row("others' data", sentences.join(" "));
-    }
-}
-
-/// Names the nodes that publish their address on the DHT.
-fn add_dht(status: &HealthStatus, table: &mut Table) {
-    let machines = Vec::from_iter(status.nodes_on_dht()).join(", ");
-    if !machines.is_empty() {
-        table.labelled_row("published", format!("the address of {machines}, on BitTorrent's DHT"));
-    }
-}
-
-/// Adds the number of nodes in each state, a warning if only one node can invite, and the nodes on the DHT.
-fn add_nodes(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
-    let states =
-        reports.count_by_state().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
-    table.labelled_row(
-        "machines",
-        format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),
-    );
-    if let [only] = reports.inviters[..]
-        && reports.nodes.len() > 2
-    {
-        let only = reports.label(only);
-        table
-            .labelled_row("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
-    }
-    add_dht(status, table);
-}
-
-/// Adds the free space, and what limits it: the member's share, the vault's quota, or else the nodes' disks.
-fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
-    let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
-    let may_borrow = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
-    let cluster_free_bytes = reports.free_capacity();
-    let (free_bytes, limit) = match status.free_quota().filter(|free_bytes| *free_bytes <= cluster_free_bytes) {
-        Some(free_bytes) if may_borrow => (free_bytes, ", by your share and what you can borrow now".into()),
-        Some(free_bytes) if has_share => (free_bytes, ", by your share".into()),
-        Some(free_bytes) => (free_bytes, ", by this vault's quota".into()),
-        None => {
-            let bottleneck = reports.capacity_limit().map(|cause| format!("; {}", human::name(cause.as_bytes())));
-            (cluster_free_bytes, format!(" on the cluster{}", bottleneck.unwrap_or_default()))
-        }
-    };
-    table.labelled_row("room for files", format!("about {}{limit}", human::size(free_bytes)));
-    if let Some(reclaimable) = status.reclaimable {
-        table.labelled_row("", reclaimable.text());
-    }
-}
-
-/// Adds the estimated availability and durability, and the assumptions behind them.
-fn add_durability(table: &mut Table, reports: &NodeReports) {
-    let estimate = &reports.durability;
-    // The cap keeps an estimate from being rounded up to 100 %.
-    let availability = human::percent(estimate.availability.min(0.9999));
-    let loss_chance = human::chance(estimate.yearly_loss);
-    table.labelled_row(
-        "usual odds",
-        format!("readable {availability} of the time; a loss within a year: {loss_chance}"),
-    );
-
-    let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
-    let mut assumptions = format!("a lost machine is rebuilt within {}", days(estimate.rebuild_ms));
-    if estimate.replacement_ms > 0 {
-        assumptions += &format!(", with {} until somebody brings a new machine", days(estimate.replacement_ms));
-    }
-    if let Some(scrub_ms) = estimate.scrub_ms {
-        assumptions += &format!("; each disk is reread within {}", days(scrub_ms));
-    }
-    if reports.overview.members.len() > 1 {
-        table.labelled_row("they assume", assumptions);
-    }
-}
-
-/// Returns the table of how much space each member gives and uses, parity included, or `None` if there are no shares.
-/// The user's own account comes first, then the largest.
-fn shares_table(status: &HealthStatus) -> Option<Table> {
-    let mut accounts: Vec<&MemberAccount> = status.reports.as_ref()?.shares.accounts().iter().collect();
-    if accounts.iter().all(|account| account.share_bytes.is_none()) {
-        return None;
-    }
-    let own_account = status.account();
-    accounts.sort_by_key(|account| (Some(*account) != own_account, Reverse(account.stored_bytes)));
-    let right_aligned_columns = [1, 2, 3, 4];
-    let mut table = Table::new(0, &right_aligned_columns);
-    table.header(&["member", "gives", "takes", "share", "allowed now"]);
-    for account in accounts.iter().take(MAX_SHOWN_ACCOUNTS) {
-        let name = human::name(account.name.as_bytes()) + if Some(*account) == own_account { " (you)" } else { "" };
-        let sizes = [Some(account.offered_bytes), Some(account.stored_bytes), account.share_bytes];
-        let sizes = sizes.map(|bytes| bytes.map(human::size).unwrap_or_default());
-        let allowed = account.allowed_bytes.map_or("no limit".into(), human::size);
-        table.row([name].into_iter().chain(sizes).chain([allowed]).map(Cell::from));
-    }
-    if accounts.len() > MAX_SHOWN_ACCOUNTS {
-        table.row([Cell::from(format!("{} more", accounts.len() - MAX_SHOWN_ACCOUNTS))]);
-    }
-    Some(table)
 }

@@ -73,7 +73,7 @@ impl Explain for GiftError {
     fn explain(&self) -> Explanation {
         let explanation = Explanation::exit(self.exit());
         match self {
-            Self::Session(error) => Explanation { plain: error.explain().plain, ..explanation },
+            Self::Session(error) => Explanation { web_text: error.explain().web_text, ..explanation },
             Self::NoNode => explanation.plain("Only a member who gives space to the club can receive a gift."),
             _ => explanation.plain_as_displayed(self),
         }
@@ -87,7 +87,7 @@ impl Explain for CopyError {
             Self::Io(path, cause) => {
                 let what_failed = format!("Potluck cannot write to {}.", human::path(path));
                 let mut explanation = explanation.plain_with_cause(&what_failed, cause);
-                explanation.plain.get_or_insert_default().push_str(" Choose another place.");
+                explanation.web_text.get_or_insert_default().push_str(" Choose another place.");
                 explanation
             }
             Self::OtherVault(path) => {

@@ -1,5 +1,9 @@
 //! The explanations of `SystemError`, which setting up this computer and leaving a cluster return.
 //!
+//! An `Explanation` adds three things to an error: an exit code, a wording for the web UI, and a suffix for the
+//! terminal. The suffix continues the error's own text, so it begins with punctuation. For example, "the node does not
+//! run" gets the suffix ": 'potluck join' starts it".
+//!
 //! The web UI says "club" for the cluster, "machine" for a node, and "the words" for the recovery phrase.
 
 use potluck_engine::ExitCode;
@@ -26,14 +30,14 @@ impl Explain for SystemError {
         let usage = Explanation::exit(ExitCode::Usage);
         let missing = Explanation::exit(ExitCode::Missing);
         let fault = Explanation::exit(ExitCode::Fault);
-        let left_to_cause = Explanation::default();
+        let inherit_from_cause = Explanation::default();
         match self {
             // Errors that wrap another error or a message.
-            Self::Profile(ProfileError::Invalid(..)) => left_to_cause.advice(". Correct that file or remove it"),
-            Self::Session(_) | Self::Io(_) | Self::Profile(_) => left_to_cause,
-            Self::Step(what_failed, cause) => left_to_cause.plain_with_cause(&what_failed.plain, cause.as_ref()),
+            Self::Profile(ProfileError::Invalid(..)) => inherit_from_cause.advice(". Correct that file or remove it"),
+            Self::Session(_) | Self::Io(_) | Self::Profile(_) => inherit_from_cause,
+            Self::Step(what_failed, cause) => inherit_from_cause.plain_with_cause(&what_failed.plain, cause.as_ref()),
             Self::Process(_) => fault,
-            Self::Node(error) => Explanation { plain: plain_node_failure(error.kind).map(Into::into), ..fault },
+            Self::Node(error) => Explanation { web_text: node_failure_web_text(error.kind).map(Into::into), ..fault },
             Self::Refused(message) => usage.plain(&message.plain),
             Self::Unparsable(message) => Explanation::exit(ExitCode::Keys).plain(&message.plain),
             Self::Unreachable(message) => Explanation::exit(ExitCode::Unavailable).plain(&message.plain),
@@ -122,7 +126,7 @@ impl Explain for SystemError {
 }
 
 fn explain_leave_obstacle(obstacle: &LeaveObstacle) -> Explanation {
-    let (plain, advice) = match obstacle {
+    let (web_text, terminal_suffix) = match obstacle {
         LeaveObstacle::Stopped => (
             "This machine does not serve the club now, so it cannot hand its data over. Start it first.",
             ": start it first, with 'potluck join'",
@@ -133,7 +137,7 @@ fn explain_leave_obstacle(obstacle: &LeaveObstacle) -> Explanation {
             "No other machine can be reached from outside. Another member must choose “Set the address” first.",
             ": first let a member open a port, as 'potluck node doctor' there says",
         ),
-        LeaveObstacle::Needed { up, all, .. } if up < all => (
+        LeaveObstacle::Needed { up: online_count, all: node_count, .. } if online_count < node_count => (
             "Too few machines with room would remain to keep all spare copies apart. Have all of them switched on \
              first.",
             ". To leave safely, wait for the machines that are away, or have another machine invited",
@@ -143,13 +147,13 @@ fn explain_leave_obstacle(obstacle: &LeaveObstacle) -> Explanation {
             ". To leave safely, have another machine invited",
         ),
     };
-    Explanation::exit(ExitCode::Unavailable)
-        .plain(format!("{plain} Nothing was changed."))
-        .advice(format!("{advice}. Nothing was changed. --force stops the node all the same, and keeps its data"))
+    Explanation::exit(ExitCode::Unavailable).plain(format!("{web_text} Nothing was changed.")).advice(format!(
+        "{terminal_suffix}. Nothing was changed. --force stops the node all the same, and keeps its data"
+    ))
 }
 
 /// Returns the web UI's wording for a request that the local node has failed.
-fn plain_node_failure(failure: FailureKind) -> Option<&'static str> {
+fn node_failure_web_text(failure: FailureKind) -> Option<&'static str> {
     Some(match failure {
         FailureKind::NoAnswer => NODE_STOPPED,
         FailureKind::TooFewNodes => "Too few machines are on for that. Try again when more than half of them are.",

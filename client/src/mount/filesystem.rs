@@ -1,10 +1,12 @@
 //! Implements fuser's `Filesystem` trait by forwarding each of the kernel's requests to the engine's *volume*. The
-//! volume runs each operation on its *view* of the files, and *stages* changes in a local journal until they are
+//! volume keeps the mounted files in memory as its *view*, and *stages* changes in a local journal until they are
 //! uploaded.
 //!
 //! A request that can be answered immediately is answered on its FUSE thread. One that must wait becomes a Tokio task.
-//! File locks are left to the kernel, which enforces them within one mount. An operation on the view never waits: it
-//! returns an `Interruption` instead, for example if it needs a tree node that the volume must fetch first.
+//! File locks are left to the kernel, which enforces them within one mount.
+//!
+//! An operation on the view never waits. If it needs a tree node that is not in memory, it returns an `Interruption`.
+//! `Volume::with_view` then fetches that node, and runs the operation again.
 //!
 //! A *stream* is an open file that the volume expects to be read or written only once. If the kernel supports it, a
 //! stream uses *direct I/O*, which bypasses the page cache.
@@ -78,7 +80,7 @@ pub(super) struct FuseFilesystem {
     /// Whether a writer may be a stream.
     may_stream_writes: bool,
     /// Dropped at the end of the mount.
-    ended: Mutex<Option<oneshot::Sender<()>>>,
+    unmount_signal: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// Answers a request whose work may have to wait. The two arguments that look like closures only name variables:
@@ -89,6 +91,7 @@ pub(super) struct FuseFilesystem {
 ///
 /// This awaits `volume.fsync(ino)`, matches its result against `()`, and then runs `reply.ok()`. If the work fails, or
 /// is cancelled because the program that made `request` is terminated, `reply` gets the error instead.
+/// `request` may also be a `CallingThread`.
 macro_rules! answer {
     ($filesystem:ident, $request:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
         let $volume = $filesystem.volume.clone();
@@ -136,12 +139,19 @@ fn open_mode(flags: OpenFlags) -> OpenMode {
     if flags.acc_mode() == OpenAccMode::O_RDONLY { OpenMode::Read } else { OpenMode::Write }
 }
 
+/// Returns whether a rename has any flag other than `RENAME_NOREPLACE`.
+#[cfg(target_os = "linux")]
+fn has_unsupported_rename_flags(flags: RenameFlags) -> bool {
+    !RenameFlags::RENAME_NOREPLACE.contains(flags)
+}
+
 fn copy_name(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-/// Runs an operation once the local journal has space for `len` bytes.
-async fn run_with_space<T>(
+/// Runs an operation once the local journal has space for `len` bytes. Creating a file passes 0, and so waits only
+/// while the journal is full.
+async fn run_when_journal_has_space<T>(
     volume: &Volume,
     len: usize,
     operation: impl FnMut(&mut View) -> Result<T, Interruption>,
@@ -151,7 +161,7 @@ async fn run_with_space<T>(
 }
 
 /// Runs an operation that stages no data. It only waits while the staged changes use too much memory.
-async fn run_with_memory<T>(
+async fn run_when_memory_allows<T>(
     volume: &Volume,
     operation: impl FnMut(&mut View) -> Result<T, Interruption>,
 ) -> Result<T, VolumeError> {
@@ -164,7 +174,7 @@ async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Re
     if set.size == Some(0) {
         volume.wait_for_space_to_rewrite(ino).await?;
     }
-    run_with_memory(volume, |view| view.set_stat(ino, set, caller)).await
+    run_when_memory_allows(volume, |view| view.set_stat(ino, set, caller)).await
 }
 
 /// Replies with an extended attribute. A `size` of 0 asks only for its length.
@@ -177,10 +187,10 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
 }
 
 impl FuseFilesystem {
-    /// `ended` is dropped when the file system is no longer mounted.
-    pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
+    /// `unmount_signal` is dropped when the file system is no longer mounted.
+    pub(super) fn new(volume: Arc<Volume>, runtime: Handle, unmount_signal: oneshot::Sender<()>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_WAITING_REQUESTS));
-        let ended = Mutex::new(Some(ended));
+        let unmount_signal = Mutex::new(Some(unmount_signal));
         let may_stream_writes =
             parse_kernel_version(&rustix::system::uname().release().to_string_lossy()) >= MIN_LINUX_FOR_DIRECT_WRITES;
         Self {
@@ -193,7 +203,7 @@ impl FuseFilesystem {
             page_cache: PageCache::default(),
             stream_flags: CACHED_OPEN_FLAGS,
             may_stream_writes,
-            ended,
+            unmount_signal,
         }
     }
 
@@ -208,22 +218,23 @@ impl FuseFilesystem {
         if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // Start the task before waiting for a permit, as it may hold a lock that the other requests need.
-        let (send_permit, permit) = oneshot::channel();
+        // Start the task before waiting for a permit, as it may hold a lock that the other requests need. The permit is
+        // then sent into a channel that nobody reads, and is released when the task drops the receiver.
+        let (permit_sender, permit_holder) = oneshot::channel();
         self.runtime.spawn(async move {
             request.await;
-            drop(permit);
+            drop(permit_holder);
         });
-        let _ = send_permit.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
+        let _ = permit_sender.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
     }
 
     /// Returns a function that registers a new handle with `OpenWriters`, if it can write.
     fn writer_registration(&self, request: &Request, access: OpenMode) -> impl FnOnce(u64, FileHandle) + use<> {
         let writers = self.writers.clone();
-        let request = request.request_id();
+        let request_id = request.request_id();
         move |ino, handle| {
             if access != OpenMode::Read {
-                writers.opened(ino, handle, request);
+                writers.opened(ino, handle, request_id);
             }
         }
     }
@@ -233,9 +244,13 @@ impl FuseFilesystem {
     }
 
     fn create_entry(&self, request: &Request, entry: NewEntry, reply: ReplyEntry) {
-        answer!(self, request, reply, |volume| run_with_space(&volume, 0, |view| view.create(&entry)), |stat| {
-            reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0))
-        });
+        answer!(
+            self,
+            request,
+            reply,
+            |volume| run_when_journal_has_space(&volume, 0, |view| view.create(&entry)),
+            |stat| { reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0)) }
+        );
     }
 
     /// Runs an operation that stages no data and has an empty reply.
@@ -245,7 +260,7 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
         operation: impl FnMut(&mut View) -> Result<(), Interruption> + Send + 'static,
     ) {
-        answer!(self, request, reply, |volume| run_with_memory(&volume, operation), |()| reply.ok());
+        answer!(self, request, reply, |volume| run_when_memory_allows(&volume, operation), |()| reply.ok());
     }
 }
 
@@ -273,7 +288,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn destroy(&self) {
-        *self.ended.lock() = None;
+        *self.unmount_signal.lock() = None;
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -399,7 +414,7 @@ impl Filesystem for FuseFilesystem {
         let stream_flags = self.stream_flags;
         let create = move |view: &mut View| view.create_open(&entry, access);
         let register_writer = self.writer_registration(request, access);
-        answer!(self, request, reply, |volume| run_with_space(&volume, 0, create), |(stat, is_stream)| {
+        answer!(self, request, reply, |volume| run_when_journal_has_space(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
             let handle = tag_handle(handle, flags);
             register_writer(stat.ino, handle);
@@ -431,7 +446,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         #[cfg(target_os = "linux")]
-        if !RenameFlags::RENAME_NOREPLACE.contains(options) {
+        if has_unsupported_rename_flags(options) {
             return reply.error(Errno::EINVAL);
         }
         let old_name = copy_name(old_name);
@@ -471,8 +486,9 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        let reader = CallingThread::of_read(request);
-        answer!(self, reader, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply.data(&bytes));
+        let calling_thread = CallingThread::of_read(request);
+        answer!(self, calling_thread, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply
+            .data(&bytes));
     }
 
     fn write(
@@ -512,7 +528,7 @@ impl Filesystem for FuseFilesystem {
         let bytes = bytes.to_vec();
         let volume = volume.clone();
         let work = async move {
-            run_with_space(&volume, len, |view| write(view, &bytes)).await?;
+            run_when_journal_has_space(&volume, len, |view| write(view, &bytes)).await?;
             if must_sync { volume.fsync(ino.0).await } else { Ok(()) }
         };
         let calling_thread = CallingThread::from(request);
@@ -566,6 +582,8 @@ impl Filesystem for FuseFilesystem {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        // `finish` lets the file be committed, and runs once its last writer has closed it. The kernel sends releases
+        // asynchronously, so the request ids tell in which order opens and closes really happened.
         self.writers.closed(ino.0, handle, request.request_id(), || self.volume.finish(ino.0));
         self.volume.close(ino.0, handle.0, open_mode(flags));
         reply.ok();

@@ -25,7 +25,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Makes one attempt to upload the changes in `scope` from `staging`, the opened journal of `staging_folder`. A new
-/// mount may take over ([`MountError::Superseded`]).
+/// mount may claim the folder meanwhile, which ends the attempt with [`MountError::Superseded`].
 pub(crate) async fn upload(
     session: &Session,
     staging_folder: &StagingFolder,
@@ -38,6 +38,7 @@ pub(crate) async fn upload(
     if let Err(error) = session.offline().reopen_cache() {
         notify(MountEvent::CacheUnavailable(error.to_string()));
     }
+    // The server answers other commands, such as `mount --status`, while the upload runs.
     let server = StagingServer::start(
         (session, &state),
         VolumeSettings::default(),
@@ -51,29 +52,29 @@ pub(crate) async fn upload(
     server.finish(upload_result).await
 }
 
-/// Commits the changes that were staged for the `old` vault to the `new` vault, into which the member has since moved
-/// the files. Then removes the staging folder. If `request` is `AcceptLoss`, parts of files that only the old vault had
-/// become zeros; every other request uploads only intact files.
+/// Commits the changes that were staged for the `old_session` vault to the `new` vault, into which the member has since
+/// moved the files. Then removes the staging folder. With the request `AcceptLoss`, parts of files that only the old
+/// vault had become zeros. With any other request, only intact files are uploaded.
 pub(crate) async fn upload_to_successor(
-    old: &Session,
+    old_session: &Session,
     new: &Session,
     staging_folder: &StagingFolder,
     staging: Staging,
     request: ControlRequest,
     mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
-    if !staging_folder.is_for(old.vault_id()) {
+    if !staging_folder.is_for(old_session.vault_id()) {
         return Err(MountError::OtherVault(staging_folder.path().into()));
     }
     if let Some(warning) = staging_folder.corrupt_journal_warning() {
         // `Remote` is the only error that carries a free message with an exit code.
         return Err(MountError::Remote(warning, ExitCode::Damaged.number()));
     }
-    if let Err(error) = old.offline().reopen_cache() {
+    if let Err(error) = old_session.offline().reopen_cache() {
         notify(MountEvent::CacheUnavailable(error.to_string()));
     }
     let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
-    let migration = Takeover::open(old, staging).await?;
+    let migration = Takeover::open(old_session, staging).await?;
     for event in migration.commit(new, scope).await? {
         notify(MountEvent::Event(event));
     }
@@ -135,7 +136,7 @@ async fn upload_or_remove(
     notify(MountEvent::StagingOpened(staging_folder.clone(), staging.torn_bytes()));
     // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount` looks for it.
     let is_mounted = mount_table::all().iter().any(|mount| mount.path == staging_folder.mountpoint());
-    // Also keep the segments of a corrupt journal, which only the user may remove.
+    // Also keep the files of a corrupt journal, which only the user may remove.
     if is_mounted || staging_folder.corrupt_journal_warning().is_some() {
         return Ok(());
     }

@@ -40,19 +40,21 @@ const UNMOUNT_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 enum CallResult {
     Succeeded,
+    /// The caller has asked for the staging folder, but this process keeps it.
+    YieldRefused,
     Failed {
         message: String,
         exit_code: u8,
     },
     /// The connection is closed without a reply, and the caller retries with the staging folder's next holder.
-    Retry,
+    HolderChanged,
 }
 
 impl From<&Result<(), MountError>> for CallResult {
     fn from(result: &Result<(), MountError>) -> Self {
         match result {
             Ok(()) => Self::Succeeded,
-            Err(MountError::Superseded) => Self::Retry,
+            Err(MountError::Superseded) => Self::HolderChanged,
             Err(error) => Self::Failed { message: error.to_string(), exit_code: error.exit_code() },
         }
     }
@@ -70,7 +72,7 @@ enum ServerPhase {
 /// Holds a staging folder and serves its socket. Dropping it releases the folder.
 pub(super) struct StagingServer {
     shared: Arc<ServerState>,
-    server: JoinSet<()>,
+    listener_task: JoinSet<()>,
 }
 
 struct ServerState {
@@ -82,13 +84,13 @@ struct ServerState {
 }
 
 impl StagingServer {
-    /// Opens a volume that shows `state` with the changes in `staging`, the opened journal of `staging_folder`, and
-    /// starts listening on that folder's socket.
+    /// Opens a volume that shows the vault's committed `state` with the changes in `journal`, the opened journal of
+    /// `staging_folder`, and starts listening on that folder's socket.
     pub(super) async fn start(
         (session, state): (&Session, &State),
         settings: VolumeSettings,
         staging_folder: &StagingFolder,
-        staging: Staging,
+        journal: Staging,
         events: mpsc::Sender<VolumeEvent>,
         notify: &mut impl FnMut(MountEvent),
     ) -> Result<Self, MountError> {
@@ -96,18 +98,18 @@ impl StagingServer {
             return Err(MountError::OtherVault(staging_folder.path().into()));
         }
         // Report any bytes at the journal's end that a crash has left incomplete.
-        notify(MountEvent::StagingOpened(staging_folder.clone(), staging.torn_bytes()));
-        let waiting = staging.pending_changes();
-        if waiting.changes > 0 {
-            notify(MountEvent::Resumed(staging_folder.mountpoint().into(), waiting));
+        notify(MountEvent::StagingOpened(staging_folder.clone(), journal.torn_bytes()));
+        let pending = journal.pending_changes();
+        if pending.changes > 0 {
+            notify(MountEvent::Resumed(staging_folder.mountpoint().into(), pending));
         }
-        let volume = Volume::open(session, state, settings, Some(staging), events).await;
+        let volume = Volume::open(session, state, settings, Some(journal), events).await;
         let phase = watch::Sender::new(ServerPhase::Starting);
         let yield_requested = Notify::new();
         let shared = Arc::new(ServerState { staging_folder: staging_folder.clone(), volume, phase, yield_requested });
-        let mut server = JoinSet::new();
-        server.spawn(shared.clone().serve(staging_folder.listen()?));
-        Ok(Self { shared, server })
+        let mut listener_task = JoinSet::new();
+        listener_task.spawn(shared.clone().serve(staging_folder.listen()?));
+        Ok(Self { shared, listener_task })
     }
 
     pub(super) fn volume(&self) -> Arc<Volume> {
@@ -152,7 +154,8 @@ impl StagingServer {
     /// no changes remain, however the upload ended.
     pub(super) async fn finish(mut self, upload_result: Result<(), MountError>) -> Result<(), MountError> {
         let sync_result = self.shared.volume.sync().await;
-        // Release the commits on which changes were based, if no change needs them any more.
+        // The commits on which staged changes are based are pinned against pruning. Release those that no change needs
+        // any more.
         self.shared.volume.unpin_bases();
         let result = if self.shared.volume.pending_changes().changes == 0 {
             Ok(())
@@ -166,7 +169,7 @@ impl StagingServer {
             })
         };
         self.shared.phase.send_replace(ServerPhase::Finished(CallResult::from(&result)));
-        let _ = timeout(FINAL_REPLY_TIMEOUT, self.server.join_next()).await;
+        let _ = timeout(FINAL_REPLY_TIMEOUT, self.listener_task.join_next()).await;
         result
     }
 }
@@ -206,7 +209,7 @@ impl ServerState {
             .subscribe()
             .wait_for(is_awaited)
             .await
-            .map_or(ServerPhase::Finished(CallResult::Retry), |phase| phase.clone())
+            .map_or(ServerPhase::Finished(CallResult::HolderChanged), |phase| phase.clone())
     }
 
     async fn unmounted(&self) {
@@ -217,7 +220,7 @@ impl ServerState {
     async fn finished_result(&self) -> CallResult {
         match self.wait_for_phase(|phase| matches!(phase, ServerPhase::Finished(_))).await {
             ServerPhase::Finished(result) => result,
-            _ => CallResult::Retry,
+            _ => CallResult::HolderChanged,
         }
     }
 
@@ -240,9 +243,11 @@ impl ServerState {
         while callers.join_next().await.is_some() {}
     }
 
-    /// Executes one caller's request, and sends it progress reports until the result.
+    /// Executes one caller's request, and sends it progress reports until the result. Returns `None` if the connection
+    /// ends without a final reply.
     async fn serve_caller(self: Arc<Self>, mut connection: ControlConnection) -> Option<()> {
         let request = connection.receive().await.ok()?;
+        // Erasing a path from the staged changes takes several messages, and has its own protocol.
         if request == ControlRequest::Erase {
             return erase_protocol::serve(connection, &self.volume).await.ok();
         }
@@ -262,9 +267,10 @@ impl ServerState {
         let (result, reported) = tokio::join!(work, reports);
         reported.ok()?;
         let reply = match result {
-            CallResult::Succeeded => Ok(()),
+            // The caller takes any reply to `Yield`, even a success, to mean that this process keeps the lock.
+            CallResult::Succeeded | CallResult::YieldRefused => Ok(()),
             CallResult::Failed { message, exit_code } => Err((message, exit_code)),
-            CallResult::Retry => return None,
+            CallResult::HolderChanged => return None,
         };
         connection.send(&ControlReply::Done(reply)).await.ok()
     }
@@ -290,14 +296,16 @@ impl ServerState {
     /// Uploads the changes in `scope` for a caller. If the server finishes first, its result is returned.
     async fn flush(&self, scope: UploadScope) -> CallResult {
         self.volume.await_closes().await;
+        let upload = self.volume.flush_scope(scope);
         tokio::select! {
-        result = self.volume.flush_scope(scope) => CallResult::from(&result.map_err(|why| self.not_uploaded_error(why.into()))),
-                    result = self.finished_result() => result,
-                }
+            result = upload => CallResult::from(&result.map_err(|why| self.not_uploaded_error(why.into()))),
+            result = self.finished_result() => result,
+        }
     }
 
     async fn execute(&self, request: ControlRequest) -> CallResult {
         match (request, self.kernel_mount()) {
+            // The progress reports already answer `Status`, and `serve_caller` has handled `Erase`.
             (ControlRequest::Status | ControlRequest::Erase, _) => CallResult::Succeeded,
             (ControlRequest::Flush, Some(_)) => self.flush(UploadScope::All).await,
             // This upload replaces the lost parts of stored files by zeros.
@@ -327,12 +335,12 @@ impl ServerState {
     /// Releases the staging folder to the caller, unless the volume is still mounted.
     async fn yield_unless_mounted(&self, kernel_mount: Option<KernelMount>) -> CallResult {
         let is_mounted = kernel_mount.and_then(|kernel_mount| kernel_mount.path()).is_some();
+        // A mount that has just left the mount table may not have noticed that yet, so give it some time.
         if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
-            // The caller takes any reply, even a success, to mean that this process keeps the lock.
-            return CallResult::Succeeded;
+            return CallResult::YieldRefused;
         }
         self.yield_requested.notify_one();
         self.finished_result().await;
-        CallResult::Retry
+        CallResult::HolderChanged
     }
 }

@@ -6,10 +6,9 @@
 //! remaining questions, and `execution` makes the changes. No node is created before the last question about space,
 //! and an interrupted run can be repeated.
 //!
-//! The *recovery sheet* is the paper with a vault's recovery phrase and some nodes' addresses. To *lock* a vault is to
-//! remove that phrase from this computer, which keeps only a revocable device key. A `Join` is the result of inspecting
-//! (*surveying*) the computer, with the methods that will change it. An `Admission` is its way into the cluster. A
-//! `HostContext` has this computer's folders, clock and network, and the listener that shows events to the user.
+//! A `Join` holds what an inspection (*survey*) of this computer has found, and has the methods that set it up. An
+//! `Admission` says how its node gets into the cluster: by founding it, by an invite, or by none, if the computer is
+//! already a member or gets no node. A node's *zone* is the name of its member.
 
 mod execution;
 mod existing_vault;
@@ -155,21 +154,27 @@ pub(crate) struct SetupOutcome<'a> {
 impl SetupMode {
     /// Returns the mode that an invite token or a device code calls for.
     pub(crate) fn of_token(text: &str) -> Result<Self, SystemError> {
-        let short = text.parse::<ShortToken>().map(Invitation::Short);
-        match (text.parse::<DeviceToken>(), short.or_else(|_| text.parse())) {
-            (Ok(long), _) => Ok(Self::AddComputer(Some(DeviceCode::Long(long.into())))),
-            (_, Ok(Invitation::Short(short))) if short.scope == TokenScope::Device => {
-                Ok(Self::AddComputer(Some(DeviceCode::Short(short))))
+        let device_token_error = match text.parse::<DeviceToken>() {
+            Ok(token) => return Ok(Self::AddComputer(Some(DeviceCode::Long(token.into())))),
+            Err(error) => error,
+        };
+        let invitation = text.parse::<ShortToken>().map(Invitation::Short).or_else(|_| text.parse());
+        match invitation {
+            Ok(Invitation::Short(token)) if token.scope == TokenScope::Device => {
+                Ok(Self::AddComputer(Some(DeviceCode::Short(token))))
             }
-            (_, Ok(Invitation::Short(short))) => Ok(Self::Invited(short)),
+            Ok(Invitation::Short(token)) => Ok(Self::Invited(token)),
             // This token admits only a node or only a vault, and a setup needs both.
-            (_, Ok(Invitation::Single(_))) => Err(SystemError::Unparsable(Message::new(
+            Ok(Invitation::Single(_)) => Err(SystemError::Unparsable(Message::new(
                 "This invitation is of a kind that only a terminal takes. Ask your friend for one from the page.",
                 "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
                  both, ask for one from 'potluck invite'",
             ))),
-            (Err(DeviceTokenError::Prefix), Err(error)) => Err(unreadable_token("invitation", error.to_string())),
-            (Err(error), _) => Err(unreadable_token("code", error.to_string())),
+            // Without the prefix of a device code, the text was meant as an invitation.
+            Err(error) if matches!(device_token_error, DeviceTokenError::Prefix) => {
+                Err(unreadable_token("invitation", error.to_string()))
+            }
+            Err(_) => Err(unreadable_token("code", device_token_error.to_string())),
         }
     }
 }
@@ -227,8 +232,9 @@ pub(crate) async fn set_up<'a, P: Prompter>(
     let wizard = &Wizard { prompter, is_interactive: options.is_interactive };
     let began_ms = (host.environment.clock)();
     let mode = resolve_mode(host, wizard, options, mode)?;
-    let (admission, opened_vault) = enter_vault(host, wizard, options, mode).await?;
-    // The cluster key implies a node, except in a recovery, which adds its node only at the end.
+    let (admission, opened_vault) = run_mode_specific_steps(host, wizard, options, mode).await?;
+    // A user who gives the cluster key wants a node, unless a vault was opened above: a recovery adds its node only at
+    // the end.
     let wants_node = match options.space {
         Some(space) => space.0 > 0,
         None => options.cluster_key.is_some() && opened_vault.is_none(),
@@ -245,6 +251,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
             let inviter_address = addresses.parse::<NodeAddress>().ok();
             answers.opened_vault =
                 Some(Box::pin(lost_computer::recover(host, wizard, options, inviter_address)).await?);
+            // The recovery has set the vault up, so the first survey is out of date.
             join = survey(host, options, admission)?;
         }
     }
@@ -330,7 +337,7 @@ fn wants_existing_vault<P: Prompter>(
 
 /// Runs the part of the setup that depends on `mode`. Returns how the node will be admitted, and the existing vault if
 /// one was opened with its recovery phrase. An interrupted recovery is resumed here.
-async fn enter_vault<P: Prompter>(
+async fn run_mode_specific_steps<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,

@@ -1,4 +1,5 @@
-//! The error type for setting this computer up and taking it out of a cluster. Every failed step can be retried.
+//! The error type for setting this computer up, recovering a lost one, controlling the local node, and leaving a
+//! cluster. Every failed step can be retried.
 //!
 //! The messages are written for users: "club" means the cluster, and "the words" the recovery phrase.
 
@@ -17,6 +18,7 @@ type Cause = Box<dyn Error + Send + Sync>;
 /// An error of a setup or a leave. The message states the fact, and `explain` adds the exit code and advice.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SystemError {
+    // Errors that wrap another error or a message.
     #[error("{0}")]
     Session(#[from] SessionError),
     #[error("{0}")]
@@ -39,6 +41,8 @@ pub(crate) enum SystemError {
     /// None of the addresses led to the cluster.
     #[error("{0}")]
     Unreachable(Message),
+
+    // Recovering a lost computer.
     #[error("the words alone do not say where your club is")]
     NoAddress,
     /// The text has one line for each computer with backups.
@@ -53,6 +57,13 @@ pub(crate) enum SystemError {
     NotBegun,
     #[error("a recovery was begun here, and has no plan yet")]
     RecoveryBegun,
+    #[error("a running recovery cannot change its plan: run 'potluck pause', try again, and then 'potluck resume'")]
+    RecoveryRuns,
+    /// A device was not revoked, because its last writes cannot be read now and revoking it could lose them.
+    #[error("its last backup cannot be read now")]
+    UnreadBackup,
+
+    // Founding or joining a cluster, and the rights that it needs.
     #[error("the first machine has to give some space")]
     FounderGivesNothing,
     #[error("giving space needs an administrator's rights, and the desktop has not given them ({0})")]
@@ -83,10 +94,10 @@ pub(crate) enum SystemError {
     NoVaultYet,
     #[error("this machine's node is in {}", human::path(.0))]
     OtherNode(PathBuf),
+
+    // Starting and stopping the local node.
     #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
     NoContainer,
-    #[error("a running recovery cannot change its plan: run 'potluck pause', try again, and then 'potluck resume'")]
-    RecoveryRuns,
     #[error("this machine has no node")]
     NoNode,
     #[error("the node does not run")]
@@ -99,6 +110,8 @@ pub(crate) enum SystemError {
     DoesNotStop(u32),
     #[error("the node in {} was started in another way", human::path(.0))]
     StartedOtherwise(PathBuf),
+
+    // Leaving the cluster.
     #[error("the node in {} is leaving its cluster, or has left", human::path(.0))]
     Leaving(PathBuf),
     #[error("nothing is set up here")]
@@ -111,9 +124,6 @@ pub(crate) enum SystemError {
     VaultRemains,
     #[error("the node has not left")]
     NotLeft,
-    /// A device was not revoked, because its last writes cannot be read now and revoking it could lose them.
-    #[error("its last backup cannot be read now")]
-    UnreadBackup,
 }
 
 /// The reason why a node cannot be drained.

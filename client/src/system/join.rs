@@ -1,8 +1,8 @@
-//! Executes a setup: creates or updates the node, the vault and the nightly backup.
+//! Inspects this computer before a setup (a *join*), and answers the wizard's questions about what the setup must do.
 //!
 //! `Join::survey` only inspects the computer, so the wizard can ask all its questions first. Then `start_node` (in
 //! `node_setup`) and `run` (in `vault_setup`) make the changes. Every step checks what already exists, so a join can be
-//! interrupted anywhere and repeated. This file has the types, and the questions that a `Join` answers.
+//! interrupted anywhere and repeated.
 //!
 //! The *recovery sheet* is the paper with the recovery phrase. The *cluster key* lets the founder administer the
 //! cluster. A *profile* is a backup's configuration file. Scheduled backups need a key without a passphrase, and which
@@ -125,9 +125,11 @@ pub(crate) struct Join<'a> {
     pub(crate) vault: VaultFolder,
     nightly: NightlyBackup,
     /// Whether a nightly backup would need a new nightly device.
-    lacks_device: bool,
+    lacks_nightly_device: bool,
+    /// Whether the user has asked to run the node and the agent without a system service.
     no_service: bool,
-    /// The new node is an additional one. The vault's original node remains a member, even if it is offline.
+    /// Set by the replacement of a lost node, if another of the member's nodes earns the vault's share and must keep
+    /// doing so.
     pub(crate) is_additional_node: bool,
     /// The capacity of the node that this one replaces, in bytes.
     pub(crate) former_capacity: Option<u64>,
@@ -158,7 +160,7 @@ impl<'a> Join<'a> {
             node,
             node_before,
             stored_bytes,
-            lacks_device: !vault.backs_up_itself()? && nightly.lacks_device()?,
+            lacks_nightly_device: !vault.backs_up_itself()? && nightly.lacks_nightly_device()?,
             no_service,
             is_additional_node: false,
             former_capacity: None,
@@ -195,7 +197,7 @@ impl<'a> Join<'a> {
     pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, SystemError> {
         let revokes = self.nightly.revocations.has_pending() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
-            Some(true) if self.needs_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
+            Some(true) if self.must_open_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
             Some(true) if revokes => PassphraseUse::Revoking,
             _ if self.vault.is_set_up() => PassphraseUse::Nothing,
             _ => PassphraseUse::Protecting,
@@ -254,15 +256,17 @@ impl<'a> Join<'a> {
     }
 
     /// Returns whether this join has to open the vault: to create it, to show its sheet, or to add a nightly device.
-    fn needs_vault(&self, folders: &[PathBuf]) -> bool {
+    fn must_open_vault(&self, folders: &[PathBuf]) -> bool {
         !self.vault.is_set_up()
             || (!self.sheet_shown_marker().exists() && !self.is_added_by_code())
-            || (self.lacks_device && !folders.is_empty())
+            || (self.lacks_nightly_device && !folders.is_empty())
     }
 
     /// Returns whether the vault was added to this computer with a device code: it backs up itself, but is not locked.
     fn is_added_by_code(&self) -> bool {
-        matches!((self.vault.backs_up_itself(), self.vault.is_locked_without_passphrase()), (Ok(true), Ok(false)))
+        let uses_own_key = matches!(self.vault.backs_up_itself(), Ok(true));
+        let is_unlocked = matches!(self.vault.is_locked_without_passphrase(), Ok(false));
+        uses_own_key && is_unlocked
     }
 }
 
@@ -284,7 +288,8 @@ pub(crate) async fn switch_to_own_key(host: HostContext<'_>, vault: &VaultFolder
         if nightly.has_device() && nightly.profile().exists() {
             nightly.use_computer_key(host)?;
         }
-        nightly.revocations.revoke(host, &None, RevocationCause::Join).await;
+        let passphrase = None;
+        nightly.revocations.revoke(host, &passphrase, RevocationCause::Join).await;
     }
     Ok(())
 }
@@ -297,27 +302,43 @@ fn check_cluster(
     may_lack_node: bool,
     vault: &VaultFolder,
 ) -> Result<(), SystemError> {
-    let vault_cluster =
-        vault.is_set_up().then(|| vault.settings()).transpose()?.map(|profile| profile.cluster.to_string());
-    let cluster = match (admission, node_info) {
-        (Admission::Invited(token), Some(node_info)) if node_info.cluster != token.cluster.to_string() => {
-            return Err(SystemError::NodeOfOtherCluster);
+    let vault_cluster = if vault.is_set_up() { Some(vault.settings()?.cluster.to_string()) } else { None };
+    let expected_cluster = match node_info {
+        Some(node_info) => {
+            check_admission_of_existing_node(admission, node_info, vault_cluster.as_deref())?;
+            Some(node_info.cluster.clone())
         }
-        (Admission::Founding, Some(node_info)) if !node_info.is_founding_node() => {
-            return Err(SystemError::AlreadyJoined);
-        }
-        // The key was checked against the vault's cluster.
-        (Admission::ByClusterKey(_), None) => return Ok(()),
-        (Admission::AlreadyMember, None) if may_lack_node => return Ok(()),
-        (Admission::AlreadyMember, None) => return Err(SystemError::NotInvited),
-        (Admission::AlreadyMember, Some(node_info)) if vault_cluster.is_none() && !node_info.is_founding_node() => {
-            return Err(SystemError::NoVaultYet);
-        }
-        (Admission::Invited(token), _) => Some(token.cluster.to_string()),
-        (_, node_info) => node_info.map(|node_info| node_info.cluster.clone()),
+        None => match admission {
+            Admission::Invited(token) => Some(token.cluster.to_string()),
+            // A new cluster cannot be that of an existing vault.
+            Admission::Founding => None,
+            // The key was checked against the vault's cluster.
+            Admission::ByClusterKey(_) => return Ok(()),
+            Admission::AlreadyMember if may_lack_node => return Ok(()),
+            Admission::AlreadyMember => return Err(SystemError::NotInvited),
+        },
     };
-    if vault_cluster.is_some() && vault_cluster != cluster {
+    if vault_cluster.is_some() && vault_cluster != expected_cluster {
         return Err(SystemError::VaultOfOtherCluster(vault.name().into()));
     }
     Ok(())
+}
+
+/// Fails if `admission` contradicts the node that this computer already has. `vault_cluster` is `None` without a vault.
+fn check_admission_of_existing_node(
+    admission: &Admission,
+    node_info: &NodeInfo,
+    vault_cluster: Option<&str>,
+) -> Result<(), SystemError> {
+    match admission {
+        Admission::Invited(token) if node_info.cluster != token.cluster.to_string() => {
+            Err(SystemError::NodeOfOtherCluster)
+        }
+        Admission::Founding if !node_info.is_founding_node() => Err(SystemError::AlreadyJoined),
+        // Only a founder's node can create a vault without an invite.
+        Admission::AlreadyMember if vault_cluster.is_none() && !node_info.is_founding_node() => {
+            Err(SystemError::NoVaultYet)
+        }
+        _ => Ok(()),
+    }
 }

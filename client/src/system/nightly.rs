@@ -25,44 +25,52 @@ use super::revocation_queue::RevocationQueue;
 
 /// The nightly backup of one vault on this computer.
 pub(crate) struct NightlyBackup {
-    profile: PathBuf,
+    profile_path: PathBuf,
     /// The folder that holds the nightly device's keys.
-    home: PathBuf,
-    /// The nightly device's vault folder, inside `home`.
+    device_home: PathBuf,
+    /// The nightly device's vault folder, inside `device_home`.
     device_folder: VaultFolder,
     vault: VaultFolder,
     /// Former nightly devices that are not revoked yet.
     pub(crate) revocations: RevocationQueue,
 }
 
-/// Makes `profile` back up `folders`, and exclude the user's caches and the paths in `secrets`.
+/// Makes `profile` back up `folders`, and exclude the user's caches and the files in `secrets`.
 ///
 /// A selected folder is backed up even if it is inside a cache: selecting `~/.cache/mail` ends the exclusion of
-/// `~/.cache`. The secrets are always passed on to be excluded.
+/// `~/.cache`.
 fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
     profile.set_paths("paths", folders)?;
     let contains_selected_folder = |path: &PathBuf| folders.iter().any(|folder| folder.starts_with(path));
-    let mut default_exclusions = [&crate::os::caches(), secrets].concat();
+    let caches = crate::os::caches();
 
-    let is_obsolete = |path: &PathBuf| default_exclusions.contains(path) && contains_selected_folder(path);
+    // Remove the exclusions of an earlier setup that would hide a selected folder.
+    let is_from_setup = |path: &PathBuf| caches.contains(path) || secrets.contains(path);
     let mut saved_exclusions = profile.paths("exclude-path")?;
-    saved_exclusions.retain(|path| !is_obsolete(path));
+    saved_exclusions.retain(|path| !(is_from_setup(path) && contains_selected_folder(path)));
     profile.set_paths("exclude-path", &saved_exclusions)?;
 
-    default_exclusions.retain(|path| secrets.contains(path) || !contains_selected_folder(path));
-    profile.exclude(&default_exclusions, folders)
+    let caches_to_exclude = caches.iter().filter(|cache| secrets.contains(cache) || !contains_selected_folder(cache));
+    let new_exclusions = Vec::from_iter(caches_to_exclude.chain(secrets).cloned());
+    profile.exclude(&new_exclusions, folders)
 }
 
 impl NightlyBackup {
     pub(crate) fn of(vault: &VaultFolder) -> Result<Self, SystemError> {
-        let home = std::path::absolute(vault.nightly_home().path())?;
-        let profile = std::path::absolute(vault.nightly_profile())?;
+        let device_home = std::path::absolute(vault.nightly_home().path())?;
+        let profile_path = std::path::absolute(vault.nightly_profile())?;
         let device_folder = vault.nightly_home().vault(DEFAULT_VAULT)?;
-        Ok(Self { profile, home, device_folder, vault: vault.clone(), revocations: RevocationQueue::of(vault) })
+        Ok(Self {
+            profile_path,
+            device_home,
+            device_folder,
+            vault: vault.clone(),
+            revocations: RevocationQueue::of(vault),
+        })
     }
 
     pub(crate) fn profile(&self) -> PathBuf {
-        self.profile.clone()
+        self.profile_path.clone()
     }
 
     pub(crate) fn has_device(&self) -> bool {
@@ -72,13 +80,13 @@ impl NightlyBackup {
     /// Returns whether the backup is scheduled with the computer's own key. Only then is its record in the vault's
     /// folder.
     pub(super) fn uses_computer_key(&self) -> bool {
-        ProfileRecord::exists(&self.vault, &self.profile)
+        ProfileRecord::exists(&self.vault, &self.profile_path)
     }
 
     /// Returns whether the backup has ever succeeded.
     pub(crate) fn has_run(&self) -> bool {
         let records = [&self.vault, &self.device_folder].into_iter().flat_map(ProfileRecord::all).flatten();
-        records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
+        records.into_iter().any(|record| record.profile == self.profile_path && record.succeeded_ms.is_some())
     }
 
     /// Writes a profile with these settings and folders, replacing one that has never run.
@@ -88,7 +96,7 @@ impl NightlyBackup {
         Ok(profile.save()?)
     }
 
-    /// Makes the profile, if there is one, use the key in the folder `device_folder`.
+    /// Makes the profile, if there is one, use the key in the folder `device`.
     fn set_profile_device(&self, device: &VaultFolder) -> Result<(), SystemError> {
         let Some(mut profile) = self.load_profile()? else { return Ok(()) };
         profile.use_device(device)?;
@@ -99,15 +107,16 @@ impl NightlyBackup {
     pub(super) fn use_computer_key(&self, host: HostContext<'_>) -> Result<(), SystemError> {
         self.set_profile_device(&self.vault)?;
         const FAILED: &str = "the nightly backup is not set up yet";
-        ProfileRecord::hand_over(&self.device_folder, &self.vault, &self.profile).map_err(step(FAILED))?;
+        // Move the results of earlier runs to the vault's folder, and make sure that a record exists there.
+        ProfileRecord::hand_over(&self.device_folder, &self.vault, &self.profile_path).map_err(step(FAILED))?;
         let now_ms = (host.environment.clock)();
-        ProfileRecord::update(&self.vault, &self.profile, ProfileEvent::Installed, &[], now_ms)
+        ProfileRecord::update(&self.vault, &self.profile_path, ProfileEvent::Installed, &[], now_ms)
             .map_err(step(FAILED))?;
         self.remove_device(host)
     }
 
     /// Returns whether a nightly device must be created, because there is none or it has been revoked.
-    pub(super) fn lacks_device(&self) -> Result<bool, SystemError> {
+    pub(super) fn lacks_nightly_device(&self) -> Result<bool, SystemError> {
         if !self.has_device() {
             return Ok(true);
         }
@@ -119,7 +128,7 @@ impl NightlyBackup {
     }
 
     fn load_profile(&self) -> Result<Option<Profile>, SystemError> {
-        Ok(self.profile.exists().then(|| Profile::load(&self.profile)).transpose()?)
+        Ok(self.profile_path.exists().then(|| Profile::load(&self.profile_path)).transpose()?)
     }
 
     /// Returns the backed-up folders, or `None` if there is no profile yet.
@@ -136,7 +145,8 @@ impl NightlyBackup {
     pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), SystemError> {
         self.set_profile_device(&self.device_folder)?;
         if self.uses_computer_key() {
-            ProfileRecord::delete(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
+            ProfileRecord::delete(&self.vault, &self.profile_path)
+                .map_err(step("the nightly backup is not set up yet"))?;
         }
         let added = Box::pin(async {
             // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
@@ -200,7 +210,7 @@ impl NightlyBackup {
         }
         LegacyTimer::of(&self.vault).remove()?;
         if self.uses_computer_key() {
-            ProfileRecord::delete(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
+            ProfileRecord::delete(&self.vault, &self.profile_path).map_err(step("cannot end the nightly backup"))?;
         }
         self.remove_device(host)
     }
@@ -213,8 +223,8 @@ impl NightlyBackup {
             Some(Err(error)) => host.listener.report(SetupEvent::UnknownDevice(error)),
             None => {}
         }
-        if self.home.exists() {
-            fs::remove_dir_all(&self.home).map_err(at(&self.home))?;
+        if self.device_home.exists() {
+            fs::remove_dir_all(&self.device_home).map_err(at(&self.device_home))?;
         }
         Ok(())
     }

@@ -6,6 +6,8 @@
 //! The *home* is the folder that holds the user's vaults. Its entry `NODE_ENTRY` is the node's data directory, or a
 //! link to it. A *join* is a run of the setup.
 
+mod lifecycle;
+
 use std::fs;
 use std::fs::File;
 use std::io::Write;
@@ -16,10 +18,8 @@ use potluck_engine::human;
 use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::message::Message;
 use potluck_node::admin::{CreatedInvite, InviteTerms, NodeDescription, NodeInfo, Reply, Request, RequestError};
-use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::data_dirs;
 use potluck_proto::capacity::cluster::ChangePreview;
-use potluck_proto::human::Address;
 use potluck_proto::text::phrase;
 use potluck_sys::{durable, os};
 use zeroize::Zeroizing;
@@ -29,14 +29,13 @@ use super::error::{SystemError, step};
 use super::host::{HostContext, SetupEvent, SetupListener};
 use super::job::program;
 use super::os::{service, service_data};
-use super::polling::{NODE_TIMEOUT, poll_until};
 use super::service::erase_node;
 use super::{OWN_NODE as NODE_ENTRY, container, elevation};
-use crate::os::{create_folder_link, detach, has_command_line, is_root, may_write, read_folder_link, user_id};
+use crate::os::{create_folder_link, is_root, may_write, read_folder_link};
 
 /// The files in the home that hold the log and the process id of a node that runs as a background process.
-const LOG: &str = ".node.log";
-const PID: &str = ".node.pid";
+const LOG_FILE: &str = ".node.log";
+const PID_FILE: &str = ".node.pid";
 
 /// A handle to the local node, which need not exist yet.
 pub(crate) struct LocalNode<'a> {
@@ -104,17 +103,16 @@ impl<'a> LocalNode<'a> {
         named_data_dir: Option<PathBuf>,
         no_service: bool,
     ) -> Result<Self, SystemError> {
-        let configured = Self::find(host, None)?;
+        let current_node = Self::find(host, None)?;
         let requested = Self::find(host, named_data_dir)?;
-        if configured.is_configured && configured.data != requested.data {
-            return Err(SystemError::OtherNode(configured.data));
+        if current_node.is_configured && current_node.data != requested.data {
+            return Err(SystemError::OtherNode(current_node.data));
         }
-        if !requested.is_configured
-            && let Some(data) = container::offered_data_dir()
-        {
+        let may_choose_location = !requested.is_configured;
+        if may_choose_location && let Some(data) = container::offered_data_dir() {
             return Ok(Self { data, ..requested });
         }
-        if !requested.is_configured && (no_service || !service::is_available()) {
+        if may_choose_location && (no_service || !service::is_available()) {
             return Ok(Self { data: requested.home.join(NODE_ENTRY), ..requested });
         }
         if needs_sudo(&requested.data) && requested.data.exists() {
@@ -151,7 +149,7 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Returns a command that runs this program, through sudo if `as_root` requires that.
-    fn self_command(as_root: bool) -> Result<Command, SystemError> {
+    fn command_for_this_program(as_root: bool) -> Result<Command, SystemError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
         if !as_root || !service::USES_SUDO || is_root() {
             return Ok(Command::new(program));
@@ -162,10 +160,10 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Returns a subcommand of this program with the rights that the data directory requires.
-    fn command(&self, subcommand: [&str; 2]) -> Result<Command, SystemError> {
+    fn command_for_data_dir(&self, subcommand: [&str; 2]) -> Result<Command, SystemError> {
         let is_inaccessible = service::USES_SUDO && !may_write(&self.data);
         let as_root = self.is_service() && is_inaccessible;
-        let mut command = Self::self_command(as_root)?;
+        let mut command = Self::command_for_this_program(as_root)?;
         command.args(subcommand).arg("--data").arg(&self.data);
         Ok(command)
     }
@@ -179,7 +177,7 @@ impl<'a> LocalNode<'a> {
     pub(crate) fn call_with(&self, request: &Request, progress: Stdio) -> Result<Reply, SystemError> {
         let input = Zeroizing::new(serde_json::to_string(request).map_err(step("the request cannot be written"))?);
         let ProcessOutput { out, err, .. } =
-            self.run_command(self.command(elevation::CALL)?.stderr(progress), &input)?;
+            self.run_to_completion(self.command_for_data_dir(elevation::CALL)?.stderr(progress), &input)?;
         let out = Zeroizing::new(out);
         // If there is no answer, standard error has the reason from sudo or the system.
         let answer: Result<Reply, RequestError> =
@@ -191,7 +189,7 @@ impl<'a> LocalNode<'a> {
     /// Returns the node's state, or `None` if there is no node.
     pub(crate) fn info(&self) -> Result<Option<NodeInfo>, SystemError> {
         let waits_for_startup = false;
-        Ok(self.info_with_usage(waits_for_startup)?.map(|facts| facts.info))
+        Ok(self.info_with_usage(waits_for_startup)?.map(|description| description.info))
     }
 
     /// Like `info`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
@@ -199,8 +197,10 @@ impl<'a> LocalNode<'a> {
         if !self.data.exists() {
             return Ok(None);
         }
-        let Reply::NodeDescription(facts) = self.call(&Request::Describe { wait })? else { return unexpected_reply() };
-        Ok(facts.map(|facts| *facts))
+        let Reply::NodeDescription(description) = self.call(&Request::Describe { wait })? else {
+            return unexpected_reply();
+        };
+        Ok(description.map(|description| *description))
     }
 
     /// Returns the node's state. Fails unless the node is running.
@@ -258,7 +258,7 @@ impl<'a> LocalNode<'a> {
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
         let folder = if self.is_configured { self.data.clone() } else { self.home.join(NODE_ENTRY) };
-        let was_set_up = self.is_configured || self.home.join(PID).exists();
+        let was_set_up = self.is_configured || self.home.join(PID_FILE).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
 
@@ -267,10 +267,12 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Runs `potluck service` with these arguments as root.
-    fn run_service_command(&self, arguments: &[&str]) -> Result<(), SystemError> {
+    fn run_service_command_as_root(&self, arguments: &[&str]) -> Result<(), SystemError> {
         let as_root = true;
-        let exit =
-            self.run_command(Self::self_command(as_root)?.arg("service").args(arguments).stderr(Stdio::piped()), "")?;
+        let exit = self.run_to_completion(
+            Self::command_for_this_program(as_root)?.arg("service").args(arguments).stderr(Stdio::piped()),
+            "",
+        )?;
         if exit.code != Some(0) {
             // Strip the program's name, which is added again when this error is printed.
             return Err(SystemError::Process(exit.err.trim().trim_start_matches("potluck: ").into()));
@@ -288,7 +290,7 @@ impl<'a> LocalNode<'a> {
             let disk_flags = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
             let mut arguments = vec!["prepare"];
             arguments.extend(disk_flags.iter().map(String::as_str));
-            self.run_service_command(&arguments)?;
+            self.run_service_command_as_root(&arguments)?;
         }
         let mut missing_folders = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
         let creation = missing_folders.try_for_each(|folder| durable::make_folder(folder));
@@ -313,112 +315,20 @@ impl<'a> LocalNode<'a> {
         if entry.exists() { Ok(()) } else { create_folder_link(&entry, &self.data) }
     }
 
-    /// Adds `disks` to the node. With `moves`, the existing shards move there. A `dry_run` only checks for errors.
-    pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), SystemError> {
-        if disks.is_empty() {
-            Ok(())
-        } else {
-            self.call(&Request::AddDisks { disks: disks.into(), move_shards: moves, dry_run }).map(drop)
+    /// Fails if `add_disks` would, but changes nothing.
+    pub(super) fn check_disks(&self, disks: &[PathBuf], move_shards: bool) -> Result<(), SystemError> {
+        if !disks.is_empty() {
+            self.call(&Request::AddDisks { disks: disks.into(), move_shards, dry_run: true })?;
         }
+        Ok(())
     }
 
-    /// Starts the node, waits until it answers, and has it contact `peer_addresses`.
-    ///
-    /// Clear `needs_restart` only if the node is known to run with its current settings. A service is then still
-    /// enabled and started, which is harmless, and any other node is left alone.
-    pub(crate) fn start(&self, needs_restart: bool, peer_addresses: &[Address]) -> Result<NodeInfo, SystemError> {
-        if self.is_service() {
-            let user_flag = format!("--user={}", user_id());
-            let mut arguments = vec!["start", user_flag.as_str()];
-            arguments.extend(needs_restart.then_some("--anew"));
-            self.run_service_command(&arguments)?;
-            self.wait_for_answer(|| (!service::is_active()).then_some(SystemError::ServiceDoesNotStart))?;
-        } else if needs_restart && self.is_in_container() {
-            self.stop_unless_service()?;
-            container::start(&self.data).map_err(step("cannot start the node"))?;
-            self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
-        } else if needs_restart {
-            self.stop_unless_service()?;
-            self.start_background_process()?;
+    /// Adds `disks` to the node. With `move_shards`, the existing shards move there.
+    pub(super) fn add_disks(&self, disks: &[PathBuf], move_shards: bool) -> Result<(), SystemError> {
+        if !disks.is_empty() {
+            self.call(&Request::AddDisks { disks: disks.into(), move_shards, dry_run: false })?;
         }
-        if !peer_addresses.is_empty() {
-            self.listener.report(SetupEvent::MemberContacted(self.contact_peer(peer_addresses)));
-        }
-        let waits_for_startup = true;
-        let node_info = self.info_with_usage(waits_for_startup)?.ok_or(SystemError::NoNode)?.info;
-        if node_info.is_leaving_or_left {
-            return Err(SystemError::Leaving(self.data.clone()));
-        }
-        Ok(node_info)
-    }
-
-    /// Has the node contact a member at one of `addresses`, and returns that member's name.
-    fn contact_peer(&self, addresses: &[Address]) -> Result<String, SystemError> {
-        let request = Request::ContactMember { addresses: addresses.iter().map(Address::to_string).collect() };
-        let Reply::MemberFound(label) = self.call(&request)? else { return unexpected_reply() };
-        Ok(label)
-    }
-
-    /// Restarts a node that ran as a background process and has stopped, as after a reboot. A service or a container
-    /// has its own supervisor.
-    pub(crate) fn resume_background_process(&self) -> Result<(), SystemError> {
-        let is_background_process = !self.is_service() && !self.is_in_container() && self.home.join(PID).exists();
-        if is_background_process && self.is_set_up() && !self.is_folder_locked() {
-            self.start_background_process()
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns whether a node holds the data directory's lock, even if it does not answer yet.
-    fn is_folder_locked(&self) -> bool {
-        matches!(Identity::open(&self.data), Err(IdentityError::FolderInUse(_)))
-    }
-
-    /// Waits until a starting node answers, or until `failure` reports that it has exited.
-    fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<SystemError>) -> Result<(), SystemError> {
-        let mut last_error = String::new();
-        let outcome = poll_until(NODE_TIMEOUT, || {
-            let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
-            last_error = error.to_string();
-            failure().map(Err)
-        });
-        outcome.unwrap_or(Err(SystemError::DoesNotStart(last_error)))
-    }
-
-    /// Starts the node as a background process, and waits until it answers.
-    fn start_background_process(&self) -> Result<(), SystemError> {
-        let mut run = self.command(["node", "run"])?;
-        run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
-        let mut node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
-        fs::write(self.home.join(PID), node.id().to_string())?;
-        let last_log_line = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
-        self.wait_for_answer(|| {
-            let exit = node.try_wait().ok()??;
-            Some(SystemError::DoesNotStart(last_log_line().unwrap_or_else(|| exit.to_string())))
-        })
-    }
-
-    /// Stops a node that runs in a container or as a background process, and waits until it has stopped.
-    fn stop_unless_service(&self) -> Result<(), SystemError> {
-        let is_running = || self.is_folder_locked();
-        if self.is_in_container() {
-            container::stop(&self.data).map_err(step("cannot stop the node"))?;
-            let stopped = poll_until(NODE_TIMEOUT, || (!is_running()).then_some(()));
-            return stopped.ok_or(SystemError::Process("the container 'node' does not stop its node".into()));
-        }
-        if !is_running() {
-            return Ok(());
-        }
-        let pid = self.background_pid().ok_or_else(|| SystemError::StartedOtherwise(self.data.clone()))?;
-        os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
-        poll_until(NODE_TIMEOUT, || (!is_running()).then_some(())).ok_or(SystemError::DoesNotStop(pid))
-    }
-
-    /// Returns the id of the background process, after checking that no other process has reused it since a reboot.
-    fn background_pid(&self) -> Option<u32> {
-        let pid = fs::read_to_string(self.home.join(PID)).ok()?.parse().ok()?;
-        has_command_line(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
+        Ok(())
     }
 
     /// Hands all shards to other nodes, and writes the progress to `progress`.
@@ -439,7 +349,7 @@ impl<'a> LocalNode<'a> {
         let node_entry = self.home.join(NODE_ENTRY);
         let is_linked = self.data == node_entry || read_folder_link(&node_entry).is_some_and(|data| data == self.data);
         if self.is_service() {
-            self.run_service_command(if erase { &["remove", "--erase"] } else { &["remove"] })?;
+            self.run_service_command_as_root(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
             self.stop_unless_service()?;
             if erase {
@@ -447,7 +357,7 @@ impl<'a> LocalNode<'a> {
             }
         }
         if erase && is_linked {
-            for name in [NODE_ENTRY, LOG, PID] {
+            for name in [NODE_ENTRY, LOG_FILE, PID_FILE] {
                 let _ = fs::remove_file(self.home.join(name));
             }
         }
@@ -455,7 +365,7 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Runs `command` to completion. The web UI has no terminal for sudo, so it uses the root helper of `elevation`.
-    fn run_command(&self, command: &mut Command, input: &str) -> Result<ProcessOutput, SystemError> {
+    fn run_to_completion(&self, command: &mut Command, input: &str) -> Result<ProcessOutput, SystemError> {
         let needs_root = command.get_program() == "sudo";
         if needs_root && elevation::uses_desktop_prompt() {
             // Skip sudo's `--` and the program's path.

@@ -1,8 +1,11 @@
 //! Collects facts about this computer's scheduled backups and their systemd timers. `potluck status` evaluates them.
 //!
-//! A *job* is a scheduled run of a *profile*, which is a backup's configuration file. A `ProfileRecord` holds the
-//! results of its runs. The *nightly device* is a separate key without a passphrase that the agent's backup may use.
-//! That device has a vault folder of its own, with its own records.
+//! A *job* is a scheduled run of a *profile*, which is a backup's configuration file. The *nightly backup* is the job
+//! that the agent runs from `nightly.toml`; other jobs run from systemd timers. A `ProfileRecord` holds the results of
+//! a job's runs.
+//!
+//! The *nightly device* is a separate key without a passphrase that the nightly backup may use. It has its own folder,
+//! with its own records.
 
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -43,19 +46,19 @@ pub(crate) async fn scheduled_backups(
     let mut backups = Vec::from_iter(nightly_job_without_profile(vault));
     // For any other job than the nightly backup, deleting the profile is the way to end it.
     for job in jobs.into_iter().filter(|job| job.profile.exists()) {
-        let timer = inactive_timer(&job.profile, environment).await.unwrap_or_else(|warning| {
+        let inactive_timer = find_inactive_timer(&job.profile, environment).await.unwrap_or_else(|warning| {
             warnings.push(warning);
             None
         });
-        let profile_error = validate_profile(&job.profile).or_else(|| disk_full_error(vault.path()));
+        let cannot_run_reason = validate_profile(&job.profile).or_else(|| disk_full_error(vault.path()));
         let is_nightly = is_same_file(&job.profile, &vault.nightly_profile());
         backups.push(ScheduledBackup {
-            profile_error,
+            profile_error: cannot_run_reason,
             is_nightly,
             lacks_agent: is_nightly && is_agent_enabled(vault) && AgentFolder::beside(vault).has_died(),
             awaits_recovery: is_nightly && Recovery::is_pending(vault),
             is_revoked: is_nightly_device_revoked(vault, job.device, warnings),
-            dead_timer: timer,
+            dead_timer: inactive_timer,
             profile: job.profile,
             device: job.device,
             record: job.record,
@@ -64,9 +67,15 @@ pub(crate) async fn scheduled_backups(
     backups
 }
 
+/// Returns the nightly device's folder, if there is such a device. It is laid out like a second installation of Potluck
+/// with one vault.
+fn nightly_device_folder(vault: &VaultFolder) -> Option<VaultFolder> {
+    vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up)
+}
+
 /// Lists the jobs that have a record, and the nightly device's job even if it has never run.
 fn known_jobs(vault: &VaultFolder, warnings: &mut Vec<String>) -> Vec<KnownJob> {
-    let nightly_device_folder = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
+    let nightly_device_folder = nightly_device_folder(vault);
     let mut jobs = Vec::new();
     for folder in [vault].into_iter().chain(&nightly_device_folder) {
         for record in ProfileRecord::all(folder) {
@@ -122,7 +131,7 @@ fn is_same_file(left: &Path, right: &Path) -> bool {
     left.canonicalize().ok() == right.canonicalize().ok()
 }
 
-/// Returns whether a nightly backup was set up and has not been ended.
+/// Returns whether a nightly backup is set up: it has a nightly device or a record. Ending the backup deletes both.
 pub(crate) fn has_nightly_setup(vault: &VaultFolder) -> bool {
     let is_nightly = |record: &ProfileRecord| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
     vault.nightly_home().path().exists() || ProfileRecord::all(vault).iter().flatten().any(is_nightly)
@@ -136,7 +145,7 @@ fn disk_full_error(folder: &Path) -> Option<String> {
 }
 
 /// Returns the name of the profile's systemd timer, if one is installed but inactive.
-async fn inactive_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
+async fn find_inactive_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
     let Some(timer) = job::installed_timer(profile) else { return Ok(None) };
     let mut command = job::systemctl();
     command.args(["is-active", &timer]).stdin(Stdio::null());

@@ -24,24 +24,24 @@ pub(crate) enum ServiceNotice {
     Replaces,
     /// The user's services run only while the user is logged in, because systemd's "lingering" or its equivalent could
     /// not be enabled.
-    #[allow(dead_code, reason = "on Windows that is always so")]
+    #[allow(dead_code, reason = "unused on Windows, where the user's programs always need a login")]
     NoLinger(SystemError),
 }
 
 /// Runs a system program with `input` on its standard input, and fails unless it succeeds.
 pub(super) fn run(command: &mut Command, input: &str) -> Result<(), SystemError> {
-    let words = [command.get_program()].into_iter().chain(command.get_args());
-    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    let arguments = [command.get_program()].into_iter().chain(command.get_args());
+    let command_line = arguments.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-    let mut child = child.map_err(|error| SystemError::Process(format!("'{line}' cannot be run: {error}")))?;
+    let mut child = child.map_err(|error| SystemError::Process(format!("'{command_line}' cannot be run: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the program exits without reading, its own error is the better one.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let done = child.wait_with_output()?;
-    if !done.status.success() {
-        let output = String::from_utf8_lossy(&done.stderr);
-        return Err(SystemError::Process(format!("'{line}' failed: {}", output.trim())));
+    let result = child.wait_with_output()?;
+    if !result.status.success() {
+        let output = String::from_utf8_lossy(&result.stderr);
+        return Err(SystemError::Process(format!("'{command_line}' failed: {}", output.trim())));
     }
     Ok(())
 }
@@ -63,23 +63,29 @@ pub(super) fn erase_node(data: &Path) -> Result<(), SystemError> {
     Ok(())
 }
 
-/// Returns this executable's bytes if the service's `copy` is missing or differs.
-pub(super) fn replacement(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, SystemError> {
-    let program = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
-    match fs::read(copy) {
-        Ok(installed) if installed == program => return Ok(None),
+/// Returns this executable's bytes if the service's copy at `installed_path` is missing or differs.
+pub(super) fn executable_if_different(
+    installed_path: &Path,
+    report: &impl Fn(ServiceNotice),
+) -> Result<Option<Vec<u8>>, SystemError> {
+    let program_bytes = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
+    match fs::read(installed_path) {
+        Ok(installed_bytes) if installed_bytes == program_bytes => return Ok(None),
         Ok(_) => report(ServiceNotice::Replaces),
         Err(_) => {}
     }
-    Ok(Some(program))
+    Ok(Some(program_bytes))
 }
 
-/// Like `replacement`, but returns `None` if the copy is newer.
-#[allow(dead_code, reason = "systemd's newer copy also keeps its unit")]
-pub(super) fn update_for(copy: &Path, report: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, SystemError> {
-    if is_newer(copy) {
+/// Like `executable_if_different`, but returns `None` if the copy is newer.
+#[allow(dead_code, reason = "unused on Linux, which checks for a newer copy itself in order to keep its unit too")]
+pub(super) fn executable_unless_downgrade(
+    installed_path: &Path,
+    report: &impl Fn(ServiceNotice),
+) -> Result<Option<Vec<u8>>, SystemError> {
+    if is_newer(installed_path) {
         report(ServiceNotice::KeepsNewer);
         return Ok(None);
     }
-    replacement(copy, report)
+    executable_if_different(installed_path, report)
 }

@@ -3,6 +3,9 @@
 //!
 //! The child waits at each question, and the browser polls for it, so a tab can be closed at any step. If the child
 //! exits, the setup can be repeated and resumes from what exists. `cli/setup/web_prompter.rs` is the child's side.
+//!
+//! The *setup marker* is a file that exists while a setup in the web UI is unfinished. It makes the next visit resume
+//! the setup.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -65,8 +68,8 @@ pub(super) struct ChildDialogue {
 
 impl Drop for ChildDialogue {
     fn drop(&mut self) {
-        // Kill only a setup wizard. An action may finish its work after the session has expired, and exits at its next
-        // question.
+        // Kill only a setup wizard. An action may finish its work after the browser's login has expired, and exits at
+        // its next question.
         if !self.state.lock().is_action {
             self.listener.abort();
         }
@@ -105,7 +108,7 @@ pub(super) async fn run_to_completion(target: ChildTarget<'_>, args: &[&str], in
     if !output.status.success() {
         let mut state = DialogueState::default();
         for line in output.stderr.split(|byte| *byte == b'\n') {
-            state.record(ChildEvent::parse(line));
+            state.record_stderr(ChildEvent::parse(line));
         }
         bail!(state.error.or(state.warnings.pop()).unwrap_or_else(aborted_message));
     }
@@ -118,7 +121,7 @@ fn aborted_message() -> Message {
 
 impl DialogueState {
     /// Records an event from the child's standard error.
-    fn record(&mut self, event: ChildEvent) {
+    fn record_stderr(&mut self, event: ChildEvent) {
         match event {
             ChildEvent::Failure(error) => self.error = Some(error),
             ChildEvent::Progress(progress) => self.progress = Some(progress),
@@ -136,9 +139,9 @@ impl DialogueState {
         }
     }
 
-    /// Records an event from the child's standard output. One that is no question clears the pending question, because
-    /// a command that an action runs may print its result there.
-    fn record_question(&mut self, event: ChildEvent) {
+    /// Records a line from the child's standard output, which is normally a question. Any other line, such as a
+    /// command's result, shows that the child no longer waits for an answer.
+    fn record_stdout(&mut self, event: ChildEvent) {
         self.question_number += 1;
         self.pending_question = if let ChildEvent::Question(question) = event { Some(question) } else { None };
         self.progress = None;
@@ -149,6 +152,7 @@ impl DialogueState {
         if self.question_number != question_number || self.pending_question.take().is_none() {
             return false;
         }
+        // An action's warnings belong to the form that was just answered. The setup keeps its warnings for the end.
         if self.is_action {
             self.warnings.clear();
         }
@@ -168,6 +172,7 @@ impl ChildDialogue {
             // Opening the marker creates it.
             AgentFolder::beside(target.vault).open(&setup_marker_name(target.vault))?;
         }
+        // These are the hidden subcommands of `potluck agent` that run the two kinds.
         let subcommand = match kind {
             DialogueKind::SetupWizard => "guide",
             DialogueKind::Action => "errand",
@@ -185,6 +190,16 @@ impl ChildDialogue {
         let listener = tokio::spawn(listen(process, stdout, stderr, state.clone(), setup_marker_path(target.vault)));
         Ok(Self { state, answers, listener: listener.abort_handle() })
     }
+
+    /// Passes `answer` to the child, if the question with this number is still pending.
+    async fn send_answer(&mut self, question_number: u64, answer: &Value) -> anyhow::Result<()> {
+        let is_accepted = self.state.lock().accept_answer(question_number);
+        if is_accepted {
+            let line = Zeroizing::new(format!("{answer}\n"));
+            self.answers.write_all(line.as_bytes()).await.context(Message::plain("the set-up has ended"))?;
+        }
+        Ok(())
+    }
 }
 
 /// Records the child's output in `state` until it exits. If it has succeeded, removes the file `setup_marker`.
@@ -196,8 +211,8 @@ async fn listen(
     setup_marker: PathBuf,
 ) {
     let (.., status) = tokio::join!(
-        for_each_event(stdout, LINE_LIMIT, |event| state.lock().record_question(event)),
-        for_each_event(stderr, LINE_LIMIT, |event| state.lock().record(event)),
+        for_each_event(stdout, LINE_LIMIT, |event| state.lock().record_stdout(event)),
+        for_each_event(stderr, LINE_LIMIT, |event| state.lock().record_stderr(event)),
         process.wait()
     );
     let mut state = state.lock();
@@ -244,7 +259,7 @@ pub(super) async fn begin_action(
 
 /// Handles one poll of the browser, and returns the dialogue's state, or null if there is no dialogue.
 ///
-/// If none is running, or if `restart` discards it, the setup wizard is started as far as the computer needs it.
+/// If there is none, or if `restart` discards it, the setup wizard is started if the vault still needs it.
 /// `answer` has a question's number, and reaches the child only if that question is still pending.
 pub(super) async fn poll(
     dialogue: &mut Option<ChildDialogue>,
@@ -260,13 +275,9 @@ pub(super) async fn poll(
             *dialogue = Some(ChildDialogue::start(target, DialogueKind::SetupWizard)?);
         }
     }
-    let Some(ChildDialogue { state, answers, .. }) = dialogue else { return Ok(Value::Null) };
+    let Some(dialogue) = dialogue else { return Ok(Value::Null) };
     if let Some((question_number, answer)) = answer {
-        let is_accepted = state.lock().accept_answer(question_number);
-        if is_accepted {
-            let line = Zeroizing::new(format!("{answer}\n"));
-            answers.write_all(line.as_bytes()).await.context(Message::plain("the set-up has ended"))?;
-        }
+        dialogue.send_answer(question_number, &answer).await?;
     }
-    Ok(json!(*state.lock()))
+    Ok(json!(*dialogue.state.lock()))
 }

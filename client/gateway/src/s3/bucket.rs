@@ -2,8 +2,7 @@
 //! The file's *notes* (string attributes) hold the object's ETag and headers.
 //!
 //! An object normally lies at its *plain* path, which equals its S3 key. If that is impossible, as for `a//b`, it lies
-//! at an *escaped* path in a reserved subfolder (see `names`), so every lookup tries both. A `key` of type `&str` is an
-//! S3 key, and one of bytes is a path in the vault's tree.
+//! at an *escaped* path in a reserved subfolder (see `names`), so every lookup tries both.
 
 use bytes::Bytes;
 use potluck_engine::human::hex;
@@ -14,9 +13,10 @@ use s3s::S3ErrorCode;
 use s3s::dto::{ETag, Timestamp};
 
 use super::names;
-use crate::caller::{Caller, modified_time};
+use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{AccessRights, RESERVED_FOLDER};
+use crate::store::modified_time;
 
 /// The name of the note with the ETag, which every object written through S3 has.
 pub(super) const ETAG: &str = "etag";
@@ -29,20 +29,20 @@ pub(super) enum FileSource<'a> {
 }
 
 impl FileSource<'_> {
-    pub(super) async fn get(self, key: &[u8]) -> GatewayResult<Option<Entry>> {
+    pub(super) async fn get(self, path: &[u8]) -> GatewayResult<Option<Entry>> {
         Ok(match self {
-            Self::Committed(view) => Box::pin(view.get(key)).await?,
-            Self::Pending(transaction) => transaction.get(key).await?,
+            Self::Committed(view) => Box::pin(view.get(path)).await?,
+            Self::Pending(transaction) => transaction.get(path).await?,
         })
     }
 
-    async fn has_folder(self, key: &Bytes) -> GatewayResult<bool> {
-        if self.get(key).await?.is_some() {
+    async fn has_folder(self, path: &Bytes) -> GatewayResult<bool> {
+        if self.get(path).await?.is_some() {
             return Ok(true);
         }
         Ok(match self {
-            Self::Committed(view) => Box::pin(view.scan(key.clone()).next()).await?.is_some(),
-            Self::Pending(transaction) => !transaction.list(key, 1).await?.is_empty(),
+            Self::Committed(view) => Box::pin(view.scan(path.clone()).next()).await?.is_some(),
+            Self::Pending(transaction) => !transaction.list(path, 1).await?.is_empty(),
         })
     }
 }
@@ -84,8 +84,8 @@ impl Bucket {
     }
 
     /// Returns the full path in the vault for a path within the bucket.
-    pub(super) fn path_of(&self, location: impl AsRef<[u8]>) -> Bytes {
-        [&self.folder, location.as_ref()].concat().into()
+    pub(super) fn path_of(&self, relative_path: impl AsRef<[u8]>) -> Bytes {
+        [&self.folder, relative_path.as_ref()].concat().into()
     }
 
     /// Returns the folder that holds the bucket's multipart uploads.
@@ -123,16 +123,17 @@ impl Bucket {
     pub(super) async fn find(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Option<(Bytes, Object)>> {
         let plain = names::is_path(key).then(|| self.path_of(key));
         let escaped = self.path_of(names::escaped_path(key));
-        for location in plain.into_iter().chain([escaped]) {
-            if let Some(object) = files.get(&location).await?.and_then(|entry| self.object_from_entry(entry)) {
-                return Ok(Some((location, object)));
+        for path in plain.into_iter().chain([escaped]) {
+            if let Some(object) = files.get(&path).await?.and_then(|entry| self.object_from_entry(entry)) {
+                return Ok(Some((path, object)));
             }
         }
         self.require_exists(files).await.map(|()| None)
     }
 
     pub(super) async fn get(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Object> {
-        Ok(self.find(files, key).await?.ok_or_else(GatewayError::not_found)?.1)
+        let (_path, object) = self.find(files, key).await?.ok_or_else(GatewayError::not_found)?;
+        Ok(object)
     }
 
     /// Writes an object. `precondition` is given the existing object, and checks the request's preconditions.
@@ -143,29 +144,60 @@ impl Bucket {
         Object { entry, notes }: Object,
         precondition: impl FnOnce(Option<&Object>) -> GatewayResult,
     ) -> GatewayResult<Object> {
-        let (old_location, old) = self.find(FileSource::Pending(transaction), key).await?.unzip();
-        precondition(old.as_ref())?;
+        let (old_path, old_object) = self.find(FileSource::Pending(transaction), key).await?.unzip();
+        precondition(old_object.as_ref())?;
 
+        let uses_plain_path = self.can_use_plain_path(transaction, key, entry.size, old_path.as_ref()).await?;
+        let path = if uses_plain_path { self.path_of(key) } else { self.path_of(names::escaped_path(key)) };
+        if let Some(old_path) = old_path
+            && old_path != path
+        {
+            self.caller.remove(transaction, old_path)?;
+        }
+
+        let is_folder = uses_plain_path && key.ends_with('/');
+        let entry = if is_folder { Entry::dir() } else { Entry { kind: EntryKind::File, ..entry } };
+        let entry = self.caller.objects().with_notes(self.caller.store.with_fresh_metadata(entry), &notes);
+        self.caller.put(transaction, path, entry.clone()).await?;
+        Ok(Object { entry, notes })
+    }
+
+    /// Returns whether an object of `size` bytes can be written at its plain path. `old_path` is the path of the object
+    /// that it replaces.
+    async fn can_use_plain_path(
+        &self,
+        transaction: &mut ObjectTransaction,
+        key: &str,
+        size: u64,
+        old_path: Option<&Bytes>,
+    ) -> GatewayResult<bool> {
         let plain_path = self.path_of(key);
         let is_folder = key.ends_with('/');
-        // A client with an append-only access key can neither move an object to its plain path nor add notes to an
-        // existing folder. Its object goes to the escaped path in those cases.
-        let must_escape = self.caller.require(AccessRights::ReadWrite).is_err()
-            && old_location.as_ref() != Some(&plain_path)
-            && (old.is_some() || (is_folder && transaction.get(&plain_path).await?.is_some()));
-        let uses_plain_path = names::is_path(key)
-            && (names::fits_file_systems(key) || old_location.as_ref() == Some(&plain_path))
-            && !(is_folder && entry.size > 0)
-            && !must_escape
-            && transaction.can_put(&plain_path).await?;
-        let location = if uses_plain_path { plain_path } else { self.path_of(names::escaped_path(key)) };
-
-        if let Some(old_location) = old_location.filter(|old| *old != location) {
-            self.caller.remove(transaction, old_location)?;
+        let is_at_plain_path = old_path == Some(&plain_path);
+        if !self.caller.may_overwrite() && !is_at_plain_path {
+            // An append-only client cannot move an object away from its escaped path.
+            if old_path.is_some() {
+                return Ok(false);
+            }
+            // It cannot add notes to an existing folder either.
+            if is_folder && transaction.get(&plain_path).await?.is_some() {
+                return Ok(false);
+            }
         }
-        let entry = if uses_plain_path && is_folder { Entry::dir() } else { Entry { kind: EntryKind::File, ..entry } };
-        let entry = self.caller.objects().with_notes(self.caller.store.with_fresh_metadata(entry), &notes);
-        self.caller.put(transaction, location, entry.clone()).await.map(|()| Object { entry, notes })
+        // A path has no empty names, no `.` or `..`, and no NUL byte.
+        if !names::is_path(key) {
+            return Ok(false);
+        }
+        // A name over 255 bytes could not be restored or mounted. It stays only if it is already there.
+        if !names::fits_file_systems(key) && !is_at_plain_path {
+            return Ok(false);
+        }
+        // A folder cannot hold bytes.
+        if is_folder && size > 0 {
+            return Ok(false);
+        }
+        // One name cannot be both a file and a folder, as the keys `a` and `a/b` would need.
+        Ok(transaction.can_put(&plain_path).await?)
     }
 
     /// Removes an object if `precondition` accepts it. Both paths are cleared, because another front end may have
@@ -178,13 +210,13 @@ impl Bucket {
     ) -> GatewayResult {
         let mut precondition = Some(precondition);
         self.caller.require_may_remove(key.as_bytes())?;
-        while let Some((location, object)) = self.find(FileSource::Pending(transaction), key).await? {
+        while let Some((path, object)) = self.find(FileSource::Pending(transaction), key).await? {
             if let Some(precondition) = precondition.take() {
                 precondition(&object)?;
             }
             // Give the bucket an entry of its own, so that it still exists without its last object.
             self.caller.ensure_folder(transaction, &self.folder).await?;
-            self.caller.remove(transaction, location)?;
+            self.caller.remove(transaction, path)?;
         }
         Ok(())
     }
@@ -194,24 +226,28 @@ impl Bucket {
         self.caller.require(AccessRights::ReadWrite)?;
         self.require_exists(FileSource::Pending(transaction)).await?;
         for folder in [self.folder.clone(), self.uploads_folder().into()] {
+            let is_bucket_folder = folder == self.folder;
             loop {
                 let batch = transaction.list(&folder, 1000).await?;
                 if batch.is_empty() {
                     break;
                 }
-                for (key, entry) in batch {
-                    if folder == self.folder
-                        && (entry.kind != EntryKind::Dir || self.object_from_entry(entry).is_some())
-                    {
+                for (path, entry) in batch {
+                    if is_bucket_folder && self.is_user_content(entry) {
                         return Err(GatewayError::s3(
                             S3ErrorCode::BucketNotEmpty,
                             "the bucket's folder still has files",
                         ));
                     }
-                    self.caller.remove(transaction, key)?;
+                    self.caller.remove(transaction, path)?;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether an entry is a file, or a folder that a client has created as an object.
+    fn is_user_content(&self, entry: Entry) -> bool {
+        entry.kind != EntryKind::Dir || self.object_from_entry(entry).is_some()
     }
 }

@@ -25,9 +25,9 @@ use super::checksums::{CHECKSUM_PREFIX, CHECKSUM_TYPE_HEADER, ChecksumType};
 use super::listing::ListQuery;
 use super::object::{self, PART_SIZES_NOTE};
 use crate::body::header_text;
-use crate::caller::VaultStore;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{AccessRights, RESERVED_FOLDER, random_hex};
+use crate::store::VaultStore;
 
 /// The notes that an upload has besides its object's: the S3 key, the id of the access key that began it, and its
 /// checksum algorithm.

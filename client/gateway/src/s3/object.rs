@@ -16,8 +16,8 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 use super::bucket::{Bucket, ETAG, FileSource, Object};
 use super::checksums::CHECKSUM_PREFIX;
 use crate::body::{self, header_text};
-use crate::caller::modified_time;
 use crate::error::{GatewayError, GatewayResult};
+use crate::store::modified_time;
 
 /// The notes with an object's tags, and with the sizes of its parts. The sizes are run-length encoded: `5242880x3 17x1`
 /// means three parts of 5 MiB and one of 17 bytes.
@@ -31,6 +31,7 @@ const METADATA_LIMIT: usize = 4 << 10;
 const MAX_TAGS: usize = 10;
 const MAX_TAG_NAME_LEN: usize = 128;
 const MAX_TAG_VALUE_LEN: usize = 256;
+
 /// Whether a header is stored with an object.
 pub(super) fn is_metadata(name: &str) -> bool {
     matches!(name.strip_prefix("content-"), Some("type" | "encoding" | "language" | "disposition"))

@@ -32,9 +32,10 @@ use self::open_file::{Download, FileState, OpenFile, Upload};
 use super::checksums::{self, Checksums};
 use super::plan::{ChangePlan, NoteEdit, PlanStep};
 use super::snapshots::{self, SnapshotFolders};
-use crate::caller::{Caller, modified_time};
+use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::RESERVED_FOLDER;
+use crate::store::modified_time;
 
 /// Entries that are listed at a time.
 const PAGE_LEN: usize = 512;

@@ -1,7 +1,7 @@
 //! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
 //!
 //! Each step is recorded in the agent's journal, from which the next run is scheduled. *Maintenance* applies retention,
-//! prunes and checks. The *ping* is a request to a monitoring service, which raises an alarm if it stays away.
+//! prunes and checks. The *ping* is a request to a monitoring service, which raises an alarm if no ping arrives.
 
 use std::path::Path;
 use std::time::Duration;
@@ -36,6 +36,7 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     let CommandContext { screen, environment: Environment { clock, .. }, .. } = context;
     let vault = context.vault_folder()?;
     warn_if_disk_access_is_denied(screen);
+    // Only one run at a time may work on a vault.
     let _work_lock = AgentFolder::beside(&vault).lock_work(&vault).await.context("another run has not ended")?;
     // If the settings are unreadable, use the defaults, which delete nothing.
     let settings = AgentSettings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
@@ -45,51 +46,73 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     journal.begin(started_ms);
     journal.write(&vault)?;
 
-    let profile_run =
-        ProfileRun { context, path: profile_path, is_agent_run: true, retry_timeout: Duration::ZERO, disk_gone: &[] };
+    let folders_gone_on_purpose = &[];
+    let profile_run = ProfileRun {
+        context,
+        path: profile_path,
+        is_agent_run: true,
+        retry_timeout: Duration::ZERO,
+        disk_gone: folders_gone_on_purpose,
+    };
     let mut report = profile_run.run().await;
     let is_maintenance_due = plan_maintenance(&vault, &mut report);
     report.record_outcome(&mut journal, clock());
     add_backup_details(&mut journal, &report, profile_path);
     journal.write(&vault)?;
     ping(context, &vault, &settings, report.outcome()).await;
-    if !is_maintenance_due {
-        return Ok(());
+    if is_maintenance_due {
+        run_and_record_maintenance(context, &vault, &settings, &report, journal, started_ms).await?;
     }
+    Ok(())
+}
 
-    record_delivered_warnings(&vault, &mut journal, started_ms);
+/// Runs maintenance until it ends or a signal arrives, and saves its result in the journal.
+async fn run_and_record_maintenance(
+    context: &CommandContext<'_>,
+    vault: &VaultFolder,
+    settings: &AgentSettings,
+    report: &RunReport,
+    mut journal: AgentJournal,
+    started_ms: u64,
+) -> anyhow::Result<()> {
+    record_delivered_warnings(vault, &mut journal, started_ms);
     journal.maintenance.begin(started_ms);
-    journal.write(&vault)?;
+    journal.write(vault)?;
     let result = tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Interrupted),
-        result = run_maintenance(context, &settings, &report, &mut journal, started_ms) => result,
+        result = run_maintenance(context, settings, report, &mut journal, started_ms) => result.map(|()| ExitCode::Success),
     };
     if let Err(why) = &result {
         let has_succeeded = false;
         journal.maintenance.record_result(has_succeeded, started_ms);
         journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
-    RunReport::save_maintenance(&vault, journal, result.unwrap_or_else(|why| why.exit()), clock())?;
+    let exit_code = result.unwrap_or_else(|why| why.exit());
+    RunReport::save_maintenance(vault, journal, exit_code, (context.environment.clock)())?;
     Ok(())
 }
 
 /// Warns if macOS hides the user's files from this process. A command that runs inside a test is not checked.
 fn warn_if_disk_access_is_denied(screen: &Screen) {
-    let is_own_process = Hosted::current().is_none();
-    if is_own_process && let Some(advice) = os::lacks_disk_access() {
+    let is_inside_test = Hosted::current().is_some();
+    if !is_inside_test && let Some(advice) = os::lacks_disk_access() {
         screen.warn(advice);
     }
 }
 
 /// Returns whether maintenance is due after the backup, and records that decision in `report`.
+///
+/// Maintenance is skipped if another computer has replaced this one, or the user has switched backups off. `try_begin`
+/// then applies the rules that all steps share, which go by the key, a pending recovery and the earlier steps.
 fn plan_maintenance(vault: &VaultFolder, report: &mut RunReport) -> bool {
     // The agent has no usable key if every key of this vault needs a passphrase.
     let lacks_key = lacks_key(vault);
     let was_replaced = ComputerLineage::of(vault).retired.is_some();
-    // Ending the backups leaves no folders and no key.
-    let has_ended_backups = report.is_idle && lacks_key;
-    let has_work = !was_replaced && !has_ended_backups;
+    // Switching backups off removes both the selected folders and the agent's key.
+    let has_no_folders = report.is_idle;
+    let is_switched_off = has_no_folders && lacks_key;
+    let has_work = !was_replaced && !is_switched_off;
     let facts = StepFacts { has_work, lacks_key, is_recovering: Recovery::is_pending(vault) };
     report.try_begin(StepKind::Maintenance, facts).is_ok()
 }
@@ -109,9 +132,11 @@ fn add_backup_details(journal: &mut AgentJournal, report: &RunReport, profile_pa
 /// another computer's backups, or forgets deleted files early because space is short.
 fn record_delivered_warnings(vault: &VaultFolder, journal: &mut AgentJournal, now_ms: u64) {
     let notifications = NotificationState::read(vault);
-    if let Some(event_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
-        journal.maintenance.record_retention_notification(event_ms, now_ms);
+    // The member was told that retention will begin to apply to another computer's backups.
+    if let Some(announced_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
+        journal.maintenance.record_retention_notification(announced_ms, now_ms);
     }
+    // The member was told that space is short, so deleted files will be kept for a shorter time.
     if notifications.has_notified(NotificationCause::RetentionShortened) {
         journal.maintenance.record_space_warning(now_ms);
     }
@@ -143,14 +168,15 @@ async fn run_maintenance(
     report: &RunReport,
     journal: &mut AgentJournal,
     started_ms: u64,
-) -> Result<ExitCode, SessionError> {
+) -> Result<(), SessionError> {
     let vault = context.vault_folder()?;
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
         Session::open(&Environment { speed, ..context.environment.clone() }, unattended_key_folder(&vault)?, None)
             .await?;
-    let retention = settings.thin.then_some(settings.keep);
+    let AgentSettings { thin: applies_retention, keep: retention_rules, .. } = *settings;
+    let retention = applies_retention.then_some(retention_rules);
     let maintenance = AutoMaintenance {
         session: &session,
         new_snapshots: &report.snapshot_ids,
@@ -161,5 +187,5 @@ async fn run_maintenance(
     let messages = maintenance.run_after(report.outcome().is_good(), &mut journal.maintenance).await;
     journal.add_details(messages);
     session.close().await;
-    Ok(ExitCode::Success)
+    Ok(())
 }

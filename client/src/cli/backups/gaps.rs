@@ -57,12 +57,12 @@ pub(crate) struct GapsArgs {
 }
 
 /// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
-fn stored_path(typed: &Path) -> String {
-    let [written, _] = absolute(&expanded(typed.into()));
-    let real_parent = written.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
-    let resolved = match (real_parent, written.file_name()) {
+fn stored_path(typed_path: &Path) -> String {
+    let [absolute_path, _] = absolute(&expanded(typed_path.into()));
+    let real_parent = absolute_path.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
+    let resolved = match (real_parent, absolute_path.file_name()) {
         (Some(parent), Some(name)) => parent.join(name),
-        _ => written.clone(),
+        _ => absolute_path.clone(),
     };
     as_stored(&resolved).to_string_lossy().into()
 }
@@ -71,71 +71,97 @@ fn stored_path(typed: &Path) -> String {
 pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
     let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| UsageError(why.to_string()))?;
     anyhow::ensure!(!key.is_empty(), UsageError("only a folder can rotate, not the whole vault".into()));
-    UserChoices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(SAVE_FAILED)
+    UserChoices::change(vault, |choices| _ = choices.rotating.insert(String::from_utf8_lossy(&key).into()))
+        .context(SAVE_FAILED)
 }
 
 /// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
 pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.vault_folder()?;
-    for folder in &args.rotates {
-        mark_rotating(&vault, folder)?;
-    }
-    for path in &args.reopen {
-        reopen(&vault, path)?;
-        screen.remark(format!("Your choice for {} is taken back.", human::path(path)))?;
-    }
-    if let Some(is_on) = args.restores_only {
-        UserChoices::change(&vault, |it| it.restores_only = is_on).context(SAVE_FAILED)?;
-    }
-    for link in &args.keep {
-        for target in include_missing_path(&vault, stored_path(link).as_ref())? {
-            screen.remark(format!("From the next backup on, {} is kept too.", human::path(&target)))?;
-        }
-        AgentFolder::of(&context.home).request_backup(&vault)?;
-    }
-    let has_chosen =
-        args.restores_only.is_some() || !args.rotates.is_empty() || !args.reopen.is_empty() || !args.keep.is_empty();
-    if has_chosen && args.accept.is_empty() {
+    save_local_choices(context, &vault, &args)?;
+    if args.has_local_choices() && args.accept.is_empty() {
         print_choices(screen, &UserChoices::of(&vault))?;
         return Ok(ExitCode::Success);
     }
 
-    let mut computer = read_backups(context, &vault).await?;
+    let backups = read_backups(context, &vault).await?;
     for path in &args.accept {
-        accept(screen, &vault, &computer, stored_path(path))?;
+        accept(screen, &vault, &backups, stored_path(path))?;
     }
-    let choices = UserChoices::of(&vault);
-    computer.gaps = choices.apply(&computer.gaps);
-    print_gaps(screen, &computer, &choices)?;
+    let open_gap_count = list_gaps(screen, &vault, backups)?;
+    // Only a plain listing reports open gaps by its exit code.
+    Ok(if args.accept.is_empty() { ExitCode::of_left_out(open_gap_count) } else { ExitCode::Success })
+}
+
+impl GapsArgs {
+    /// Returns whether there is a choice that can be saved without reading the backups, which is any but `--accept`.
+    fn has_local_choices(&self) -> bool {
+        self.restores_only.is_some() || !self.rotates.is_empty() || !self.reopen.is_empty() || !self.keep.is_empty()
+    }
+}
+
+/// Saves all choices except `--accept`.
+fn save_local_choices(context: &CommandContext<'_>, vault: &VaultFolder, args: &GapsArgs) -> anyhow::Result<()> {
+    for folder in &args.rotates {
+        mark_rotating(vault, folder)?;
+    }
+    for path in &args.reopen {
+        reopen(vault, path)?;
+        context.screen.remark(format!("Your choice for {} is taken back.", human::path(path)))?;
+    }
+    if let Some(is_on) = args.restores_only {
+        UserChoices::change(vault, |choices| choices.restores_only = is_on).context(SAVE_FAILED)?;
+    }
+    for path in &args.keep {
+        for added_path in include_missing_path(vault, stored_path(path).as_ref())? {
+            context.screen.remark(format!("From the next backup on, {} is kept too.", human::path(&added_path)))?;
+        }
+        AgentFolder::of(&context.home).request_backup(vault)?;
+    }
+    Ok(())
+}
+
+/// Prints the gaps, the user's choices and the folders that are left out. Returns the number of open gaps.
+fn list_gaps(screen: &Screen, vault: &VaultFolder, mut backups: ComputerBackups) -> anyhow::Result<u64> {
+    let choices = UserChoices::of(vault);
+    backups.gaps = choices.apply(&backups.gaps);
+    print_gaps(screen, &backups, &choices)?;
     if !screen.json {
         print_choices(screen, &choices)?;
-        for (path, kind) in LocalFacts::of(&vault).omitted_folders {
+        for (path, kind) in LocalFacts::of(vault).omitted_folders {
             screen.remark(format!("Left out with the {kind}: {}", human::name(path.as_bytes())))?;
         }
     }
-    Ok(ExitCode::of_left_out(if args.accept.is_empty() { computer.gaps.open().count() as u64 } else { 0 }))
+    Ok(backups.gaps.open().count() as u64)
 }
 
-/// Accepts the gaps of `computer` at or below `path`. Fails if there are none.
-fn accept(screen: &Screen, vault: &VaultFolder, computer: &ComputerBackups, path: String) -> anyhow::Result<()> {
-    let found = Vec::from_iter(computer.gaps.all().iter().filter(|gap| gap.touches(&path)));
+/// Accepts the gaps at or below `path`, and the part at `path` of a gap above it. Fails if there are none.
+fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path: String) -> anyhow::Result<()> {
+    let matching_gaps = Vec::from_iter(backups.gaps.all().iter().filter(|gap| gap.touches(&path)));
     anyhow::ensure!(
-        !found.is_empty(),
+        !matching_gaps.is_empty(),
         NotFoundError(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())))
     );
 
-    // Accept the narrower of the two paths, so that a gap that appears beside it later is still reported.
-    let narrowest =
-        found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
-    UserChoices::change(vault, |it| it.accepted.extend(narrowest)).context(SAVE_FAILED)?;
+    // Accept only the deeper of the two paths, so that a later gap beside it is still reported. For example, with
+    // `path` /a and a gap at /a/b, only /a/b is accepted. One path contains the other, so the longer one is the deeper
+    // one.
+    let is_at_or_below_path = |gap: &Gap| gap.path.len() >= path.len();
+    let accepted_gaps = matching_gaps.iter().map(|gap| {
+        let deeper_path = if is_at_or_below_path(gap) { &gap.path } else { &path };
+        (gap.kind, deeper_path.clone())
+    });
+    UserChoices::change(vault, |choices| choices.accepted.extend(accepted_gaps)).context(SAVE_FAILED)?;
 
-    for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
+    let summarizes_folder = |gap: &Gap| gap.count > 1;
+    for folder in matching_gaps.iter().filter(|gap| summarizes_folder(gap) && is_at_or_below_path(gap)) {
         let name = human::name(folder.path.as_bytes());
         let kind = folder.kind.name();
         screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
     }
-    let has_failed_run = found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room));
+    let has_failed_run =
+        matching_gaps.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room));
     if has_failed_run && vault.nightly_profile().exists() {
         screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
     }
@@ -143,30 +169,30 @@ fn accept(screen: &Screen, vault: &VaultFolder, computer: &ComputerBackups, path
 }
 
 /// Undoes `--accept` at or below a path, and `--rotates` for it. Fails if that changes nothing.
-fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
-    let before = UserChoices::of(vault);
-    let path = stored_path(typed);
-    let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
+fn reopen(vault: &VaultFolder, typed_path: &Path) -> anyhow::Result<()> {
+    let old_choices = UserChoices::of(vault);
+    let path = stored_path(typed_path);
+    let folder = path::dir(typed_path.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
     UserChoices::change(vault, |choices| {
         choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
         choices.rotating.retain(|rotating| *rotating != folder);
     })
     .context(SAVE_FAILED)?;
-    let none = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed));
-    if UserChoices::of(vault) == before { Err(NotFoundError(none).into()) } else { Ok(()) }
+    let message = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed_path));
+    if UserChoices::of(vault) == old_choices { Err(NotFoundError(message).into()) } else { Ok(()) }
 }
 
 /// Reads the state of this computer's backups, as the device that makes the nightly backup.
 async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<ComputerBackups> {
     let session = match unattended_key_folder(vault)? {
-        own if own == *vault => context.open().await?,
-        nightly => Session::open(&context.environment, nightly, None).await?,
+        key_folder if key_folder == *vault => context.open().await?,
+        key_folder => Session::open(&context.environment, key_folder, None).await?,
     };
     let state = context.read_state(&session).await?;
-    let computer =
+    let backups =
         ComputerBackups::from_snapshots(&session, &state, &context.list_snapshots(&session, &state).await?).await;
     session.close().await;
-    Ok(computer)
+    Ok(backups)
 }
 
 /// Formats a gap as its local path and its cause.
@@ -214,26 +240,27 @@ fn remedy(kind: GapKind) -> &'static str {
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",
+        // The remaining kinds, such as one that a newer version has recorded, have no remedy of their own.
         _ => "back up again, to learn the names",
     }
 }
 
 /// Prints the open gaps, grouped by kind, each group with its remedy.
-fn print_gaps(screen: &Screen, computer: &ComputerBackups, choices: &UserChoices) -> std::io::Result<()> {
+fn print_gaps(screen: &Screen, backups: &ComputerBackups, choices: &UserChoices) -> std::io::Result<()> {
     if screen.json {
-        return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
+        return backups.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
-    let open = Vec::from_iter(computer.gaps.open());
-    // Also show the gaps that a backup has accepted by itself, until the user accepts them too.
-    let remarks = choices.apply(&computer.gaps.auto_accepted());
-    let shown = Vec::from_iter(computer.gaps.open().chain(remarks.open()));
-    for group in shown.chunk_by(|one, other| one.kind == other.kind) {
+    let has_no_open_gap = backups.gaps.open().next().is_none();
+    // A backup accepts some gaps by itself. List those like open gaps, until the user has accepted them too.
+    let unconfirmed_gaps = choices.apply(&backups.gaps.auto_accepted());
+    let listed_gaps = Vec::from_iter(backups.gaps.open().chain(unconfirmed_gaps.open()));
+    for group in listed_gaps.chunk_by(|left, right| left.kind == right.kind) {
         for gap in group {
             screen.line(format_gap(gap))?;
         }
         screen.remark(format!("    To mend: {}.", remedy(group[0].kind)))?;
     }
-    screen.remark(match (computer.backed_up_ms, open.is_empty()) {
+    screen.remark(match (backups.backed_up_ms, has_no_open_gap) {
         (None, _) => "This computer has no backup yet.".into(),
         (Some(ms), true) => format!("The backup of {} has no open gap.", human::date(ms)),
         (Some(_), false) => "To accept a gap: potluck gaps --accept PATH".into(),

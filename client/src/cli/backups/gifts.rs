@@ -22,6 +22,7 @@ use potluck_engine::tasks::lookup::{find, find_local_path, has_sqlite_journal};
 use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::entry::{Entry, EntryKind};
+use potluck_engine::vault::gaps::Gap;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::text::same_name;
 use potluck_sys::os::canonical;
@@ -78,6 +79,7 @@ struct GivenObject<'a> {
     files: u64,
     bytes: u64,
     left_out: u64,
+    /// The size of the gift's list of files.
     list_bytes: u64,
     until_ms: u64,
 }
@@ -88,73 +90,121 @@ struct ReceivedObject<'a> {
     from: &'a str,
     files: u64,
     bytes: u64,
-    as_they_were: u64,
+    /// Files that were already there with the same contents.
+    #[serde(rename = "as_they_were")]
+    unchanged_files: u64,
+    /// Files that were not received, because a local file has their name.
     kept: u64,
+    /// Files that could not be received.
     left_out: u64,
     path: &'a str,
 }
 
 /// The file or folder to give, and the state of the vault in which it was found.
-struct GiftSource {
+struct GiftItem {
     reader: Reader,
     /// Its path in the tree.
     key: Bytes,
     entry: Entry,
     /// Describes that state for the user, such as "the present files".
-    origin: String,
+    state_description: String,
 }
 
-/// Looks `path` up in `source`, which names a snapshot or is [`LIVE_FILES_ID`]. Without a source, the live files are
-/// tried first, then the latest backup.
-async fn find_source(
+/// Where to look for the path to give.
+#[derive(Clone, Copy)]
+pub(crate) enum SearchScope<'a> {
+    LiveFiles,
+    /// The snapshot with this id, or `latest`.
+    Snapshot(&'a str),
+    LiveFilesThenLatestSnapshot,
+}
+
+impl<'a> SearchScope<'a> {
+    /// Converts a snapshot's id, or the id under which the web UI lists the live files.
+    pub(crate) fn from_id(id: &'a str) -> Self {
+        if id == LIVE_FILES_ID { Self::LiveFiles } else { Self::Snapshot(id) }
+    }
+}
+
+/// Finds the file or folder to give.
+async fn find_item(
     context: &CommandContext<'_>,
     session: &Session,
     state: &State,
-    source: Option<&str>,
+    scope: SearchScope<'_>,
     path: &OsStr,
-) -> anyhow::Result<GiftSource> {
-    let is_absent = |error: &SessionError| matches!(error, SessionError::NotFound(_) | SessionError::Path(_));
-    let missing = |origin: &str| {
-        let path = human::path(path.as_ref());
-        NotFoundError(format!("{path} is not in {origin}. Back it up first, or look for it with 'potluck find NAME'"))
-    };
-    if source.is_none_or(|source| source == LIVE_FILES_ID) {
-        let reader = session.reader(state);
-        match find(&reader, path).await {
-            Err(error) if source.is_none() && is_absent(&error) => {}
-            result => {
-                let (key, entry) = result?;
-                return Ok(GiftSource { reader, key, entry, origin: "the present files".into() });
-            }
-        }
+) -> anyhow::Result<GiftItem> {
+    match scope {
+        SearchScope::LiveFiles => Ok(find_in_live_files(session, state, path).await?),
+        SearchScope::Snapshot(id) => find_in_snapshot(context, session, state, id, path).await,
+        SearchScope::LiveFilesThenLatestSnapshot => match find_in_live_files(session, state, path).await {
+            Err(error) if is_absent(&error) => find_in_snapshot(context, session, state, "latest", path).await,
+            result => Ok(result?),
+        },
     }
-    let name = source.unwrap_or("latest");
-    let all = context.list_snapshots(session, state).await?;
-    ensure!(!all.is_empty(), missing("the vault"));
-    let snapshot = &pick_for_paths(context.screen, session, &all, name, &[path.into()])?.snapshot;
-    let origin =
+}
+
+fn is_absent(error: &SessionError) -> bool {
+    matches!(error, SessionError::NotFound(_) | SessionError::Path(_))
+}
+
+async fn find_in_live_files(session: &Session, state: &State, path: &OsStr) -> Result<GiftItem, SessionError> {
+    let reader = session.reader(state);
+    let (key, entry) = find(&reader, path).await?;
+    Ok(GiftItem { reader, key, entry, state_description: "the present files".into() })
+}
+
+/// Finds `path` in a snapshot, and warns if the snapshot has gaps there or is out of date.
+async fn find_in_snapshot(
+    context: &CommandContext<'_>,
+    session: &Session,
+    state: &State,
+    snapshot_id: &str,
+    path: &OsStr,
+) -> anyhow::Result<GiftItem> {
+    let not_found = |state_description: &str| {
+        let path = human::path(path.as_ref());
+        NotFoundError(format!(
+            "{path} is not in {state_description}. Back it up first, or look for it with 'potluck find NAME'"
+        ))
+    };
+    let snapshots = context.list_snapshots(session, state).await?;
+    ensure!(!snapshots.is_empty(), not_found("the vault"));
+    let snapshot = &pick_for_paths(context.screen, session, &snapshots, snapshot_id, &[path.into()])?.snapshot;
+    let state_description =
         format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
     let reader = session.reader(&state.at(snapshot));
     let (key, entry) = match find_local_path(&reader, path).await {
-        Err(error) if is_absent(&error) => return Err(missing(&origin).into()),
+        Err(error) if is_absent(&error) => return Err(not_found(&state_description).into()),
         result => result?,
     };
-    let gift_path = super::restore::gap_path(&key);
-    for gap in session.snapshot_list().gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&gift_path)) {
-        let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
-        context.screen.warn_message(Message::new(plain, format!("that backup has a gap at {}", gaps::format_gap(gap))));
-    }
+
+    warn_of_gaps(context, session.snapshot_list().gaps(state, snapshot).await.all(), &key);
     if same_name(&snapshot.host, session.host()) {
         warn_of_changes(context, &reader, &key).await?;
     }
-    Ok(GiftSource { reader, key, entry, origin })
+    Ok(GiftItem { reader, key, entry, state_description })
+}
+
+/// Warns of each of a snapshot's gaps that affects the gift.
+fn warn_of_gaps(context: &CommandContext<'_>, snapshot_gaps: &[Gap], gift_key: &[u8]) {
+    let gift_path = super::restore::gap_path(gift_key);
+    for gap in snapshot_gaps.iter().filter(|gap| gap.touches(&gift_path)) {
+        let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
+        context.screen.warn_message(Message::new(plain, format!("that backup has a gap at {}", gaps::format_gap(gap))));
+    }
 }
 
 /// Warns if the backup has files that were since deleted or changed locally. Users often clean up a folder just before
 /// they give it.
 async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, gift_key: &Bytes) -> Result<(), SessionError> {
+    let is_folder = gift_key.ends_with(b"/");
     let mut scan = reader.scan(gift_key.clone());
-    while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == gift_key || gift_key.ends_with(b"/")) {
+    while let Some((key, entry)) = scan.next().await? {
+        // The scan goes by prefix, so after the file `a` it would also return `ab`.
+        if !is_folder && key != gift_key {
+            break;
+        }
         let local_size = names::local(&key).and_then(|path| path.metadata().ok()).map(|metadata| metadata.len());
         if entry.kind == EntryKind::File && local_size != Some(entry.size) {
             context.screen.warn_message(Message::plain(format!(
@@ -168,26 +218,27 @@ async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, gift_key
     Ok(())
 }
 
-/// Creates a gift of `path` for the member `to`. `source` is as for `find_source`. Returns the gift with the sentences
-/// to show to the giver.
+/// Creates a gift of `path` for the member `to`. Returns the gift with the sentences to show to the giver.
 pub(crate) async fn create_gift(
     context: &CommandContext<'_>,
     session: &Session,
-    source: Option<&str>,
+    scope: SearchScope<'_>,
     path: &OsStr,
     to: &Recipient,
 ) -> anyhow::Result<(CreatedGift, Vec<String>)> {
+    // Giving needs the same right as removing snapshots and pruning.
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let writer = context.begin_transaction(session).await?;
-    let GiftSource { reader, key, entry, origin } = find_source(context, session, writer.base(), source, path).await?;
+    let GiftItem { reader, key, entry, state_description } =
+        find_item(context, session, writer.base(), scope, path).await?;
     // Refuse an SQLite database whose journal is beside it, as it would be incomplete alone.
     ensure!(!has_sqlite_journal(&reader, &key, &entry).await?, GiftError::HasLog);
-    let what = human::name(&key);
+    let item_name = human::name(&key);
     let gift =
         waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, (key, entry), to)))
             .await?;
     let mut sentences = vec![format!(
-        "{} can receive /{what} until {}: {}, {}, from {origin}.",
+        "{} can receive /{item_name} until {}: {}, {}, from {state_description}.",
         human::name(to.name.as_bytes()),
         human::date(gift.code.until_ms()),
         human::count(gift.files, "file"),
@@ -196,8 +247,9 @@ pub(crate) async fn create_gift(
     if gift.left_out > 0 {
         sentences.push(format!("Links and special files are left out: {}.", gift.left_out));
     }
-    if let Some(needed) = ReceivedGift::obstacle(session).await {
-        sentences.push(format!("Some of it may have to wait until {needed}."));
+    // Some nodes may be unable to serve gifts now. The condition is a phrase such as "nas is on".
+    if let Some(condition) = ReceivedGift::obstacle(session).await {
+        sentences.push(format!("Some of it may have to wait until {condition}."));
     }
     sentences.push(format!("Send the code in a private message. {IRREVOCABLE_NOTE}"));
     Ok((gift, sentences))
@@ -207,10 +259,11 @@ pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow
     let session = context.open().await?;
     let path = expanded(args.path.into());
     if args.end {
-        return end(context, session, &path, &args.to).await;
+        return end_gifts(context, session, &path, &args.to).await;
     }
     let to = Recipient::named(&session, &args.to)?;
-    let (gift, sentences) = create_gift(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
+    let scope = args.snapshot.as_deref().map_or(SearchScope::LiveFilesThenLatestSnapshot, SearchScope::from_id);
+    let (gift, sentences) = create_gift(context, &session, scope, path.as_os_str(), &to).await?;
     let CreatedGift { code, files, bytes, left_out, list_bytes } = gift;
     if context.screen.json {
         let until_ms = code.until_ms();
@@ -228,16 +281,14 @@ pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow
 }
 
 /// Runs `give --end`.
-async fn end(context: &CommandContext<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
+async fn end_gifts(context: &CommandContext<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
+    // A gift of live files has the path as typed. A gift from a backup has it absolute, with links resolved.
     let [_, resolved_path] = absolute(path);
-    let ended = record::end_gifts(
-        &session,
-        &[path.as_os_str().as_bytes(), as_stored(&resolved_path).as_os_str().as_bytes()],
-        to,
-    )
-    .await?;
+    let backup_path = as_stored(&resolved_path);
+    let ended_gifts =
+        record::end_gifts(&session, &[path.as_os_str().as_bytes(), backup_path.as_os_str().as_bytes()], to).await?;
     session.close().await;
-    for gift in ended {
+    for gift in ended_gifts {
         if context.screen.json {
             context.screen.object(&serde_json::json!({ "ended": gift }))?;
         } else {
@@ -250,8 +301,13 @@ async fn end(context: &CommandContext<'_>, session: Session, path: &Path, to: &s
 /// Refuses the home folder and its ancestors as a gift's target. The giver chooses the names, and could otherwise add
 /// `.ssh` or a program that starts at login.
 pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
-    let mut missing = target.ancestors().take_while(|above| !above.exists());
-    ensure!(!missing.any(|part| part.ends_with("..")), failure::plain_usage_error("name the folder without '..'"));
+    // A path with folders that do not exist yet cannot be resolved, so a `..` among them could lead to the home folder
+    // unnoticed.
+    let mut missing_folders = target.ancestors().take_while(|folder| !folder.exists());
+    ensure!(
+        !missing_folders.any(|folder| folder.ends_with("..")),
+        failure::plain_usage_error("name the folder without '..'")
+    );
     let home = std::env::home_dir().and_then(|home| canonical(&home).ok());
     let holds_home = home.zip(canonical(target).ok()).is_some_and(|(home, target)| home.starts_with(target));
     let refusal = "a gift does not go straight into your home folder, or above it. Name a folder such as ~/Gifts";
@@ -266,9 +322,9 @@ pub(crate) async fn fetch(
     gift: &ReceivedGift,
     target: &Path,
 ) -> anyhow::Result<(RestoreStats, PathBuf)> {
-    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, gift.bytes);
-    let stats = gift.receive(session, &context.home, target, &console).await.map_err(restore_error)?;
-    drop(console);
+    let progress = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, gift.bytes);
+    let stats = gift.receive(session, &context.home, target, &progress).await.map_err(restore_error)?;
+    drop(progress);
     if stats.kept > 0 {
         let count = human::count(stats.kept, "file");
         context
@@ -276,7 +332,8 @@ pub(crate) async fn fetch(
             .warn(format!("the names of {count} are taken by yours, which stay. To get all, choose an empty folder"));
     }
     if stats.left_out > 0 {
-        let when = ReceivedGift::obstacle(session).await.map(|needed| format!(" when {needed}")).unwrap_or_default();
+        let when =
+            ReceivedGift::obstacle(session).await.map(|condition| format!(" when {condition}")).unwrap_or_default();
         context.screen.warn(format!("try again{when}. If that does not help, ask {} to give it again", gift.from));
     }
     Ok((stats, target.join(names::to_safe_name(&gift.name))))
@@ -297,7 +354,7 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
     let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
     if context.screen.json {
         let path = &local_path.to_string_lossy();
-        let object = ReceivedObject { from: &gift.from, files, bytes, as_they_were: same, kept, left_out, path };
+        let object = ReceivedObject { from: &gift.from, files, bytes, unchanged_files: same, kept, left_out, path };
         context.screen.object(&serde_json::to_value(object)?)?;
     } else {
         context.screen.remark(format!(
@@ -311,5 +368,6 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
         ))?;
     }
     session.close().await;
+    // A file whose name was taken has not been received either, so it counts as left out.
     Ok(report_omissions(&RestoreStats { left_out: left_out + kept, ..stats }, context.screen))
 }

@@ -4,6 +4,12 @@
 //! A *key* is a path as a snapshot's tree stores it: without a leading slash, and with a trailing one for a folder. A
 //! *gap* is a path that a snapshot lacks or may hold incorrectly. A *forgotten* snapshot is deleted, but still readable
 //! for some time.
+//!
+//! With `--target /t`, the file `/home/ann/a.txt` from a backup of `/home/ann` is restored to:
+//!
+//! - `/t/home/ann/a.txt` by default;
+//! - `/t/a.txt` with `--flat`;
+//! - `/t/ann/a.txt` with `--flat` and the path `/home/ann`.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -124,6 +130,7 @@ impl RestoreArgs {
 
     fn restore_options(&self) -> RestoreOptions {
         RestoreOptions {
+            // A restore also sets the attributes that `get` leaves alone.
             preserve_all: true,
             verify: self.verify,
             keep: self.keep,
@@ -148,8 +155,15 @@ struct RestoreSource<'a> {
 /// Where the restored files go.
 struct Destination {
     folder: PathBuf,
-    /// The leading part of each key that is left out below `folder`. It is empty if files keep their whole paths.
-    stripped_prefix: Bytes,
+    stripped_prefix: StrippedPrefix,
+}
+
+/// The leading part of each key that is left out below the destination's folder.
+enum StrippedPrefix {
+    /// This prefix, which is empty if files keep their whole paths.
+    Fixed(Bytes),
+    /// The folder that contains all selected paths, for `--flat PATH`.
+    CommonParent,
 }
 
 /// A finished restore, for the output.
@@ -167,35 +181,25 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     args.accept_path_as_first_argument();
     let session = context.open().await?;
     let source = select_snapshot(context, &session, &mut args).await?;
-    let RestoreSource { chosen, reader, .. } = &source;
+    let chosen = &source.chosen;
 
     let entries = find_requested_entries(&source, &args).await?;
     let requested_paths = Vec::from_iter(entries.iter().map(|(key, _)| gap_path(key)));
     warn_of_links(context, &entries);
-    let Destination { folder, mut stripped_prefix } = destination(&args, chosen, &entries)?;
+    let destination = destination(&args, chosen, &entries)?;
     let patterns = args.patterns(&chosen.snapshot.paths)?;
-    let keeps_only_matches = !args.include.is_empty();
-    let selection = Selection::new(&chosen.snapshot, entries).filter(reader, patterns, keeps_only_matches).await?;
-
-    let total_bytes = if screen.shows_progress() { selection.size(reader).await? } else { 0 };
-    let console = JobReporter::new(screen, JobKind::Restore { dry_run: args.dry_run }, total_bytes);
-    let start_time = Instant::now();
-    // With `--flat PATH`, the paths' common parent is left out. Only the selection knows that folder.
-    if args.flat && !args.paths.is_empty() {
-        stripped_prefix = selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?;
-    }
-    let has_whole_paths = !args.flat && stripped_prefix.is_empty();
-    let options = args.restore_options();
-    let restore = Restore { session: &session, reader, home: &context.home, options, reporter: &console };
-    let stats = restore.restore_relative_to(stripped_prefix, &selection, &folder).await.map_err(restore_error)?;
-    drop(console);
-
+    let are_include_patterns = !args.include.is_empty();
+    let selection =
+        Selection::new(&chosen.snapshot, entries).filter(&source.reader, patterns, are_include_patterns).await?;
+    let RestoredFiles { stats, folder, has_whole_paths, start_time } =
+        restore_selection(context, &source, &args, &selection, destination).await?;
     warn_of_patterns(screen, &selection.patterns().warnings());
     let gaps = warn_of_gaps(context, &source, &requested_paths).await;
     if args.snapshot == "latest" {
         warn_of_other_backups(screen, &source.candidates, chosen, &args.paths);
     }
-    let has_matched_nothing = !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty();
+    let has_selected_any_file = stats.any_wanted;
+    let has_matched_nothing = !has_selected_any_file && stats.left_out == 0 && !selection.patterns().is_empty();
     if has_matched_nothing {
         let text =
             format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short_id(&chosen.id));
@@ -211,6 +215,40 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     Ok(report_omissions(&summary.stats, screen))
 }
 
+/// The result of `restore_selection`.
+struct RestoredFiles {
+    stats: RestoreStats,
+    folder: PathBuf,
+    has_whole_paths: bool,
+    start_time: Instant,
+}
+
+/// Writes the selected files to the destination, and shows the progress.
+async fn restore_selection(
+    context: &CommandContext<'_>,
+    source: &RestoreSource<'_>,
+    args: &RestoreArgs,
+    selection: &Selection,
+    destination: Destination,
+) -> anyhow::Result<RestoredFiles> {
+    let RestoreSource { session, reader, .. } = source;
+    let total_bytes = if context.screen.shows_progress() { selection.size(reader).await? } else { 0 };
+    let progress = JobReporter::new(context.screen, JobKind::Restore { dry_run: args.dry_run }, total_bytes);
+    let start_time = Instant::now();
+    let Destination { folder, stripped_prefix } = destination;
+    let prefix = match stripped_prefix {
+        StrippedPrefix::Fixed(prefix) => prefix,
+        StrippedPrefix::CommonParent => {
+            selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?
+        }
+    };
+    let has_whole_paths = !args.flat && prefix.is_empty();
+    let restore =
+        Restore { session, reader, home: &context.home, options: args.restore_options(), reporter: &progress };
+    let stats = restore.restore_relative_to(prefix, selection, &folder).await.map_err(restore_error)?;
+    Ok(RestoredFiles { stats, folder, has_whole_paths, start_time })
+}
+
 /// Selects the snapshot that `args` names by its id, by a date or as "latest".
 async fn select_snapshot<'a>(
     context: &CommandContext<'_>,
@@ -223,11 +261,13 @@ async fn select_snapshot<'a>(
     if let Some(until_ms) = args.take_date()? {
         retain_until(&mut candidates, until_ms)?;
     }
-    // An unknown id may be that of a forgotten snapshot.
-    if matches!(pick(&Unobserved, session, &candidates, &args.snapshot), Err(TaskError::UnknownId(_))) {
+    // Try the id without printing anything. If it is unknown, it may be that of a forgotten snapshot.
+    let is_unknown_id = matches!(pick(&Unobserved, session, &candidates, &args.snapshot), Err(TaskError::UnknownId(_)));
+    if is_unknown_id {
         candidates.extend(session.history().past().await.forgotten_snapshots(&state).await?);
     }
     let chosen = pick_for_paths(context.screen, session, &candidates, &args.snapshot, &args.paths)?.clone();
+    // Later messages suggest other candidates, so with "latest" keep only the backups of the requested paths.
     narrow_latest_to_paths(&mut candidates, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&chosen.snapshot));
     Ok(RestoreSource { session, state, candidates, chosen, reader })
@@ -262,6 +302,7 @@ async fn find_requested_entries(source: &RestoreSource<'_>, args: &RestoreArgs) 
     }
 }
 
+/// Looks up a path in the chosen snapshot. The user types it as the local path that was backed up.
 async fn find_entry(source: &RestoreSource<'_>, path: &OsStr) -> anyhow::Result<(Bytes, Entry)> {
     match find_local_path(&source.reader, path).await {
         Err(SessionError::NotFound(_)) => Err(missing_path_error(source, path).await),
@@ -273,23 +314,33 @@ async fn find_entry(source: &RestoreSource<'_>, path: &OsStr) -> anyhow::Result<
 fn destination(args: &RestoreArgs, chosen: &ListedSnapshot, entries: &[(Bytes, Entry)]) -> anyhow::Result<Destination> {
     let folder = expanded(args.target.clone());
     let keys = Vec::from_iter(entries.iter().map(|(key, _)| key.clone()));
-    // The only entry is then the backed-up folder, whose contents go straight into the target.
-    if args.flat && args.paths.is_empty() {
-        return Ok(Destination { folder, stripped_prefix: keys.first().cloned().unwrap_or_default() });
+    if args.flat {
+        let stripped_prefix = if args.paths.is_empty() {
+            // The only entry is the backed-up folder, whose contents go straight into the target.
+            StrippedPrefix::Fixed(keys.first().cloned().unwrap_or_default())
+        } else {
+            StrippedPrefix::CommonParent
+        };
+        return Ok(Destination { folder, stripped_prefix });
     }
     // Windows has no root folder, so `--target /` means the drive that the files came from.
-    let has_root_folder = names::local(b"").is_some();
-    if folder == Path::new("/") && !has_root_folder && !args.flat {
+    if folder == Path::new("/") && !has_root_folder() {
         let drive = common_drive(if args.paths.is_empty() { &chosen.snapshot.paths } else { &keys })?;
-        let stripped_prefix = potluck_engine::vault::path::dir(names::stored(&drive))?;
-        return Ok(Destination { folder: drive, stripped_prefix });
+        let drive_key = potluck_engine::vault::path::dir(names::stored(&drive))?;
+        return Ok(Destination { folder: drive, stripped_prefix: StrippedPrefix::Fixed(drive_key) });
     }
-    Ok(Destination { folder, stripped_prefix: Bytes::new() })
+    Ok(Destination { folder, stripped_prefix: StrippedPrefix::Fixed(Bytes::new()) })
+}
+
+/// Returns whether the tree's root, which has the empty key, corresponds to a local folder.
+fn has_root_folder() -> bool {
+    names::local(b"").is_some()
 }
 
 impl RestoreSummary {
     fn to_json(&self, chosen: &ListedSnapshot) -> serde_json::Value {
         let stats = &self.stats;
+        // For each kind of attribute, the number of files on which it could not be set.
         let metadata_errors = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
         serde_json::json!({
             "snapshot": chosen.id,
@@ -411,8 +462,9 @@ async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, 
     let mut gaps = session.snapshot_list().gaps(state, &chosen.snapshot).await.all().to_vec();
     gaps.retain(|gap| requested.iter().any(|path| gap.touches(path)));
     for gap in &gaps {
+        let is_single_file = gap.count == 1;
         let stable_version = match gap.kind {
-            GapKind::Changed if gap.count == 1 => {
+            GapKind::Changed if is_single_file => {
                 last_stable_version(session, state, (candidates, chosen), &gap.path).await
             }
             _ => None,
@@ -428,8 +480,8 @@ async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, 
 /// Returns the one Windows drive or share to which all these keys belong.
 fn common_drive(keys: &[Bytes]) -> Result<PathBuf, UsageError> {
     let mut drives = keys.iter().map(|key| names::local(key)?.ancestors().last().map(PathBuf::from));
-    let only = drives.next().filter(|first| drives.all(|other| other == *first)).flatten();
-    only.ok_or(UsageError(
+    let common_drive = drives.next().filter(|first| drives.all(|drive| drive == *first)).flatten();
+    common_drive.ok_or(UsageError(
         "'--target /' needs files from one drive of Windows: name a path on one, or another target".into(),
     ))
 }

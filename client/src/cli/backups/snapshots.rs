@@ -13,7 +13,7 @@ use potluck_engine::tasks::json::set_path;
 use potluck_engine::tasks::retag::{RetagOptions, RetaggedSnapshot, retag};
 use potluck_engine::tasks::selection::pick;
 use potluck_engine::vault::snapshot::Snapshot;
-use potluck_engine::{ExitCode, human};
+use potluck_engine::{Entry, ExitCode, Session, human};
 use potluck_process::output;
 use serde_json::json;
 
@@ -88,40 +88,35 @@ pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     ]
 }
 
-pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: SnapshotsArgs) -> anyhow::Result<ExitCode> {
+/// Runs `potluck snapshots`.
+pub(crate) async fn snapshots(context: &CommandContext<'_>, args: SnapshotsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
-    let (listed, empty_message) =
-        match snapshots.filter.filter().apply(&context.list_snapshots(&session, &state).await?) {
-            Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
-            Err(why) => (Vec::new(), failure::text(&why.into())),
-        };
+    let filter = args.filter.filter();
+    let (matching_snapshots, empty_message) = match filter.apply(&context.list_snapshots(&session, &state).await?) {
+        Ok(snapshots) => (snapshots, "no snapshots: 'potluck backup PATH' makes one".into()),
+        // The filter fails if nothing matches. For a listing that is no error, so only its text is shown.
+        Err(no_match) => (Vec::new(), failure::text(&no_match.into())),
+    };
     let screen = context.screen;
     if screen.json {
-        for listed in &listed {
+        for listed in &matching_snapshots {
             screen.object(&json!(listed))?;
         }
-    } else if listed.is_empty() {
+    } else if matching_snapshots.is_empty() {
         screen.remark(empty_message)?;
     } else {
         let mut table = snapshot_table("");
-        // `by` is set for a snapshot of a guest device, whose name is then shown.
-        let guests = if listed.iter().any(|listed| listed.guest.is_some()) {
-            session.devices().list(&state).await?
-        } else {
-            Vec::new()
-        };
-        for listed in &listed {
-            let by = listed.guest.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
-                Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
-                None => format!("by device {}", device.short()),
-            });
-            let notes = [
-                by,
-                (!listed.snapshot.complete).then(|| "incomplete".into()),
-                listed.snapshot.is_dated_in_future(session.now_ms()).then(|| "dated in the future".into()),
-            ];
-            table.row(row(listed, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
+        // The list of devices is needed only to name a guest that has made a snapshot.
+        let has_guest_snapshot = matching_snapshots.iter().any(|listed| listed.guest.is_some());
+        let devices = if has_guest_snapshot { session.devices().list(&state).await? } else { Vec::new() };
+        for listed in &matching_snapshots {
+            let guest_note =
+                listed.guest.map(|guest_id| match devices.iter().find(|device| device.cert.device() == guest_id) {
+                    Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
+                    None => format!("by device {}", guest_id.short()),
+                });
+            table.row(row(listed, snapshot_notes(&listed.snapshot, guest_note, session.now_ms())));
         }
         screen.line(table.render(screen))?;
     }
@@ -129,9 +124,22 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: Snapshots
     Ok(ExitCode::Success)
 }
 
-pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::Result<ExitCode> {
+/// Returns the last column of a snapshot's row: who made it, if a guest did, and what is unusual about it.
+fn snapshot_notes(snapshot: &Snapshot, guest_note: Option<String>, now_ms: u64) -> String {
+    let mut notes = Vec::from_iter(guest_note);
+    if !snapshot.complete {
+        notes.push("incomplete".into());
+    }
+    if snapshot.is_dated_in_future(now_ms) {
+        notes.push("dated in the future".into());
+    }
+    notes.join(", ")
+}
+
+/// Runs `potluck tag`.
+pub(crate) async fn tag(context: &CommandContext<'_>, args: TagArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let options = RetagOptions { ids: tag.ids, add: tag.add, remove: tag.remove };
+    let options = RetagOptions { ids: args.ids, add: args.add, remove: args.remove };
     for RetaggedSnapshot { old, new, .. } in retag(&session, &options, context.screen).await? {
         if context.screen.json {
             context.screen.object(&json!(new))?;
@@ -144,7 +152,8 @@ pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::R
     Ok(ExitCode::Success)
 }
 
-/// Returns whether `candidate` is a complete, later backup by the computer that made `old`.
+/// Returns whether `candidate` is a complete, later backup by the computer that made `old`. A snapshot of the live
+/// files, which `put` and mounts store, is not a backup.
 fn is_later_backup(candidate: &ListedSnapshot, old: &ListedSnapshot) -> bool {
     let candidate = &candidate.snapshot;
     let old = &old.snapshot;
@@ -152,30 +161,28 @@ fn is_later_backup(candidate: &ListedSnapshot, old: &ListedSnapshot) -> bool {
     is_same_computer && candidate.time_ms > old.time_ms && candidate.complete && !candidate.is_of_live_files()
 }
 
-pub(crate) async fn diff(context: &CommandContext<'_>, diff: DiffArgs) -> anyhow::Result<ExitCode> {
+/// Runs `potluck diff`.
+pub(crate) async fn diff(context: &CommandContext<'_>, args: DiffArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
-    let all = context.list_snapshots(&session, &state).await?;
-    let old = pick(context.screen, &session, &all, &diff.old)?;
+    let snapshots = context.list_snapshots(&session, &state).await?;
+    let old = pick(context.screen, &session, &snapshots, &args.old)?;
     // Here 'latest' prefers the same computer: another computer's backup would show all of its files as changes.
-    let mut candidates = all.clone();
-    if diff.new == "latest" {
+    let mut candidates = snapshots.clone();
+    if args.new == "latest" {
         candidates.retain(|candidate| is_later_backup(candidate, old));
     }
-    let new = pick(context.screen, &session, if candidates.is_empty() { &all } else { &candidates }, &diff.new)?;
-    let [old, new] = [old, new].map(|listed| session.reader(&state.at(&listed.snapshot)));
-    let mut differences = old.differences(&new);
+    let new = pick(context.screen, &session, if candidates.is_empty() { &snapshots } else { &candidates }, &args.new)?;
+    let old_reader = session.reader(&state.at(&old.snapshot));
+    let new_reader = session.reader(&state.at(&new.snapshot));
+    let mut differences = old_reader.differences(&new_reader);
     let screen = context.screen;
-    let mut unlisted = UnreadableParts::default();
+    // `next_difference` skips the folders that cannot be read, and records them for the warning at the end.
+    let mut unreadable = UnreadableParts::default();
     while !output::is_closed()
-        && let Some(difference) = unlisted.next_difference(&mut differences).await?
+        && let Some(difference) = unreadable.next_difference(&mut differences).await?
     {
-        let symbol = match (&difference.left, &difference.right) {
-            (None, _) => "+",
-            (_, None) => "-",
-            (Some(left), Some(right)) if session.snapshot_list().same_content(left, right) => "m",
-            _ => "M",
-        };
+        let symbol = change_symbol(&session, difference.left.as_ref(), difference.right.as_ref());
         if screen.json {
             let mut value = json!({ "change": symbol });
             set_path(&mut value, "path", &difference.key);
@@ -185,5 +192,15 @@ pub(crate) async fn diff(context: &CommandContext<'_>, diff: DiffArgs) -> anyhow
         }
     }
     session.close().await;
-    Ok(warn_of_unlisted(screen, &unlisted))
+    Ok(warn_of_unlisted(screen, &unreadable))
+}
+
+/// Returns the symbol for a path that differs between two snapshots: new, gone, changed attributes or changed contents.
+fn change_symbol(session: &Session, old_entry: Option<&Entry>, new_entry: Option<&Entry>) -> &'static str {
+    match (old_entry, new_entry) {
+        (None, _) => "+",
+        (_, None) => "-",
+        (Some(old), Some(new)) if session.snapshot_list().same_content(old, new) => "m",
+        _ => "M",
+    }
 }

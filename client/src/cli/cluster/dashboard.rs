@@ -40,25 +40,46 @@ pub(crate) struct DashboardArgs {
     pub(in crate::cli) options: CommonOptions,
 }
 
-/// Returns the cluster's short id. If the local node serves metrics, also writes a Prometheus configuration and returns
-/// its path.
-fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
-    let node = LocalNode::find(host_context(context), data)?;
-    let Some(about) = node.info()? else {
+/// What the dashboard shows, and from where.
+struct DashboardTarget {
+    short_cluster_id: String,
+    /// The configuration with which a Prometheus scrapes the local node, if that node serves metrics.
+    prometheus_config: Option<PathBuf>,
+}
+
+/// Finds the cluster through the local node or else the vault. For a node with metrics, writes a Prometheus
+/// configuration.
+fn prepare_target(context: &CommandContext<'_>, data_dir: Option<PathBuf>) -> anyhow::Result<DashboardTarget> {
+    let node = LocalNode::find(host_context(context), data_dir)?;
+    let Some(node_info) = node.info()? else {
         let vault = context.vault_folder().ok().context(UsageError(
             "no node is set up here: 'potluck join' does that, and --data names the folder of another".into(),
         ))?;
-        return Ok((vault.settings()?.cluster.short(), None));
+        return Ok(DashboardTarget { short_cluster_id: vault.settings()?.cluster.short(), prometheus_config: None });
     };
-    let written = about.http.map(|mut address| {
-        if address.ip().is_unspecified() {
-            address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-        }
-        // A node requires its token unless it is scraped over loopback.
-        let token = (!address.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
-        ScrapeConfig { page: address, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
-    });
-    Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
+    let config_result = node_info.http.map(|address| write_prometheus_config(context, node.data(), address));
+    let short_cluster_id = node_info.cluster.parse::<ClusterId>()?.short();
+    Ok(DashboardTarget { short_cluster_id, prometheus_config: config_result.transpose()? })
+}
+
+/// Writes a configuration that scrapes the node in `data_dir`, and returns its path.
+fn write_prometheus_config(
+    context: &CommandContext<'_>,
+    data_dir: &Path,
+    mut metrics_address: std::net::SocketAddr,
+) -> anyhow::Result<PathBuf> {
+    if metrics_address.ip().is_unspecified() {
+        metrics_address.set_ip(if metrics_address.is_ipv4() {
+            Ipv4Addr::LOCALHOST.into()
+        } else {
+            Ipv6Addr::LOCALHOST.into()
+        });
+    }
+    // A node requires its token unless it is scraped over loopback.
+    let needs_token = !metrics_address.ip().is_loopback();
+    let token_path = needs_token.then_some(std::path::absolute(data_dir.join("http.token"))?);
+    ScrapeConfig { page: metrics_address, token: token_path, interval: SCRAPE_INTERVAL }
+        .write(&context.home.path().join(".dashboard"))
 }
 
 /// Keeps a second dashboard from using the same data folder. Debian's Prometheus does not lock that itself.
@@ -75,36 +96,40 @@ fn lock(configuration: &Path) -> anyhow::Result<File> {
 /// Serves the dashboard. Returns only after an error.
 async fn show(context: &CommandContext<'_>, args: DashboardArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let (cluster, configuration) = configure(context, args.data.clone())?;
+    let DashboardTarget { short_cluster_id, prometheus_config: configuration } =
+        prepare_target(context, args.data.clone())?;
     let _lock = match &configuration {
         Some(file) if args.prometheus.is_none() => Some(lock(file)?),
         _ => None,
     };
-    let (prometheus, child) = match (args.prometheus, &configuration) {
+    let (prometheus, prometheus_process) = match (args.prometheus, &configuration) {
         (Some(address), _) => (Prometheus::at(&address), None),
-        (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
+        (None, Some(file)) => Prometheus::start(file)
+            .await
+            .map(|(prometheus, prometheus_process)| (prometheus, Some(prometheus_process)))?,
         (None, None) => {
-            let place = args.data.map_or("this computer".into(), |data| human::path(&data));
-            bail!(UsageError(format!("{place} {NO_METRICS}")))
+            let location = args.data.map_or("this computer".into(), |data| human::path(&data));
+            bail!(UsageError(format!("{location} {NO_METRICS}")))
         }
     };
-    let label = prometheus.label(&cluster)?;
-    if child.is_none() && label.is_none() {
+    // The label selects this cluster's series. There is none if Prometheus does not scrape the cluster.
+    let label = prometheus.label(&short_cluster_id)?;
+    if prometheus_process.is_none() && label.is_none() {
         let example = configuration.as_ref().map(|file| format!(": copy the jobs from {}", file.display()));
         screen.warn(format!("that Prometheus does not scrape this cluster{}", example.unwrap_or_default()));
     }
-    let source = prometheus.address();
-    let alerts = prometheus.alerts();
-    let dashboard = Dashboard::serve(prometheus, label.unwrap_or(ClusterLabel::of(cluster)), None).await?;
+    let prometheus_url = prometheus.address();
+    let alerts_url = prometheus.alerts();
+    let dashboard = Dashboard::serve(prometheus, label.unwrap_or(ClusterLabel::of(short_cluster_id)), None).await?;
     if screen.json {
-        screen.object(&json!({ "url": dashboard.url, "prometheus": source }))?;
+        screen.object(&json!({ "url": dashboard.url, "prometheus": prometheus_url }))?;
     } else {
         screen.line(&dashboard.url)?;
-        screen.note(format!("the graphs are there until Ctrl-C. The alerts are at {alerts}"));
+        screen.note(format!("the graphs are there until Ctrl-C. The alerts are at {alerts_url}"));
         os::browse(&dashboard.url);
     }
-    match child {
-        Some(mut child) => bail!("Prometheus has ended with {}", child.leader.wait().await?),
+    match prometheus_process {
+        Some(mut prometheus_process) => bail!("Prometheus has ended with {}", prometheus_process.leader.wait().await?),
         None => std::future::pending().await,
     }
 }
@@ -113,6 +138,6 @@ pub(crate) async fn run(context: &CommandContext<'_>, args: DashboardArgs) -> an
     tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Success),
-        failed = show(context, args) => failed,
+        result = show(context, args) => result,
     }
 }

@@ -33,6 +33,7 @@ const MONTH: f64 = YEAR / 12.0;
 
 /// Bytes per second in one megabit per second.
 const BYTES_PER_MEGABIT: f64 = 125_000.0;
+
 /// Limits on nodes, years and stripes. Larger simulations would take days, or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
@@ -135,87 +136,100 @@ fn read_trace(path: &Path) -> anyhow::Result<Trace> {
     Trace::parse(&text).map_err(|error| UsageError(format!("{}, {error}", path.display())).into())
 }
 
+/// How many nodes there are, how they come and go, and for how long.
+struct Population {
+    churn: Churn,
+    node_count: usize,
+    duration: Duration,
+}
+
+fn duration_or_zero(span: Option<Span>) -> Duration {
+    span.map_or(Duration::ZERO, |span| span.0)
+}
+
 impl SimulateArgs {
+    /// Takes the nodes' sessions from a trace file, a generated trace of desktops, or else a random process.
+    fn population(&self) -> anyhow::Result<Population> {
+        if let Some(path) = &self.trace {
+            let trace = read_trace(path)?;
+            let trace_seconds = trace.len();
+            return Ok(Population {
+                node_count: trace.nodes(),
+                duration: Duration::from_secs(trace_seconds),
+                churn: Churn::Trace(trace),
+            });
+        }
+        if self.desktops && self.nodes as f64 * self.years > DESKTOP_YEARS_LIMIT {
+            return Err(UsageError(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into());
+        }
+        let node_count = self.nodes as usize;
+        let duration = Duration::from_secs_f64(self.years * YEAR);
+        let lifetime = mean_lifetime(self.monthly_loss);
+        let churn = if self.desktops {
+            Churn::Trace(Trace::of_desktops(node_count, duration, lifetime, self.seed))
+        } else {
+            Churn::Random { away: 1.0 - self.online, absence: self.absence.0, lifetime }
+        };
+        Ok(Population { churn, node_count, duration })
+    }
+
+    /// Returns the scheme that a new vault would get at the start of the simulation.
+    fn default_scheme(&self, churn: &Churn, node_count: usize) -> Scheme {
+        let (initial_node_count, uptime) = match churn {
+            Churn::Trace(trace) => (trace.founders().min(node_count), 1.0 - trace.absent_fraction()),
+            Churn::Random { .. } => (node_count, self.online),
+        };
+        SchemePlanner::for_identical_nodes(initial_node_count, uptime).recommended_scheme()
+    }
+
     /// Builds the model from the arguments, with a node's default settings for the rest.
     fn model(&self) -> anyhow::Result<ClusterModel> {
         let defaults = Settings::defaults();
-        let (churn, nodes, time) = match &self.trace {
-            Some(path) => {
-                let trace = read_trace(path)?;
-                let nodes = trace.nodes();
-                let time = Duration::from_secs(trace.len());
-                (Churn::Trace(trace), nodes, time)
-            }
-            None if self.desktops => {
-                if self.nodes as f64 * self.years > DESKTOP_YEARS_LIMIT {
-                    return Err(
-                        UsageError(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into()
-                    );
-                }
-                let nodes = self.nodes as usize;
-                let time = Duration::from_secs_f64(self.years * YEAR);
-                (
-                    Churn::Trace(Trace::of_desktops(nodes, time, mean_lifetime(self.monthly_loss), self.seed)),
-                    nodes,
-                    time,
-                )
-            }
-            None => {
-                let lifetime = mean_lifetime(self.monthly_loss);
-                let churn = Churn::Random { away: 1.0 - self.online, absence: self.absence.0, lifetime };
-                (churn, self.nodes as usize, Duration::from_secs_f64(self.years * YEAR))
-            }
-        };
-        // `founders` is the number of nodes at the start. With their uptime, it determines the default scheme.
-        let (founders, uptime) = match &churn {
-            Churn::Trace(trace) => (trace.founders().min(nodes), 1.0 - trace.absent_fraction()),
-            Churn::Random { .. } => (nodes, self.online),
-        };
-        let stripes = stripes_of_file(self.file.0);
-        if self.files.saturating_mul(stripes) > STRIPES_LIMIT {
+        let Population { churn, node_count, duration } = self.population()?;
+        let stripes_per_file = stripes_of_file(self.file.0);
+        if self.files.saturating_mul(stripes_per_file) > STRIPES_LIMIT {
             return Err(UsageError(format!(
-                "{} of {stripes} stripes each are too many: use fewer or smaller files, up to {STRIPES_LIMIT} stripes",
-                human::count(self.files, "file")
-            ))
-            .into());
+"{} of {stripes_per_file} stripes each are too many: use fewer or smaller files, up to {STRIPES_LIMIT} stripes",
+human::count(self.files, "file")
+))
+.into());
         }
-        let span = |given: Option<Span>, default: Option<Span>| given.or(default).map_or(Duration::ZERO, |span| span.0);
         Ok(ClusterModel {
-            nodes,
+            nodes: node_count,
             zones: self.zones,
-            scheme: self
-                .scheme
-                .unwrap_or_else(|| SchemePlanner::for_identical_nodes(founders, uptime).recommended_scheme()),
+            scheme: self.scheme.unwrap_or_else(|| self.default_scheme(&churn, node_count)),
             files: self.files as usize,
-            stripes: stripes as usize,
-            time,
+            stripes: stripes_per_file as usize,
+            time: duration,
             churn,
             silent_loss_after: mean_lifetime(self.monthly_silent_loss),
             stored: self.stored.0,
             budget: self.budget.map_or(ASSUMED_REPAIR_RATE, |budget| budget.0),
-            repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
-            lost_after: span(None, defaults.lost_after),
+            repair_lazy_after: duration_or_zero(self.repair_lazy_after.or(defaults.repair_lazy_after)),
+            lost_after: duration_or_zero(defaults.lost_after),
             steady_after: potluck_node::repair::survey::STEADY_AFTER,
-            trash_time: span(None, defaults.trash_time),
+            trash_time: duration_or_zero(defaults.trash_time),
             seed: self.seed,
         })
     }
 }
 
-pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArgs) -> anyhow::Result<ExitCode> {
-    let model = simulate.model()?;
-    let ClusterModel { scheme, time, nodes, stored, budget, .. } = model;
+/// Runs `potluck cluster simulate`.
+pub(crate) async fn simulate(context: &CommandContext<'_>, args: SimulateArgs) -> anyhow::Result<ExitCode> {
+    let model = args.model()?;
+    let ClusterModel { scheme, time: duration, nodes, stored: bytes_per_node, budget: repair_bytes_per_second, .. } =
+        model;
     let meter = ProgressMeter::items(context.screen, "letting time pass", 0);
     // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
         let report = model.run()?;
-        let rare = simulate.rare.then(|| model.estimate_rare_loss()).transpose()?;
+        let rare = args.rare.then(|| model.estimate_rare_loss()).transpose()?;
         Ok::<_, ModelError>((model, report, rare))
     });
     let simulated = simulated.await?;
     drop(meter);
     let (model, report, rare) = simulated.map_err(|error| UsageError(error.to_string()))?;
-    if let Some(path) = &simulate.plot {
+    if let Some(path) = &args.plot {
         let svg = plot::draw(&report)?;
         std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
     }
@@ -227,14 +241,14 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArg
     screen.remark(format!(
         "{} of {nodes} nodes with {} and {} Mbit/s for repair, each up {:.0} % of the time; {} gone for good. \
          {scheme} stores {:.2} x.\n",
-        human::span(time),
-        ByteSize(stored),
-        budget as f64 / BYTES_PER_MEGABIT,
+        human::span(duration),
+        ByteSize(bytes_per_node),
+        repair_bytes_per_second as f64 / BYTES_PER_MEGABIT,
         (1.0 - report.away) * 100.0,
         human::count(report.deaths, "node"),
         overhead(scheme),
     ))?;
-    screen.line(results(&report, rare.as_ref(), simulate.file.0).render(screen))?;
+    screen.line(results_table(&report, rare.as_ref(), args.file.0).render(screen))?;
     Ok(ExitCode::Success)
 }
 
@@ -275,15 +289,15 @@ fn results_json(model: &ClusterModel, report: &SimulationReport, rare: Option<&R
     })
 }
 
-/// Returns the table of results. `file` is the size of each file, in bytes.
-fn results(report: &SimulationReport, rare: Option<&RareLossEstimate>, file: u64) -> Table {
-    let [least, _, greatest] = report.yearly_loss();
-    let mut results = Table::new(0, &[]);
+/// Returns the table of results. `file_size` is the size of each file, in bytes.
+fn results_table(report: &SimulationReport, rare: Option<&RareLossEstimate>, file_size: u64) -> Table {
+    let [min_yearly_loss, _, max_yearly_loss] = report.yearly_loss();
+    let mut table = Table::new(0, &[]);
     let fraction = |count: u64, total: u64, noun: &str| match count {
         0 => format!("none of {}", human::count(total, noun)),
         _ => format!("{count} of {}", human::count(total, noun)),
     };
-    results.labelled_row(
+    table.labelled_row(
         "lost",
         format!(
             "{}, {}",
@@ -291,48 +305,55 @@ fn results(report: &SimulationReport, rare: Option<&RareLossEstimate>, file: u64
             fraction(report.lost_files, report.files, "file")
         ),
     );
-    let bounds = if least > 0.0 {
-        format!("{} to {} of stripes last a year", human::percent(1.0 - greatest), human::percent(1.0 - least))
+    let bounds = if min_yearly_loss > 0.0 {
+        format!(
+            "{} to {} of stripes last a year",
+            human::percent(1.0 - max_yearly_loss),
+            human::percent(1.0 - min_yearly_loss)
+        )
     } else {
-        format!("{} of stripes or more last a year", human::percent(1.0 - greatest))
+        format!("{} of stripes or more last a year", human::percent(1.0 - max_yearly_loss))
     };
-    results.labelled_row("durability", format!("{bounds}, as far as this sample shows"));
-    if let Some([least, likeliest, greatest]) = rare.map(RareLossEstimate::yearly_loss) {
-        let from = one_in(greatest);
-        let to = one_in(least);
-        let estimated = if greatest > 0.0 && greatest < RareLossEstimate::NEGLIGIBLE {
+    table.labelled_row("durability", format!("{bounds}, as far as this sample shows"));
+    if let Some([min_yearly_loss, likeliest_yearly_loss, max_yearly_loss]) = rare.map(RareLossEstimate::yearly_loss) {
+        let worst_odds = one_in(max_yearly_loss);
+        let best_odds = one_in(min_yearly_loss);
+        let estimated = if max_yearly_loss > 0.0 && max_yearly_loss < RareLossEstimate::NEGLIGIBLE {
             format!("fewer than 1 stripe of {} lost within a year", one_in(RareLossEstimate::NEGLIGIBLE))
         } else {
-            format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", one_in(likeliest))
+            format!(
+                "1 stripe of {} lost within a year; of {worst_odds} to {best_odds} in other trials",
+                one_in(likeliest_yearly_loss)
+            )
         };
-        results.labelled_row("estimated", estimated);
+        table.labelled_row("estimated", estimated);
     }
-    results.labelled_row(
+    table.labelled_row(
         "readable",
         format!(
             "a stripe {} of the time, a file of {} {}",
             human::percent(1.0 - report.stripe_unreadable),
-            human::size(file),
+            human::size(file_size),
             human::percent(1.0 - report.file_unreadable)
         ),
     );
-    let moved = |bytes: f64| human::size(bytes as u64);
-    results.labelled_row(
+    let format_bytes = |bytes: f64| human::size(bytes as u64);
+    table.labelled_row(
         "moved",
         format!(
             "{} a node and day for repair, {} to bring shards home",
-            moved(report.repaired),
-            moved(report.rebalanced)
+            format_bytes(report.repaired),
+            format_bytes(report.rebalanced)
         ),
     );
     for (name, times) in [("repaired", &report.repair_times), ("found out", &report.detection_times)] {
         if !times.is_empty() {
-            let within = |part| human::span(Duration::from_secs_f64(times.quantile(part)));
-            results.labelled_row(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
+            let within = |quantile| human::span(Duration::from_secs_f64(times.quantile(quantile)));
+            table.labelled_row(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
         }
     }
-    results.labelled_row("stored", format!("{:.2} copies of each shard on average", report.copies));
-    results
+    table.labelled_row("stored", format!("{:.2} copies of each shard on average", report.copies));
+    table
 }
 
 /// Formats a probability as the N of "1 in N", to one significant digit.

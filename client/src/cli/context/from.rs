@@ -2,7 +2,8 @@
 //! written) or the data directory of a stopped node.
 //!
 //! If the vault is set up on this computer, the folders serve the data that they have, and the cluster serves the rest.
-//! Only the folders are read if `--words` is given, the vault is not set up here, or the cluster does not answer.
+//! Only the folders are read if the recovery phrase is given with `--words`, the vault is not set up here, or the
+//! cluster does not answer.
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::{FolderCredentials, Freshness, Session};
 use potluck_engine::tasks::waiting;
+use potluck_node::store::offline;
 use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;
 
@@ -18,18 +20,12 @@ use super::CommandContext;
 use crate::cli::failure::{KeyError, NotFoundError};
 use crate::system::copies;
 
-mod nodes {
-    pub(super) use potluck_node::store::offline::is_node;
-
-    use super::{FolderSources, Path, PathBuf, VaultId};
-
-    /// Adds the vault's shards and heads in a stopped node's data directory to `sources`. Returns the unreadable files.
-    pub(super) fn add(sources: &mut FolderSources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
-        let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
-        let contents = potluck_node::store::offline::read(path, vault, &mut found);
-        sources.add_heads(contents.heads, &contents.table);
-        contents.unread
-    }
+/// Adds the vault's shards and heads in a stopped node's data directory to `index`. Returns the unreadable files.
+fn index_node_directory(index: &mut FolderSources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
+    let mut add_shard = |shard, file: &_, header, offset| index.add_shard(shard, file, header, offset);
+    let contents = offline::read(path, vault, &mut add_shard);
+    index.add_heads(contents.heads, &contents.table);
+    contents.unread
 }
 
 /// How many entries of a folder are searched when looking for a copy inside it.
@@ -41,7 +37,7 @@ pub(in crate::cli) struct SourceFolders {
     nodes: Vec<PathBuf>,
 }
 
-/// Finds a copy directly inside `vault_folder`. Users often name the root of a disk instead of the copy on it.
+/// Finds a copy directly inside `folder`. Users often name the root of a disk instead of the copy on it.
 pub(in crate::cli) fn find_copy_in(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten().take(MAX_SEARCHED_ENTRIES);
     entries.map(|entry| entry.path()).find(|path| CopyFolder::open(path).is_ok())
@@ -55,7 +51,7 @@ impl SourceFolders {
         for path in &context.options.sources {
             let path = copies::real_path(path)?;
             match CopyFolder::open(&path) {
-                Err(CopyError::Absent(_)) if nodes::is_node(&path) => nodes.push(path),
+                Err(CopyError::Absent(_)) if offline::is_node(&path) => nodes.push(path),
                 Err(CopyError::Absent(_)) => {
                     let what = "is neither a copy, with a file potluck-copy, nor a node's folder";
                     let advice = match find_copy_in(&path) {
@@ -83,35 +79,37 @@ impl SourceFolders {
             candidates.extend(names.into_iter().flat_map(|name| context.home.vault(&name)));
         }
         candidates.into_iter().find(|folder| {
-            self.copies.first().is_none_or(|copy| folder.settings().is_ok_and(|profile| profile.vault == copy.vault()))
+            self.copies
+                .first()
+                .is_none_or(|copy| folder.settings().is_ok_and(|settings| settings.vault == copy.vault()))
         })
     }
 
-    /// Indexes the contents of the folders, and warns about damage.
-    async fn sources(&self, context: &CommandContext<'_>, vault: VaultId) -> anyhow::Result<FolderSources> {
+    /// Indexes the shards and heads in the folders, and warns about damage.
+    async fn build_index(&self, context: &CommandContext<'_>, vault: VaultId) -> anyhow::Result<FolderSources> {
         let copies = self.copies.clone();
-        let paths = self.nodes.clone();
-        let read = context.environment.executor.run(move || {
-            let mut sources = FolderSources::new(vault);
+        let node_directories = self.nodes.clone();
+        let indexing = context.environment.executor.run(move || {
+            let mut index = FolderSources::new(vault);
             let mut warnings = Vec::new();
             for copy in copies {
                 let name = human::path(copy.path());
-                let is_newest_intact = sources.add_copy(copy)?;
+                let is_newest_intact = index.add_copy(copy)?;
                 if !is_newest_intact {
                     warnings.push(format!("the last state in {name} is damaged: an earlier one counts"));
                 }
             }
-            for path in paths {
-                let unread = nodes::add(&mut sources, &path, vault);
+            for path in node_directories {
+                let unread = index_node_directory(&mut index, &path, vault);
                 warnings.extend(unread.iter().take(3).map(|path| format!("{} cannot be read", human::path(path))));
             }
-            Ok::<_, CopyError>((sources, warnings))
+            Ok::<_, CopyError>((index, warnings))
         });
-        let (sources, warnings) = waiting(context.screen, "the lists in the folders", read).await??;
+        let (index, warnings) = waiting(context.screen, "the lists in the folders", indexing).await??;
         for warning in warnings {
             context.screen.warn(warning);
         }
-        Ok(sources)
+        Ok(index)
     }
 
     /// Opens the vault with these folders as sources. Without `with_cluster`, no node is contacted.
@@ -124,26 +122,42 @@ impl SourceFolders {
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let Some(folder) = self.local_vault(context) else { return self.open_with_phrase(context).await };
         let vault = folder.settings()?.vault;
-        if with_cluster {
-            let open = Session::open_allowing_offline(&context.environment, folder.clone(), passphrase);
-            let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", open).await?;
-            let why = match connect_error {
-                Some(why) => why.to_string(),
-                None => match session.copies().read_from_if_not_ahead(self.sources(context, vault).await?).await {
-                    Ok(Freshness::PossiblyStale(_)) => {
+        if with_cluster && let Some(session) = self.try_open_with_cluster(context, &folder, vault, passphrase).await? {
+            return Ok(session);
+        }
+        self.open_without_cluster(context, vault, FolderCredentials::Device(&folder, passphrase)).await
+    }
+
+    /// Opens a session that reads from both the folders and the cluster. Warns and returns `None` if the cluster cannot
+    /// be used.
+    async fn try_open_with_cluster(
+        &self,
+        context: &CommandContext<'_>,
+        folder: &VaultFolder,
+        vault: VaultId,
+        passphrase: Option<&str>,
+    ) -> anyhow::Result<Option<Session>> {
+        let opening = Session::open_allowing_offline(&context.environment, folder.clone(), passphrase);
+        let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", opening).await?;
+        let fallback_reason = if let Some(error) = connect_error {
+            error.to_string()
+        } else {
+            // This fails if the folders have newer commits than the cluster, whose answer would then hide them.
+            match session.copies().read_from_if_not_ahead(self.build_index(context, vault).await?).await {
+                Ok(freshness) => {
+                    if matches!(freshness, Freshness::PossiblyStale(_)) {
                         context
                             .screen
                             .note("few nodes answer, so this may be slow. To do without them, add --words FILE");
-                        return Ok(session);
                     }
-                    Ok(_) => return Ok(session),
-                    Err(why) => why.to_string(),
-                },
-            };
-            session.close().await;
-            context.screen.warn(format!("only the folders are read, and may lack the newest backups: {why}"));
-        }
-        self.open_without_cluster(context, vault, FolderCredentials::Device(&folder, passphrase)).await
+                    return Ok(Some(session));
+                }
+                Err(error) => error.to_string(),
+            }
+        };
+        session.close().await;
+        context.screen.warn(format!("only the folders are read, and may lack the newest backups: {fallback_reason}"));
+        Ok(None)
     }
 
     /// Opens the folders with the recovery phrase alone. Fails if a copy belongs to another vault.
@@ -168,7 +182,7 @@ impl SourceFolders {
         vault: VaultId,
         credentials: FolderCredentials<'_>,
     ) -> anyhow::Result<Session> {
-        let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, credentials);
+        let open = Session::from_folders(&context.environment, self.build_index(context, vault).await?, credentials);
         let session = waiting(context.screen, "the last complete state in the folders", open).await?;
         if let Some(warning) = session.copies().fallback_warning() {
             context.screen.warn(warning);

@@ -1,12 +1,13 @@
-//! `potluck get` and `potluck cat`: fetch files from the vault's live files or from a snapshot.
+//! `potluck get` and `potluck cat`: fetch files from a snapshot, or from the *live files*, which `put` and mounts
+//! store.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
-use potluck_engine::archive::{Restore, RestoreOptions, size_of};
+use potluck_engine::archive::{Restore, RestoreOptions, RestoreStats, size_of};
 use potluck_engine::session::{Reader, SessionError};
 use potluck_engine::tasks::lookup::find;
 use potluck_engine::vault::entry::EntryKind;
@@ -53,21 +54,23 @@ pub(crate) struct GetArgs {
 pub(crate) type CatArgs = super::list::StatArgs;
 
 /// Runs `potluck cat`. With several paths, a file whose data cannot be read is skipped with a warning.
-pub(crate) async fn cat(context: &CommandContext<'_>, cat: CatArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn cat(context: &CommandContext<'_>, args: CatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.read_selected_state(&session, &cat.which, &cat.paths).await?;
+    let state = context.read_selected_state(&session, &args.which, &args.paths).await?;
     let reader = session.reader(&state);
-    let mut code = ExitCode::Success;
-    for path in &cat.paths {
+    let mut exit_code = ExitCode::Success;
+    for path in &args.paths {
         let Err(error) = write_to_stdout(&reader, path).await else { continue };
         match error.downcast_ref() {
-            Some(why @ SessionError::Read(_)) if cat.paths.len() > 1 => code = code.max(why.exit()),
+            Some(read_error @ SessionError::Read(_)) if args.paths.len() > 1 => {
+                exit_code = exit_code.max(read_error.exit())
+            }
             _ => return Err(error),
         }
         context.screen.warn(failure::text(&error));
     }
     session.close().await;
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Streams one file to standard output.
@@ -88,44 +91,70 @@ async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
 }
 
 /// Runs `potluck get`: copies one file or folder from the vault to the local disk.
-pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn get(context: &CommandContext<'_>, args: GetArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.read_selected_state(&session, &get.which, std::slice::from_ref(&get.source)).await?;
-    context.hint_at_snapshots(&session, &state, &get.which).await?;
+    let state = context.read_selected_state(&session, &args.which, std::slice::from_ref(&args.source)).await?;
+    context.hint_at_snapshots(&session, &state, &args.which).await?;
     let reader = session.reader(&state);
-    if get.target == Path::new("-") {
-        write_to_stdout(&reader, &get.source).await?;
+    if args.target == Path::new("-") {
+        write_to_stdout(&reader, &args.source).await?;
         session.close().await;
         return Ok(ExitCode::Success);
     }
-    let (key, entry) = find(&reader, &get.source).await?;
+    let (vault_path, entry) = find(&reader, &args.source).await?;
     let is_dir = entry.kind == EntryKind::Dir;
-    if is_dir && !get.recursive {
-        let path = human::name(get.source.as_bytes());
+    if is_dir && !args.recursive {
+        let path = human::name(args.source.as_bytes());
         return Err(UsageError(format!("{path} is a folder: add -r to get it with its contents")).into());
     }
-    let name = names::to_safe_name(path::name(&key));
-    let name = name.as_bytes();
-    let source = if is_dir { CopySource::Folder(name) } else { CopySource::File(name) };
+    let destination = local_destination(context, &vault_path, entry.kind, &args.target)?;
+    let total_bytes = if context.screen.shows_progress() { size_of(&reader, &vault_path, &entry).await? } else { 0 };
+    let progress = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, total_bytes);
+    let start_time = Instant::now();
+    let options = RestoreOptions { keep: args.keep, overwrite: args.overwrite, ..RestoreOptions::default() };
+    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &progress };
+    let stats = restore.restore_entry(vault_path, entry, &destination).await.map_err(restore_error)?;
+    drop(progress);
+    print_summary(context, &stats, &destination, start_time.elapsed())?;
+    session.close().await;
+    Ok(report_omissions(&stats, context.screen))
+}
+
+/// Returns the local path that the file or folder at `vault_path` gets, for the `target` that the user has typed. Warns
+/// if its name must change because the local file system cannot hold it.
+fn local_destination(
+    context: &CommandContext<'_>,
+    vault_path: &[u8],
+    kind: EntryKind,
+    target: &Path,
+) -> anyhow::Result<PathBuf> {
+    let stored_name = path::name(vault_path);
+    let safe_name = names::to_safe_name(stored_name);
+    let local_name = safe_name.as_bytes();
+    let source = if kind == EntryKind::Dir { CopySource::Folder(local_name) } else { CopySource::File(local_name) };
     let has_several_sources = false;
-    let destination =
-        target::destination(source, &names::slashed(&get.target), has_several_sources, get.target.is_dir());
-    let destination = PathBuf::from(&OsStr::from_bytes(&destination.map_err(|why| UsageError(why.into()))?));
-    if name != path::name(&key) && destination != get.target {
+    let target_with_slashes = names::slashed(target);
+    let destination_bytes = target::destination(source, &target_with_slashes, has_several_sources, target.is_dir())
+        .map_err(|why| UsageError(why.into()))?;
+    let destination = PathBuf::from(&OsStr::from_bytes(&destination_bytes));
+
+    let has_user_chosen_name = destination == target;
+    if local_name != stored_name && !has_user_chosen_name {
         context.screen.warn(format!(
             "{} is saved as {}: the target cannot hold its name",
-            human::key(&key),
+            human::key(vault_path),
             human::path(&destination)
         ));
     }
-    let total = if context.screen.shows_progress() { size_of(&reader, &key, &entry).await? } else { 0 };
-    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, total);
-    let start_time = Instant::now();
-    let options = RestoreOptions { keep: get.keep, overwrite: get.overwrite, ..RestoreOptions::default() };
-    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let stats = restore.restore_entry(key, entry, &destination).await.map_err(restore_error)?;
-    drop(console);
-    let time = start_time.elapsed();
+    Ok(destination)
+}
+
+fn print_summary(
+    context: &CommandContext<'_>,
+    stats: &RestoreStats,
+    destination: &Path,
+    elapsed: Duration,
+) -> anyhow::Result<()> {
     if context.screen.json {
         context.screen.object(&serde_json::json!({
             "files": stats.files,
@@ -134,19 +163,18 @@ pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::R
             "moved_aside": MovedAside::from(&stats.displaced),
             "kept": stats.kept,
             "left_out": stats.left_out,
-            "seconds": time.as_secs_f64(),
+            "seconds": elapsed.as_secs_f64(),
             "target": destination.to_string_lossy(),
         }))?;
     } else {
         context.screen.remark(format!(
             "fetched {}{}, {} in {}",
             human::count(stats.files, "file"),
-            existing_file_counts(&stats),
+            existing_file_counts(stats),
             human::size(stats.bytes),
-            human::duration_and_speed(stats.bytes, time)
+            human::duration_and_speed(stats.bytes, elapsed)
         ))?;
         report_displaced(&stats.displaced, "moved", context.screen)?;
     }
-    session.close().await;
-    Ok(report_omissions(&stats, context.screen))
+    Ok(())
 }

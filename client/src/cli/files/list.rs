@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::fmt::{Display, Write};
 
+use bytes::Bytes;
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::archive::UnreadableParts;
@@ -56,22 +57,23 @@ pub(crate) struct StatArgs {
     pub(crate) options: CommonOptions,
 }
 
-pub(crate) async fn ls(context: &CommandContext<'_>, ls: LsArgs) -> anyhow::Result<ExitCode> {
+/// Runs `potluck ls`.
+pub(crate) async fn ls(context: &CommandContext<'_>, args: LsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.read_selected_state(&session, &ls.which, &ls.paths).await?;
-    context.hint_at_snapshots(&session, &state, &ls.which).await?;
-    let mut rows = ListingPrinter {
+    let state = context.read_selected_state(&session, &args.which, &args.paths).await?;
+    context.hint_at_snapshots(&session, &state, &args.which).await?;
+    let mut printer = ListingPrinter {
         context,
-        long: ls.long,
+        long: args.long,
         batch: Vec::new(),
         text: String::new(),
         unreadable: UnreadableParts::default(),
     };
-    let listed = rows.add_all(&ls, &session.reader(&state)).await;
+    let listing_result = printer.add_all(&args, &session.reader(&state)).await;
     // Print the rows found so far, even after an error.
-    rows.flush()?;
-    let code = warn_of_unlisted(context.screen, &rows.unreadable);
-    listed?;
+    printer.flush()?;
+    let code = warn_of_unlisted(context.screen, &printer.unreadable);
+    listing_result?;
     session.close().await;
     Ok(code)
 }
@@ -108,44 +110,57 @@ struct ListingPrinter<'a> {
 
 impl ListingPrinter<'_> {
     /// Adds the rows for all paths. Unreadable parts of the tree are skipped, and counted in `unreadable`.
-    async fn add_all(&mut self, ls: &LsArgs, reader: &Reader) -> anyhow::Result<()> {
+    async fn add_all(&mut self, args: &LsArgs, reader: &Reader) -> anyhow::Result<()> {
         let root = [OsString::new()];
-        let paths = if ls.paths.is_empty() { &root[..] } else { &ls.paths };
+        let paths = if args.paths.is_empty() { &root[..] } else { &args.paths };
         for path in paths {
             let (key, entry) = find(reader, path).await?;
             if entry.kind != EntryKind::Dir {
                 self.add(&key, &entry, &key, reader).await?;
-            } else if ls.recursive {
-                let mut scan = reader.scan(key.clone());
-                while !output::is_closed()
-                    && let Some((found, entry)) = self.unreadable.next_entry(&mut scan).await?
-                {
-                    if found != key {
-                        self.add(&found, &entry, &found, reader).await?;
-                    }
-                }
+            } else if args.recursive {
+                self.add_descendants(&key, reader).await?;
             } else {
-                let mut listing = reader.list(&key)?;
-                while !output::is_closed() {
-                    let listed = match listing.next().await {
-                        Ok(Some(listed)) => listed,
-                        Ok(None) => break,
-                        Err(why) => {
-                            self.unreadable.add(listing.skip(), why)?;
-                            continue;
-                        }
-                    };
-                    let entry = listed.entry.unwrap_or_else(Entry::dir);
-                    let shown = listed.key.get(key.len()..).unwrap_or_default();
-                    self.add(&listed.key, &entry, shown, reader).await?;
-                }
+                self.add_children(&key, reader).await?;
             }
         }
         Ok(())
     }
 
-    /// Adds the row for one entry, under the name `format_local`.
-    async fn add(&mut self, key: &[u8], entry: &Entry, shown: &[u8], reader: &Reader) -> anyhow::Result<()> {
+    /// Adds a row for everything below a folder, under its full path.
+    async fn add_descendants(&mut self, folder_key: &Bytes, reader: &Reader) -> anyhow::Result<()> {
+        let mut scan = reader.scan(folder_key.clone());
+        while !output::is_closed()
+            && let Some((key, entry)) = self.unreadable.next_entry(&mut scan).await?
+        {
+            if key != *folder_key {
+                self.add(&key, &entry, &key, reader).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a row for each entry directly in a folder, under its name.
+    async fn add_children(&mut self, folder_key: &Bytes, reader: &Reader) -> anyhow::Result<()> {
+        let mut listing = reader.list(folder_key)?;
+        while !output::is_closed() {
+            let child = match listing.next().await {
+                Ok(Some(child)) => child,
+                Ok(None) => break,
+                Err(why) => {
+                    self.unreadable.add(listing.skip(), why)?;
+                    continue;
+                }
+            };
+            // A folder that is only implied by the paths below it has no entry of its own.
+            let entry = child.entry.unwrap_or_else(Entry::dir);
+            let name = child.key.get(folder_key.len()..).unwrap_or_default();
+            self.add(&child.key, &entry, name, reader).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the row for one entry, under the name `display_name`.
+    async fn add(&mut self, key: &[u8], entry: &Entry, display_name: &[u8], reader: &Reader) -> anyhow::Result<()> {
         let screen = self.context.screen;
         let target = if self.long || screen.json { link_target(reader, entry).await? } else { None };
         if screen.json {
@@ -156,7 +171,7 @@ impl ListingPrinter<'_> {
             EntryKind::Symlink => Style::new().cyan(),
             _ => Style::new(),
         };
-        let name = human::name(shown);
+        let name = human::name(display_name);
         if !self.long {
             return self.push_line(screen.paint(name, style));
         }
@@ -178,7 +193,8 @@ impl ListingPrinter<'_> {
 
     fn flush(&mut self) -> anyhow::Result<()> {
         if !self.batch.is_empty() {
-            let mut table = Table::new(0, &[1]);
+            const SIZE_COLUMN: usize = 1;
+            let mut table = Table::new(0, &[SIZE_COLUMN]);
             for row in self.batch.drain(..) {
                 table.row(row);
             }
@@ -190,80 +206,117 @@ impl ListingPrinter<'_> {
     }
 }
 
-pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow::Result<ExitCode> {
+/// Runs `potluck stat`.
+pub(crate) async fn stat(context: &CommandContext<'_>, args: StatArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.read_selected_state(&session, &stat.which, &stat.paths).await?;
+    let state = context.read_selected_state(&session, &args.which, &args.paths).await?;
     let reader = session.reader(&state);
     let screen = context.screen;
-    let mut unlisted = UnreadableParts::default();
-    for (index, path) in stat.paths.iter().enumerate() {
+    // With `--from`, the data comes from local folders, so the nodes are not asked for their shards.
+    let reads_from_cluster = args.options.sources.is_empty();
+    let mut unreadable = UnreadableParts::default();
+    for (index, path) in args.paths.iter().enumerate() {
         let (key, entry) = find(&reader, path).await?;
-        let target = link_target(&reader, &entry).await?;
-        let mut entries = 0;
-        let mut bytes = 0;
-        if entry.kind == EntryKind::Dir {
-            let mut scan = reader.scan(key.clone());
-            while let Some((found, inner)) = unlisted.next_entry(&mut scan).await? {
-                if found != key {
-                    entries += 1;
-                    bytes += inner.size;
+        let mut details =
+            PathDetails { link_target: link_target(&reader, &entry).await?, key, entry, totals: None, shards: None };
+        if details.entry.kind == EntryKind::Dir {
+            details.totals = Some(FolderTotals::count(&reader, &details.key, &mut unreadable).await?);
+        } else if details.entry.kind == EntryKind::File && reads_from_cluster {
+            match waiting(screen, "the machines", Box::pin(shards::of_file(&session, &reader, &details.entry))).await {
+                Ok(shards) => details.shards = shards,
+                Err(why) => {
+                    screen.warn(format!("cannot tell where the pieces of {} are: {why}", human::name(&details.key)))
                 }
             }
         }
-        let shards = if entry.kind == EntryKind::File && stat.options.sources.is_empty() {
-            waiting(screen, "the machines", Box::pin(shards::of_file(&session, &reader, &entry))).await
-        } else {
-            Ok(None)
-        };
-        let shards = shards.unwrap_or_else(|why| {
-            screen.warn(format!("cannot tell where the pieces of {} are: {why}", human::name(&key)));
-            None
-        });
         if screen.json {
-            let mut value = entry_object(&key, &entry, target.as_deref());
-            value["stored"] = describe_storage(&entry).into();
-            if let Some(shards) = &shards {
-                value["pieces"] = serde_json::to_value(shards)?;
-            }
-            if entry.kind == EntryKind::Dir {
-                value["entries"] = entries.into();
-                value["bytes"] = bytes.into();
-            }
-            screen.object(&value)?;
+            screen.object(&details.to_json()?)?;
             continue;
         }
         if index > 0 {
             screen.line("")?;
         }
-        let mut table = Table::new(0, &[]);
-        let shown = if key.is_empty() { path.as_bytes() } else { &key[..] };
-        table.labelled_row("path", human::name(if shown.is_empty() { b"/" } else { shown }));
-        table.labelled_row("kind", kind_name(entry.kind));
-        if entry.kind == EntryKind::Dir {
-            table.labelled_row("holds", format!("{entries} entries, {} ({bytes} B)", human::size(bytes)));
-        } else {
-            table.labelled_row("size", format!("{} ({} B)", human::size(entry.size), entry.size));
-            table.labelled_row("stored", describe_storage(&entry));
-        }
-        if let Some(target) = target {
-            table.labelled_row("target", human::name(&target));
-        }
-        table.labelled_row("mode", format!("{:04o}", entry.mode));
-        table.labelled_row("changed", date_of(&entry));
-        if let Some(shards) = &shards {
-            add_shard_rows(&mut table, shards);
-        }
-        screen.line(table.render(screen))?;
+        screen.line(details.to_table(path.as_bytes()).render(screen))?;
     }
     session.close().await;
-    Ok(warn_of_unlisted(screen, &unlisted))
+    Ok(warn_of_unlisted(screen, &unreadable))
+}
+
+/// The number and the size of all entries below a folder.
+#[derive(Default)]
+struct FolderTotals {
+    entry_count: u64,
+    bytes: u64,
+}
+
+impl FolderTotals {
+    async fn count(reader: &Reader, folder_key: &Bytes, unreadable: &mut UnreadableParts) -> anyhow::Result<Self> {
+        let mut totals = Self::default();
+        let mut scan = reader.scan(folder_key.clone());
+        while let Some((key, entry)) = unreadable.next_entry(&mut scan).await? {
+            if key != *folder_key {
+                totals.entry_count += 1;
+                totals.bytes += entry.size;
+            }
+        }
+        Ok(totals)
+    }
+}
+
+/// What `stat` shows about one path.
+struct PathDetails {
+    key: Bytes,
+    entry: Entry,
+    link_target: Option<Bytes>,
+    /// Set for a folder.
+    totals: Option<FolderTotals>,
+    shards: Option<FileShards>,
+}
+
+impl PathDetails {
+    fn to_json(&self) -> serde_json::Result<serde_json::Value> {
+        let mut value = entry_object(&self.key, &self.entry, self.link_target.as_deref());
+        value["stored"] = describe_storage(&self.entry).into();
+        if let Some(shards) = &self.shards {
+            value["pieces"] = serde_json::to_value(shards)?;
+        }
+        if let Some(totals) = &self.totals {
+            value["entries"] = totals.entry_count.into();
+            value["bytes"] = totals.bytes.into();
+        }
+        Ok(value)
+    }
+
+    /// Returns the details as a table. The root has an empty key, so it is shown as `typed_path`, or else as a slash.
+    fn to_table(&self, typed_path: &[u8]) -> Table {
+        let entry = &self.entry;
+        let mut table = Table::new(0, &[]);
+        let path = if self.key.is_empty() { typed_path } else { &self.key[..] };
+        table.labelled_row("path", human::name(if path.is_empty() { b"/" } else { path }));
+        table.labelled_row("kind", kind_name(entry.kind));
+        if let Some(FolderTotals { entry_count, bytes }) = self.totals {
+            table.labelled_row("holds", format!("{entry_count} entries, {} ({bytes} B)", human::size(bytes)));
+        } else {
+            table.labelled_row("size", format!("{} ({} B)", human::size(entry.size), entry.size));
+            table.labelled_row("stored", describe_storage(entry));
+        }
+        if let Some(target) = &self.link_target {
+            table.labelled_row("target", human::name(target));
+        }
+        table.labelled_row("mode", format!("{:04o}", entry.mode));
+        table.labelled_row("changed", date_of(entry));
+        if let Some(shards) = &self.shards {
+            add_shard_rows(&mut table, shards);
+        }
+        table
+    }
 }
 
 /// Adds the rows on which nodes hold a file's shards, and how many failures the file tolerates.
 fn add_shard_rows(table: &mut Table, shards: &FileShards) {
-    for (at, ShardHolder { machine, zone, shards, .. }) in shards.holders.iter().enumerate() {
+    for (index, ShardHolder { machine, zone, shards, .. }) in shards.holders.iter().enumerate() {
         let zone = if zone == machine { String::new() } else { format!(", zone {}", human::name(zone.as_bytes())) };
-        table.labelled_row(if at == 0 { "pieces" } else { "" }, format!("{shards} on {machine}{zone}"));
+        table.labelled_row(if index == 0 { "pieces" } else { "" }, format!("{shards} on {machine}{zone}"));
     }
     if !shards.unreachable.is_empty() {
         table.labelled_row("away", format!("{}: any pieces there are not counted", shards.unreachable.join(", ")));

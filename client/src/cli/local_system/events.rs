@@ -4,6 +4,8 @@
 //! one for the web UI, and a technical one that may name commands. A longer text is in a function that is named after
 //! its event. In the texts, "club" means the cluster, "machine" a node, "the words" the recovery phrase, and "shut out"
 //! revoked.
+//!
+//! The *nightly device* is the key without a passphrase that scheduled backups use.
 
 use std::path::Path;
 
@@ -24,9 +26,9 @@ use crate::system::node::needs_sudo;
 pub(super) enum EventText {
     Warning(Message),
     /// A hint on standard error.
-    Note(String),
+    Hint(String),
     /// A progress message on standard output.
-    Remark(String),
+    Progress(String),
 }
 
 fn warning(web_ui_text: impl Into<String>, terminal_text: impl Into<String>) -> EventText {
@@ -46,12 +48,12 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::Warnings(_) | SetupEvent::ExposureSearched { .. } | SetupEvent::Opened(_) => return None,
         SetupEvent::Warning(message) => EventText::Warning(message),
         SetupEvent::ExternalAddress(address) => {
-            EventText::Remark(format!("Friends will look for this machine at {address}."))
+            EventText::Progress(format!("Friends will look for this machine at {address}."))
         }
-        SetupEvent::LinkLeadsOut { link, target } => link_leads_out(link, target),
+        SetupEvent::LinkLeadsOut { link, target } => symlink_outside_backup(link, target),
         SetupEvent::MountLeftOut(mountpoint) => mount_left_out(mountpoint),
         SetupEvent::TrashLeftOut { bytes } => {
-            EventText::Remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
+            EventText::Progress(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
         }
         SetupEvent::DiskAdded { moves } => disk_added(moves),
         SetupEvent::KeepsTrash { profile } => keeps_trash(profile),
@@ -72,13 +74,13 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
             ),
         ),
         SetupEvent::NeedsSudo => {
-            EventText::Note("the node runs as a system service, so sudo may ask for your password".into())
+            EventText::Hint("the node runs as a system service, so sudo may ask for your password".into())
         }
         SetupEvent::Sleeps(text) => {
             warning("This computer falls asleep by itself, and then does not serve the club.", text)
         }
         SetupEvent::NotificationUnseen => notification_unseen(),
-        SetupEvent::Joining => EventText::Remark("Joining the cluster.".into()),
+        SetupEvent::Joining => EventText::Progress("Joining the cluster.".into()),
         SetupEvent::NodeIsolated { data } => warning(
             "This machine reaches no other one yet. “Test this machine”, under Club, finds out why.",
             format!("the node reaches no other member yet: '{}' finds out why", node_command("doctor", data)),
@@ -89,17 +91,17 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
             format!("this machine has the words until 'potluck vault lock' succeeds ({why})"),
         ),
         SetupEvent::MemberContacted(Ok(label)) => {
-            EventText::Remark(format!("This node has reached {label}, and tells the other members where that is."))
+            EventText::Progress(format!("This node has reached {label}, and tells the other members where that is."))
         }
         SetupEvent::MemberContacted(Err(why)) => {
             warning("No machine of the club answers at that address.", why.to_string())
         }
         SetupEvent::NodeRetired(result) => node_retired(result),
         SetupEvent::NodeReported { label, fate: loss_kind, failure } => node_reported(&label, loss_kind, failure),
-        SetupEvent::NodeAmbiguous { labels, fate: loss_kind } => node_ambiguous(&labels, loss_kind),
-        SetupEvent::NoSuccessor(why) => no_successor(why),
-        SetupEvent::Preview(text) => EventText::Remark(text),
-        SetupEvent::OfferBeyondDisks(usable_bytes) => offer_beyond_disks(usable_bytes),
+        SetupEvent::NodeAmbiguous { labels, fate: loss_kind } => lost_node_ambiguous(&labels, loss_kind),
+        SetupEvent::NoSuccessor(why) => no_replacement_node(why),
+        SetupEvent::Preview(text) => EventText::Progress(text),
+        SetupEvent::OfferBeyondDisks(usable_bytes) => offer_exceeds_disks(usable_bytes),
         SetupEvent::NodeReplaced(result) => return node_replaced(result),
         SetupEvent::NoPermissions { folder, has_keys } => no_permissions(folder, has_keys),
         SetupEvent::TokenStillValid(why) => warning(
@@ -133,7 +135,7 @@ fn error_text(why: SystemError) -> String {
 fn notifications_copied(result: Result<Option<(String, String)>, SystemError>) -> Option<EventText> {
     match result {
         Ok(None) => None,
-        Ok(Some((computer, targets))) => Some(EventText::Note(format!(
+        Ok(Some((computer, targets))) => Some(EventText::Hint(format!(
             "as on {computer}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
 its other settings back"
         ))),
@@ -143,15 +145,16 @@ its other settings back"
         )),
     }
 }
-fn link_leads_out(link: &str, target: &str) -> EventText {
-    EventText::Note(format!(
+
+fn symlink_outside_backup(link: &str, target: &str) -> EventText {
+    EventText::Hint(format!(
         "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {}",
         shell_word(link)
     ))
 }
 
 fn mount_left_out(mountpoint: &Path) -> EventText {
-    EventText::Note(format!(
+    EventText::Hint(format!(
         "{} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep {}",
         human::path(mountpoint),
         shell_word(mountpoint)
@@ -160,7 +163,7 @@ fn mount_left_out(mountpoint: &Path) -> EventText {
 
 fn keeps_trash(profile: &Path) -> EventText {
     let kinds = PathKind::LEFT_OUT_BY_DEFAULT.map(PathKind::name);
-    EventText::Note(format!(
+    EventText::Hint(format!(
         "your backup also keeps the trash, some caches and mounted clouds. To leave those out, tick them under \
          Settings on your page, or write this under [backup] in {}: exclude-kind = {kinds:?}",
         human::path(profile)
@@ -173,10 +176,10 @@ fn disk_added(moves_old_shards: bool) -> EventText {
     } else {
         "New shards go to that disk. To move the older ones there too, repeat this command with --move."
     };
-    EventText::Remark(text.into())
+    EventText::Progress(text.into())
 }
 
-fn offer_beyond_disks(usable_bytes: u64) -> EventText {
+fn offer_exceeds_disks(usable_bytes: u64) -> EventText {
     let fact = format!("disk has room for only {}, and only so much of the offer counts", human::size(usable_bytes));
     warning(format!("The {fact}."), format!("the {fact}. To offer less, run 'potluck join --space SIZE'"))
 }
@@ -203,7 +206,7 @@ fn second_vault(name: &str) -> EventText {
 }
 
 fn no_quorum(absent: &[String]) -> EventText {
-    EventText::Note(format!(
+    EventText::Hint(format!(
         "a new vault needs more than half of all machines. Not reached yet: {}. If one is gone for good, the founder \
          says so with 'potluck node lost NAME'",
         absent.join(", ")
@@ -269,6 +272,10 @@ fn commands_left_out(file: &Path) -> EventText {
     )
 }
 
+fn is_nightly_device(device_name: &str) -> bool {
+    device_name.starts_with("nightly:")
+}
+
 /// Words the result of revoking the `devices` of the lost computer `name`.
 fn revoked(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
     let name = human::name(name.as_bytes());
@@ -276,8 +283,8 @@ fn revoked(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
     match devices {
         // A computer has a revocable key of its own only if it was locked. If it had just a nightly device, its disk
         // still holds the recovery phrase.
-        Ok(devices) if devices.iter().any(|device| !device.starts_with("nightly:")) => {
-            EventText::Remark(format!("{name} is shut out."))
+        Ok(devices) if devices.iter().any(|device| !is_nightly_device(device)) => {
+            EventText::Progress(format!("{name} is shut out."))
         }
         Ok(_) => warning(
             format!("Your 24 words are stored on the disk of {name}. {advice}."),
@@ -331,15 +338,15 @@ fn node_reported(label: &str, loss_kind: LossKind, failure: Option<SessionError>
             format!("The club is not told that your machine is gone. {advice}"),
             format!("the club is not told of {label} ({why}): ask the founder to run {command}"),
         ),
-        (None, LossKind::Lost) => EventText::Remark(format!("The club is told that {label} is lost.")),
-        (None, LossKind::Stolen) => EventText::Remark(format!(
+        (None, LossKind::Lost) => EventText::Progress(format!("The club is told that {label} is lost.")),
+        (None, LossKind::Stolen) => EventText::Progress(format!(
             "The club is told that {label} is stolen. If it runs, the founder is urged to evict it."
         )),
     }
 }
 
 /// Says that no loss was reported, because the lost computer may have been any of the nodes with these `labels`.
-fn node_ambiguous(labels: &[String], loss_kind: LossKind) -> EventText {
+fn lost_node_ambiguous(labels: &[String], loss_kind: LossKind) -> EventText {
     let (advice, command) = founder_remedy(loss_kind);
     warning(
         format!(
@@ -355,7 +362,7 @@ fn node_ambiguous(labels: &[String], loss_kind: LossKind) -> EventText {
 }
 
 /// Says why this computer runs no node in place of the lost computer's.
-fn no_successor(why: SystemError) -> EventText {
+fn no_replacement_node(why: SystemError) -> EventText {
     if matches!(why, SystemError::SpaceWithoutClusterKey | SystemError::Unparsable(_)) {
         return warning(
             "This computer gives no space yet. Choose “Give space” under Club, and type the 24 words of the club's key.",
@@ -378,7 +385,7 @@ fn no_successor(why: SystemError) -> EventText {
 fn node_replaced(result: Result<Option<String>, SessionError>) -> Option<EventText> {
     match result {
         Ok(None) => None,
-        Ok(Some(former_node)) => Some(EventText::Remark(format!(
+        Ok(Some(former_node)) => Some(EventText::Progress(format!(
             "This machine takes the place of {former_node}, which counts as lost until it runs again."
         ))),
         Err(why) => Some(warning(

@@ -4,8 +4,8 @@
 //! A *loss* is a part of the vault's trees or commits that cannot be read. It blocks a prune, which could otherwise
 //! delete data that only that part refers to, until the user *accepts* the loss. `--accept-loss` says what to give up:
 //!
-//! - no value, which is stored as `COMMITS`: commits that only lost nodes may have;
-//! - a snapshot's id, `files` or `list_snapshots`: the unreadable parts of that tree;
+//! - no value (`LOSS_OF_COMMITS`): commits that may have existed only on nodes that are now lost;
+//! - a snapshot's id, `files` or `snapshots`: the unreadable parts of that tree;
 //! - `state`: a newest state that cannot be read.
 //!
 //! In the output, the vault's "delay" is its deletion grace period, which a *locked* vault has.
@@ -93,7 +93,7 @@ fn has_grace_period(session: &Session) -> bool {
 
 /// Returns how many bytes the nodes hold for this vault beyond those that `plan` needs, if the nodes report their
 /// usage.
-async fn unneeded_bytes(session: &Session, plan: &PrunePlan) -> Option<u64> {
+async fn query_unneeded_bytes(session: &Session, plan: &PrunePlan) -> Option<u64> {
     session.capacity().used_on_nodes().await.map(|used_bytes| used_bytes.saturating_sub(plan.bytes_on_nodes))
 }
 
@@ -105,18 +105,18 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
     let snapshots = context.list_snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     warn_of_losses(screen, &plan.losses);
-    let leftover = unneeded_bytes(&session, &plan).await;
-    let in_snapshots: u64 = snapshots.iter().filter_map(|listed| Some(listed.snapshot.files.as_ref()?.size)).sum();
+    let unneeded_bytes = query_unneeded_bytes(&session, &plan).await;
+    let snapshot_bytes: u64 = snapshots.iter().filter_map(|listed| Some(listed.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
             "files": state.file_count,
             "bytes": state.bytes,
             "snapshots": snapshots.len(),
-            "snapshot_bytes": in_snapshots,
+            "snapshot_bytes": snapshot_bytes,
             "stored_bytes": plan.needed_bytes,
             "stripes": plan.stripe_count,
             "node_bytes": plan.bytes_on_nodes,
-            "leftover_bytes": leftover,
+            "leftover_bytes": unneeded_bytes,
             "lost": plan.losses.all,
         }))?;
     } else {
@@ -127,14 +127,14 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         );
         table.labelled_row(
             "snapshots",
-            format!("{}, {} if each were restored", snapshots.len(), human::size(in_snapshots)),
+            format!("{}, {} if each were restored", snapshots.len(), human::size(snapshot_bytes)),
         );
         table.labelled_row(
             "stored",
             format!("{}, compressed; what snapshots share counts once", human::size(plan.needed_bytes)),
         );
         table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.bytes_on_nodes)));
-        if let Some(bytes @ 1..) = leftover {
+        if let Some(bytes @ 1..) = unneeded_bytes {
             let when = if has_grace_period(&session) { " after the vault's delay" } else { "" };
             let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
             table.labelled_row("left over", format!("about {} {what}", human::size(bytes)));
@@ -170,20 +170,20 @@ pub(crate) async fn prune_vault(
     options: &PruneOptions,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let planned = task::Prune::plan(session, options, screen).await?;
-    warn_of_losses(screen, &planned.planned().losses);
+    let unchecked_prune = task::Prune::plan(session, options, screen).await?;
+    warn_of_losses(screen, &unchecked_prune.planned().losses);
     // `accept` fails unless `--accept-loss` covers every loss.
-    let prune = match planned.accept().await {
+    let accepted_prune = match unchecked_prune.accept().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
         Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));
             return Ok(code);
         }
-        prune => prune?,
+        accepted_prune => accepted_prune?,
     };
-    warn_of_postponed_data(screen, prune.planned());
-    screen.remark(describe_plan(prune.planned()))?;
+    warn_of_postponed_data(screen, accepted_prune.planned());
+    screen.remark(describe_plan(accepted_prune.planned()))?;
     let progress = Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
@@ -191,7 +191,7 @@ pub(crate) async fn prune_vault(
         Notice::LiveSetPublished => meter.set_activity("waiting for nodes"),
         notice => screen.notice(notice),
     });
-    let outcome = prune.run(&progress, &observer).await?;
+    let outcome = accepted_prune.run(&progress, &observer).await?;
     drop(meter);
     if screen.json {
         screen.object(&json!(outcome))?;
@@ -224,7 +224,8 @@ room returns by {}. With the words, 'potluck prune --now' frees it at once",
             human::date(session.now_ms() + grace_period.as_millis() as u64)
         );
     }
-    let so_far = if outcome.done { "" } else { " so far (more will follow)" };
+    let have_all_nodes_finished = outcome.done;
+    let so_far = if have_all_nodes_finished { "" } else { " so far (more will follow)" };
     format!(
         "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
 over, or after a day if they need the space",
@@ -253,7 +254,7 @@ fn describe_plan(plan: &PrunePlan) -> String {
 async fn print_dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
     warn_of_losses(screen, &plan.losses);
     warn_of_postponed_data(screen, plan);
-    let unneeded = unneeded_bytes(session, plan).await;
+    let unneeded = query_unneeded_bytes(session, plan).await;
     if screen.json {
         let mut object = json!(plan);
         object["unneeded_on_nodes_bytes"] = json!(unneeded);
@@ -271,23 +272,25 @@ async fn print_dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> 
 
 /// Warns about the unreadable parts of files and snapshots.
 pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
-    let (commits, parts): (Vec<&TreeLoss>, Vec<&TreeLoss>) = losses.all.iter().partition(|loss| loss.is_commit());
-    for loss in &commits {
+    let (commit_losses, tree_losses): (Vec<&TreeLoss>, Vec<&TreeLoss>) =
+        losses.all.iter().partition(|loss| loss.is_commit());
+    for loss in &commit_losses {
         screen.warn(&loss.why);
     }
-    for TreeLoss { tree: tree_name, entries, bytes, why, .. } in parts {
+    for TreeLoss { tree: tree_name, entries, bytes, why, .. } in tree_losses {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
         screen.warn(format!("{tree_name}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.appear_permanent() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
     }
-    if !commits.is_empty() && !losses.is_transient {
+    if !commit_losses.is_empty() && !losses.is_transient {
         let unless =
             if losses.unavailable_nodes > 0 { "unless an absent or lost node brings those backups back, " } else { "" };
         screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
     }
 }
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;

@@ -106,6 +106,7 @@ pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow
         // A writable mount unmounts itself, at the request below.
         None | Some(ExistingMount::Writable) => {}
         Some(existing_mount) => {
+            // The mount is read-only or dead. Only a dead one is detached while programs still use it.
             let detach_if_in_use = existing_mount != ExistingMount::ReadOnly;
             mountpoint.unmount(detach_if_in_use).await?;
         }
@@ -193,8 +194,10 @@ pub(super) async fn upload(
             RequestOutcome::Answered(report) => return Ok(report.waiting.open_files),
         };
         let pending = staging.pending_changes();
-        // Warn if a crash has cut off the journal's last write, unless the upload follows at once under this lock.
-        if session.is_none() || pending.changes == 0 {
+        // A crash may have cut off the journal's last write. `mount::upload` warns of that itself, so warn here only if
+        // it will not run under this lock.
+        let uploads_under_this_lock = session.is_some() && pending.changes > 0;
+        if !uploads_under_this_lock {
             reporter.report(MountEvent::StagingOpened(folder.clone(), staging.torn_bytes()));
         }
         if pending.changes == 0 {
@@ -211,9 +214,7 @@ pub(super) async fn upload(
                 let Some(successor) = open_successor_if_revoked(context, &opened.session, &reason).await else {
                     return Err(reason).with_context(not_uploaded);
                 };
-                let result = Box::pin(moved::take_over(context, &opened.session, &successor, folder, request)).await;
-                successor.close().await;
-                return result.map(|()| Vec::new());
+                return upload_into_successor(context, &opened.session, successor, folder, request).await;
             }
             *session = Some(opened.session);
             continue;
@@ -225,6 +226,20 @@ pub(super) async fn upload(
             result => return Ok(result.map(|()| Vec::new())?),
         }
     }
+}
+
+/// Uploads a staging folder's changes into `successor`, the vault that has replaced the one of `old_session`. No file
+/// is held back, so the list is empty.
+async fn upload_into_successor(
+    context: &CommandContext<'_>,
+    old_session: &Session,
+    successor: Session,
+    folder: &StagingFolder,
+    request: ControlRequest,
+) -> anyhow::Result<Vec<String>> {
+    let result = Box::pin(moved::take_over(context, old_session, &successor, folder, request)).await;
+    successor.close().await;
+    result.map(|()| Vec::new())
 }
 
 /// Asks the process that holds the folder to unmount and upload, and waits for it to exit. Returns `false` if no
@@ -256,8 +271,8 @@ async fn open_successor_if_revoked(
 
 /// Waits until a process has exited and closed its files. A script may unmount the staging folder's disk next.
 async fn wait_for_exit(pid: u32) {
-    let begun = Instant::now();
-    while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && begun.elapsed() < EXIT_TIMEOUT {
+    let start_time = Instant::now();
+    while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && start_time.elapsed() < EXIT_TIMEOUT {
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }

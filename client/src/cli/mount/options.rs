@@ -1,4 +1,6 @@
 //! Parses the options of `potluck mount`, given either as flags or as an fstab-style list (`-o ro,uid=1000`).
+//!
+//! A writable mount keeps its changes in a local *staging folder* until they are uploaded. `--cache-size` limits it.
 
 use std::time::Duration;
 
@@ -34,77 +36,83 @@ pub(super) struct MountOptions {
     #[arg(long)]
     allow_other: bool,
     /// Show this user as the owner of all files
-    #[arg(long, value_name = "NUMBER", value_parser = id)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_id)]
     uid: Option<u32>,
     /// Show this group as the group of all files
-    #[arg(long, value_name = "NUMBER", value_parser = id)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_id)]
     gid: Option<u32>,
     /// Hide these permission bits of all files, e.g. 027
-    #[arg(long, value_name = "OCTAL", value_parser = umask)]
+    #[arg(long, value_name = "OCTAL", value_parser = parse_umask)]
     umask: Option<u32>,
     /// What fsync waits for [default: local]
     #[arg(long, value_name = "WHERE", ignore_case = true)]
     sync: Option<Durability>,
     /// How often to look for the changes of other devices [default: 5s]
-    #[arg(long, value_name = "TIME", value_parser = refresh)]
+    #[arg(long, value_name = "TIME", value_parser = parse_refresh)]
     refresh: Option<Duration>,
     /// Disk space for changes that wait, and as much again for data that was read or written [default: 10GB]
-    #[arg(long, value_name = "SIZE", value_parser = cache_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_cache_size)]
     cache_size: Option<u64>,
     /// Show all snapshots instead of the present files
     #[arg(long)]
     snapshots: bool,
+    /// Forbids running programs from the mount. Only `-o noexec` sets it.
     #[arg(skip)]
     no_exec: bool,
     #[command(flatten)]
     pub(super) selector: StateSelector,
 }
 
+// What `fsync` waits for: the local disk, or the cluster. Doc comments here would appear in the help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Durability {
     Local,
     Cluster,
 }
 
-/// A list from `-o`, spelled as flags.
+/// The options from `-o`. Each item is turned into a flag, such as `uid=5` into `--uid=5`, which clap then parses.
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, args_override_self = true)]
-struct Listed {
+struct FstabOptions {
     #[command(flatten)]
     mount_options: MountOptions,
     #[command(flatten)]
     options: CommonOptions,
 }
 
-impl Listed {
-    fn read(lists: &[String]) -> Result<Self, UsageError> {
+impl FstabOptions {
+    /// Parses the comma-separated `lists`, one for each `-o`.
+    fn from_lists(lists: &[String]) -> Result<Self, UsageError> {
         let mut flags = Vec::new();
         let mut read_only = false;
         let mut no_exec = false;
         for item in lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
-            let wrong = |why: &str| UsageError(format!("-o {}: {why}", excerpt(item)));
-            let unknown = || wrong("there is no such option. 'potluck mount --help' lists them");
+            let item_error = |why: &str| UsageError(format!("-o {}: {why}", excerpt(item)));
+            let unknown_option_error = || item_error("there is no such option. 'potluck mount --help' lists them");
             let (name, value) = item.split_at(item.find('=').unwrap_or(item.len()));
             match item {
                 "ro" | "rw" => read_only = item == "ro",
                 "noexec" | "exec" => no_exec = item == "noexec",
-                "suid" | "dev" => return Err(wrong("a vault is always mounted with nosuid and nodev")),
-                "json" | "quiet" => return Err(unknown()),
+                "suid" | "dev" => return Err(item_error("a vault is always mounted with nosuid and nodev")),
+                "json" | "quiet" => return Err(unknown_option_error()),
                 _ if IGNORED_OPTIONS.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-") => {
                 }
                 _ => {
                     flags.push(format!("--{}{value}", name.replace('_', "-")));
+                    // Parse after each item, so that an error can name the item that has caused it.
                     Self::try_parse_from(&flags).map_err(|error| match error.kind() {
-                        ErrorKind::UnknownArgument => unknown(),
-                        _ => wrong(error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")),
+                        ErrorKind::UnknownArgument => unknown_option_error(),
+                        _ => item_error(
+                            error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: "),
+                        ),
                     })?;
                 }
             }
         }
-        let mut listed = Self::try_parse_from(flags).map_err(|error| UsageError(error.to_string()))?;
-        listed.mount_options.read_only |= read_only;
-        listed.mount_options.no_exec = no_exec;
-        Ok(listed)
+        let mut fstab = Self::try_parse_from(flags).map_err(|error| UsageError(error.to_string()))?;
+        fstab.mount_options.read_only |= read_only;
+        fstab.mount_options.no_exec = no_exec;
+        Ok(fstab)
     }
 }
 
@@ -115,23 +123,23 @@ impl MountOptions {
         lists: &[String],
         options: &CommonOptions,
     ) -> Result<(Self, CommonOptions), UsageError> {
-        let Listed { mount_options: listed, options: listed_options } = Listed::read(lists)?;
+        let FstabOptions { mount_options: fstab, options: fstab_common_options } = FstabOptions::from_lists(lists)?;
         let mount_options = Self {
-            read_only: self.read_only || listed.read_only,
-            daemon: self.daemon || listed.daemon,
-            allow_other: self.allow_other || listed.allow_other,
-            uid: self.uid.or(listed.uid),
-            gid: self.gid.or(listed.gid),
-            umask: self.umask.or(listed.umask),
-            sync: self.sync.or(listed.sync),
-            refresh: self.refresh.or(listed.refresh),
-            cache_size: self.cache_size.or(listed.cache_size),
-            snapshots: self.snapshots || listed.snapshots,
-            no_exec: listed.no_exec,
+            read_only: self.read_only || fstab.read_only,
+            daemon: self.daemon || fstab.daemon,
+            allow_other: self.allow_other || fstab.allow_other,
+            uid: self.uid.or(fstab.uid),
+            gid: self.gid.or(fstab.gid),
+            umask: self.umask.or(fstab.umask),
+            sync: self.sync.or(fstab.sync),
+            refresh: self.refresh.or(fstab.refresh),
+            cache_size: self.cache_size.or(fstab.cache_size),
+            snapshots: self.snapshots || fstab.snapshots,
+            no_exec: fstab.no_exec,
             selector: StateSelector {
-                snapshot: self.selector.snapshot.or(listed.selector.snapshot),
-                at: self.selector.at.or(listed.selector.at),
-                certain: self.selector.certain || listed.selector.certain,
+                snapshot: self.selector.snapshot.or(fstab.selector.snapshot),
+                at: self.selector.at.or(fstab.selector.at),
+                certain: self.selector.certain || fstab.selector.certain,
             },
         };
         if mount_options.snapshots && mount_options.selector.at.is_some() {
@@ -140,9 +148,10 @@ impl MountOptions {
         if mount_options.snapshots && mount_options.selector.snapshot.is_some() {
             return Err(UsageError("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
         }
-        Ok((mount_options, options.with_defaults(&listed_options)))
+        Ok((mount_options, options.with_defaults(&fstab_common_options)))
     }
 
+    /// Returns the settings of the engine's file system: what it shows, and how it stores changes.
     pub(super) fn settings(&self) -> VolumeSettings {
         let defaults = VolumeSettings::default();
         VolumeSettings {
@@ -162,6 +171,7 @@ impl MountOptions {
         }
     }
 
+    /// Returns the flags for the kernel's mount call. A snapshot or a past state is always read-only.
     pub(super) fn flags(&self) -> MountFlags {
         let read_only =
             self.read_only || self.snapshots || self.selector.snapshot.is_some() || self.selector.at.is_some();
@@ -169,22 +179,22 @@ impl MountOptions {
     }
 }
 
-fn id(text: &str) -> Result<u32, &'static str> {
+fn parse_id(text: &str) -> Result<u32, &'static str> {
     // The kernel reserves the highest number for "no user".
     text.trim().parse().ok().filter(|id| *id != u32::MAX).ok_or("give the number that 'id NAME' shows")
 }
 
-fn umask(text: &str) -> Result<u32, &'static str> {
+fn parse_umask(text: &str) -> Result<u32, &'static str> {
     u32::from_str_radix(text.trim(), 8).ok().filter(|mask| *mask <= 0o777).ok_or("give octal digits from 000 to 777")
 }
 
-fn refresh(text: &str) -> Result<Duration, String> {
+fn parse_refresh(text: &str) -> Result<Duration, String> {
     let span = text.parse::<Span>().map_err(|error| error.to_string())?;
     let fits = (REFRESH_MIN..=REFRESH_MAX).contains(&span);
     fits.then_some(span.0).ok_or_else(|| format!("give a time from {REFRESH_MIN} to {REFRESH_MAX}"))
 }
 
-fn cache_size(text: &str) -> Result<u64, String> {
+fn parse_cache_size(text: &str) -> Result<u64, String> {
     let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
     (size >= CACHE_SIZE_MIN).then_some(size.0).ok_or_else(|| format!("a mount needs at least {CACHE_SIZE_MIN}"))
 }
@@ -194,7 +204,7 @@ mod tests {
     use super::*;
 
     fn read(flags: &str, list: &str) -> Result<(MountOptions, CommonOptions), UsageError> {
-        let Listed { mount_options, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
+        let FstabOptions { mount_options, options } = FstabOptions::try_parse_from(flags.split_whitespace()).unwrap();
         mount_options.with_list(&[list.into()], &options)
     }
 

@@ -1,9 +1,9 @@
 //! Reports the changes that mounts have not uploaded yet. It implements `potluck mount --status`, and the warnings
 //! about such changes in `status`, `join` and other commands.
 //!
-//! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. A `Staging` is
-//! that journal, opened under the folder's lock. A `StagingReport` describes the folder; its `pid` is that of the
-//! process that holds the lock, and `None` if the mount has ended.
+//! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. That folder
+//! lies in a `VaultFolder`, this computer's local folder for one vault. A `Staging` is the journal, opened under the
+//! folder's lock. A `StagingReport` describes the folder, with the `pid` of the process that holds the lock, if any.
 
 use std::path::Path;
 use std::time::Duration;
@@ -35,6 +35,7 @@ pub(super) struct VaultStagingFolder {
 /// Lists the staging folders of the vault that `--vault` names, or else of all vaults.
 pub(super) fn staging_folders(context: &CommandContext<'_>) -> anyhow::Result<Vec<VaultStagingFolder>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
+    // Without any vault, `vault_folder` selects the default one or reports that none is set up.
     if context.vault.is_some() || names.is_empty() {
         names = vec![context.vault_folder()?.name().into()];
     }
@@ -71,11 +72,11 @@ pub(super) async fn staging_folders_at(
             }
         }
     }
-    check_unclaimed_mountpoint(context, mountpoint, &folders).await?;
+    check_mountpoint_without_running_mount(context, mountpoint, &folders).await?;
     Ok(folders)
 }
 
-/// Returns whether a running mount uses `vault_folder` and is now at `path`.
+/// Returns whether a running mount uses `folder` and is now at `path`.
 async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, MountError> {
     let report = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
     Ok(report.and_then(|report| report.mountpoint).is_some_and(|mounted| mounted == path))
@@ -83,7 +84,7 @@ async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, Moun
 
 /// Checks a mountpoint for which no running mount has answered. Fails if a mount there may have changes outside
 /// `known_folders`, or if the path is neither known nor a directory.
-async fn check_unclaimed_mountpoint(
+async fn check_mountpoint_without_running_mount(
     context: &CommandContext<'_>,
     mountpoint: &Mountpoint,
     known_folders: &[VaultStagingFolder],
@@ -93,6 +94,7 @@ async fn check_unclaimed_mountpoint(
     let existing_mount = mountpoint.existing_mount().await;
     let has_unknown_mount = match existing_mount {
         Some(ExistingMount::Writable) => true,
+        // A dead mount is one whose process has ended without unmounting.
         Some(ExistingMount::Dead { read_only: false }) => known_folders.is_empty(),
         _ => false,
     };
@@ -156,10 +158,10 @@ fn print_mount(
     staging: Option<&VaultStagingFolder>,
     report: &StagingReport,
 ) -> std::io::Result<()> {
-    let StagingReport { pid, mountpoint, waiting, offline_reason, .. } = report;
+    let StagingReport { pid, mountpoint, waiting: pending, offline_reason, .. } = report;
     let path = mountpoint.as_ref().map_or(path, Path::new);
     if screen.json {
-        let mut object = json!(waiting);
+        let mut object = json!(pending);
         object["mountpoint"] = path.to_string_lossy().into();
         object["mounted"] = mountpoint.is_some().into();
         object["offline"] = json!(offline_reason);
@@ -168,44 +170,45 @@ fn print_mount(
         object["staging"] = staging.map(|staging| staging.folder.path().to_string_lossy()).into();
         return screen.object(&object);
     }
+    // A read-only mount has no staging folder, and so no process that holds its lock.
     let state = match (mountpoint, pid) {
         (Some(_), Some(pid)) => format!("mounted by process {pid}"),
         (Some(_), None) => "mounted read-only".into(),
         (None, _) => "not mounted".into(),
     };
     let state = if offline_reason.is_some() { format!("{state}, offline") } else { state };
-    if waiting.changes == 0 {
+    if pending.changes == 0 {
         let why = offline_reason.as_ref().map(|why| format!(". It has no cluster: {}", human::name(why.as_bytes())));
         return screen.line(format!("{}: {state}; nothing waits{}", human::path(path), why.unwrap_or_default()));
     }
     screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), describe_pending(report)))?;
-    for change in &waiting.paths {
+    for change in &pending.paths {
         let size = if change.removed { "removed".into() } else { human::size(change.bytes) };
-        let note = if waiting.open_files.contains(&change.path) { " (still open)" } else { "" };
+        let note = if pending.open_files.contains(&change.path) { " (still open)" } else { "" };
         screen.line(format!("  {}  {size:>9}  {}{note}", human::date(change.since_ms), change.path))?;
     }
-    match waiting.changes.saturating_sub(waiting.paths.len() as u64) {
+    match pending.changes.saturating_sub(pending.paths.len() as u64) {
         0 => Ok(()),
         more => screen.line(format!("  and {more} more")),
     }
 }
 
 /// Describes how much is pending, since when, and why.
-fn describe_pending(StagingReport { pid, waiting, .. }: &StagingReport) -> String {
-    let upload_error = &waiting.why;
-    let why = match (upload_error, pid) {
-        (_, None) => "The mount has ended: mount it again, or run 'potluck mount --flush'".into(),
-        (Some(error), _) => format!("The upload has failed, and is tried again: {}", human::name(error.as_bytes())),
-        (None, _) if waiting.uploading => {
-            format!("The upload is under way, with {} done", human::size(waiting.uploaded))
-        }
-        (None, _) if waiting.bytes == 0 && !waiting.open_files.is_empty() => {
-            "A new or truncated file is published when it is closed or synced".into()
-        }
-        (None, _) => "The upload begins when writing pauses".into(),
+fn describe_pending(StagingReport { pid, waiting: pending, .. }: &StagingReport) -> String {
+    let upload_error = &pending.why;
+    let status = if pid.is_none() {
+        "The mount has ended: mount it again, or run 'potluck mount --flush'".into()
+    } else if let Some(error) = upload_error {
+        format!("The upload has failed, and is tried again: {}", human::name(error.as_bytes()))
+    } else if pending.uploading {
+        format!("The upload is under way, with {} done", human::size(pending.uploaded))
+    } else if pending.bytes == 0 && !pending.open_files.is_empty() {
+        "A new or truncated file is published when it is closed or synced".into()
+    } else {
+        "The upload begins when writing pauses".into()
     };
-    let since = waiting.since_ms.map(|ms| format!(" since {}", human::date(ms))).unwrap_or_default();
-    format!("{}{since}. {why}", describe_amount(waiting))
+    let since = pending.since_ms.map(|ms| format!(" since {}", human::date(ms))).unwrap_or_default();
+    format!("{}{since}. {status}", describe_amount(pending))
 }
 
 /// Returns a line for each mount that has or may have pending changes, and whether they are stuck: their upload has
@@ -271,8 +274,9 @@ pub(crate) async fn warn_after_key_change(screen: &Screen, vault: &VaultFolder) 
 
 /// Handles staged changes that lie outside the local folder of a vault that was just joined or recovered.
 ///
-/// It uploads the changes of any vault that was moved into this one. It only warns about changes in an older local
-/// folder of this same vault, because the user may soon delete that folder.
+/// If `potluck vault move` has moved an older vault into this one, the changes staged for the older vault are uploaded
+/// here. Changes in an older local folder of this same vault only cause a warning, because the user may soon delete
+/// that folder.
 pub(crate) async fn rescue_stranded_changes(context: &CommandContext<'_>, session: &Session) {
     Box::pin(super::moved::take_over_all(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
@@ -300,11 +304,11 @@ impl ChangesToDiscard {
     pub(crate) async fn lock(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
         let staged = StagingFolder::lock_all(session).await?;
         for (staging_folder, staging) in &staged {
-            let waiting = staging.pending_changes();
+            let pending = staging.pending_changes();
             let path = human::path(staging_folder.mountpoint());
-            if waiting.changes > 0 {
+            if pending.changes > 0 {
                 screen
-                    .warn(format!("this also deletes {} made in {path} and never uploaded", describe_amount(&waiting)));
+                    .warn(format!("this also deletes {} made in {path} and never uploaded", describe_amount(&pending)));
             }
         }
         Ok(Self(staged))

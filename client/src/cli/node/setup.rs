@@ -1,4 +1,4 @@
-//! `potluck node init`, `join` and `save_settings`: create a node, and save its settings in `node.toml`.
+//! `potluck node init`, `join` and `set`: create a node, and save its settings in `node.toml`.
 
 use std::io;
 
@@ -43,11 +43,12 @@ pub(crate) struct JoinArgs {
 pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
     let mut sources = ConfigSources::from(setup_args.config);
     let config = consent::load(&mut sources).await?;
-    let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
+    // This is `None` unless the flags change `node.toml`. It is written only once the node exists.
+    let config_edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let (cluster_key, cert) = setup::found_cluster(&config)?;
 
-    // Report a failure to save the settings only after the recovery phrase has been shown.
-    let saved = edit.map_or(Ok(()), config_file::ConfigFileEdit::write);
+    // Report a failure to save the settings only after the cluster key has been shown, so that the key is not lost.
+    let save_result = config_edit.map_or(Ok(()), config_file::ConfigFileEdit::write);
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
         "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
@@ -55,7 +56,7 @@ pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
     );
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
-    saved?;
+    save_result?;
 
     // In a new cluster, each member may store only in proportion to the space that they offer.
     setup::enable_shares(&config.data, &cluster_key)?;
@@ -68,19 +69,15 @@ pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
 
 /// Redeems an invite for this node. A member can join again, to find the others at the token's addresses.
 pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
-    // A token that is wrapped or written in groups arrives as several words.
-    let mut token: Invitation = match args.token.join(" ").as_str() {
-        "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
-        text => text.parse()?,
-    };
+    let mut token = read_token(&args.token)?;
     setup::add_bootstrap_addresses(&mut token, &args.node).await?;
     let inviter_addresses = token.bootstrap_addresses();
 
     let mut sources = ConfigSources::from(args.setup_args.config);
     let config = consent::load(&mut sources).await?;
-    let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
+    let config_edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
-    let needs_only_addresses = is_member && !args.setup_args.run && edit.is_none();
+    let needs_only_addresses = is_member && !args.setup_args.run && config_edit.is_none();
     let cert = match setup::join(&config, token).await {
         // The data folder is locked because the node is running, so pass the addresses to that process.
         Err(AdminError::Join(JoinError::Identity(IdentityError::FolderInUse(_)))) if needs_only_addresses => {
@@ -89,21 +86,13 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
         }
         cert => cert?,
     };
-    if let Some(edit) = edit {
-        edit.write()?;
+    if let Some(config_edit) = config_edit {
+        config_edit.write()?;
     }
 
     let outcome = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
     say!("Node {} {outcome} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
-    if let (Some(offered), limit @ 1..) = (config.capacity, cert.capacity_limit())
-        && offered > limit
-    {
-        say!(
-            "It offers {}, but only {} count: an invite made with --capacity allows more.",
-            format_size(offered),
-            format_size(limit)
-        );
-    }
+    print_if_offer_exceeds_limit(config.capacity, cert.capacity_limit())?;
     if let Some(address) = args.node.first() {
         say!("If the running node finds no other: potluck node meet {address} --data {}", shell_word(&config.data));
     }
@@ -114,6 +103,30 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     }
     say!("Next: potluck node run --data {}", shell_word(&config.data));
     Ok(EXIT_OK)
+}
+
+/// Parses the invite token from the arguments, or from standard input for `-`.
+fn read_token(arguments: &[String]) -> anyhow::Result<Invitation> {
+    // A token that is wrapped or written in groups arrives as several words.
+    Ok(match arguments.join(" ").as_str() {
+        "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
+        text => text.parse()?,
+    })
+}
+
+/// Tells the user if the node offers more bytes than its certificate allows. A `limit` of 0 means no limit.
+fn print_if_offer_exceeds_limit(offered_bytes: Option<u64>, limit: u64) -> anyhow::Result<()> {
+    if let Some(offered_bytes) = offered_bytes
+        && limit > 0
+        && offered_bytes > limit
+    {
+        say!(
+            "It offers {}, but only {} count: an invite made with --capacity allows more.",
+            format_size(offered_bytes),
+            format_size(limit)
+        );
+    }
+    Ok(())
 }
 
 /// Saves the settings that were given as flags in `node.toml`.

@@ -1,11 +1,12 @@
 //! The part of the nightly profile (the configuration of the agent's backup) that serves the recovery of a lost
 //! computer.
 //!
-//! If `potluck recover` has begun a recovery here, each run continues it before backing up, so that an incomplete set
-//! of files does not become the latest backup. Each nightly snapshot also carries this computer's settings, from which
-//! a later recovery sets up its replacement. A recovery is *provisional* while a newer backup of the lost computer may
-//! still appear, and *pending* while backups must wait for it.
-//! The lost computer's keys are revoked here too, if `potluck recover` could not finish that.
+//! - If `potluck recover` has begun a recovery here, each run continues it before backing up. Otherwise an incomplete
+//!   set of files would become the latest backup.
+//! - If `potluck recover` could not revoke the lost computer's keys, each run tries again.
+//! - Each nightly snapshot carries this computer's settings, from which a later recovery sets up its replacement.
+//!
+//! A recovery is *provisional* while a newer backup of the lost computer may still appear.
 
 use std::path::Path;
 use std::time::Instant;
@@ -34,7 +35,8 @@ use crate::system::agent_folder::AgentFolder;
 use crate::system::{OWN_NODE, SystemError};
 
 /// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. `completes_clean_run` marks the last
-/// backup of a run without failures or gaps. Only such a backup can be the final one of a computer that is replaced.
+/// backup of a run without failures or gaps. When this computer is replaced, only such a backup proves that it has
+/// handed over all its files.
 pub(super) fn setup_record(profile: &Path, completes_clean_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
@@ -53,7 +55,8 @@ fn has_unfinished_recovery(vault: &VaultFolder) -> bool {
     match Recovery::read(vault) {
         Ok(None) => false,
         Ok(Some(recovery)) => {
-            recovery.is_provisional() || recovery.has_missing_files(vault) || !recovery.new_folders.is_empty()
+            let has_folders_to_add_to_backup = !recovery.new_folders.is_empty();
+            recovery.is_provisional() || recovery.has_missing_files(vault) || has_folders_to_add_to_backup
         }
         Err(_) => true,
     }
@@ -74,9 +77,10 @@ pub(super) async fn continue_recovery(
     let CommandContext { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let has_work = has_unfinished_recovery(&vault) || has_unfinished_revocation(&vault);
-    // `plan` returns an error if the step is to be skipped.
+    // `try_begin` returns an error if the step is to be skipped.
     let Ok(step) = report.try_begin(StepKind::Recover, StepFacts { has_work, ..StepFacts::default() }) else { return };
-    // Use the profile's own options if it can be parsed. An error in it stops the backup, but not the recovery.
+    // Use the options of the profile's first step, which every valid profile has. An error in the profile stops the
+    // backup, but not the recovery.
     let options = match super::steps(profile, options) {
         Ok(steps) => steps[0].options.clone(),
         Err(_) => options.clone(),
@@ -97,16 +101,17 @@ pub(super) async fn continue_recovery(
         }
         _ => {
             report.failure_reason = Some(failure_summary(result.as_ref().err()));
-            let ending = StepResult::of_error(exit_code(result, screen));
-            report.end(FinishedStep { step, result: ending, took: start_time.elapsed() });
+            let step_result = StepResult::of_error(exit_code(result, screen));
+            report.end(FinishedStep { step, result: step_result, took: start_time.elapsed() });
         }
     }
 }
 
 /// Returns whether the backup must wait after this `error` of the recovery.
 ///
-/// A recovery that is no longer pending does not hold up the backup, unless it lacked a quorum: if the quorum has
-/// returned since, a backup would make outdated files the latest.
+/// It waits if the recovery still holds backups back. It also waits if the recovery could not ask a quorum for the lost
+/// computer's newest backup: the quorum might return in time for this backup, which would make outdated files the
+/// latest.
 fn must_delay_backup(vault: &VaultFolder, error: &anyhow::Error) -> bool {
     Recovery::is_pending(vault) || error.downcast_ref().is_some_and(lacks_quorum)
 }
@@ -204,8 +209,9 @@ impl RecoveryRun<'_> {
     /// Restores the files that are still missing, and adds the folders that have arrived to the nightly backup.
     async fn restore_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
         if recovery.has_missing_files(self.vault) {
-            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total_bytes);
-            recovery.resume(self.session, (self.home, self.vault), &console).await?;
+            let progress =
+                JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total_bytes);
+            recovery.resume(self.session, (self.home, self.vault), &progress).await?;
             anyhow::ensure!(
                 !recovery.waits_for_nodes(),
                 UncertainError("some of your files wait for machines that are off".into())

@@ -2,9 +2,8 @@
 //!
 //! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
 //! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunReport` collects the results. Its `plan` decides from them whether a step
-//! is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user, and
-//! is excluded from new ones.
+//! and the `after` command. The engine's `RunReport` collects the results, and decides from them whether the next step
+//! may begin. An *erased* path was removed from all backups by the user, and is excluded from new ones.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -70,13 +69,15 @@ impl ProfileRun<'_> {
         let steps = ProfileStep::all(&profile, &self.context.options)?;
         report.is_idle = self.check_if_idle(&profile, nightly.as_ref())?;
 
-        // From here on no signal may end the process before `after` has run.
+        // `signal_received` also installs the signal handler, because from here on no signal may end the process before
+        // `after` has run. An earlier signal is recorded as a failure of the first step, so that the others are
+        // skipped.
         let is_interrupted = interruption::signal_received();
         let has_work = true;
-        if is_interrupted && plan_step(report, StepKind::Before, has_work).is_ok() {
+        if is_interrupted && begin_step(report, StepKind::Before, has_work).is_ok() {
             self.abort_run(Interrupted.into(), Duration::ZERO, report);
         }
-        if let Some(command) = due_command(report, StepKind::Before, profile.before.as_deref()) {
+        if let Some(command) = begin_command_step(report, StepKind::Before, profile.before.as_deref()) {
             self.run_before_command(command, report);
         }
         self.run_vault_steps(&steps, report).await;
@@ -84,7 +85,7 @@ impl ProfileRun<'_> {
             self.finish_nightly_run(vault, &profile, report);
         }
         self.save_report(&profile, &steps, nightly.as_ref(), report);
-        if let Some(command) = due_command(report, StepKind::After, profile.after.as_deref()) {
+        if let Some(command) = begin_command_step(report, StepKind::After, profile.after.as_deref()) {
             self.run_after_command(command, report);
         }
         Ok(())
@@ -96,7 +97,7 @@ impl ProfileRun<'_> {
             tokio::select! {
                 biased;
                 () = signalled() => {}
-                () = Box::pin(self.include_unerased_paths(vault)) => {}
+                () = Box::pin(self.stop_excluding_undone_erases(vault)) => {}
             }
         }
         // A profile that has vanished is a failure. If none was ever set up, the agent uses one without folders.
@@ -110,14 +111,14 @@ impl ProfileRun<'_> {
     /// Returns whether the run skips all steps, because the computer was replaced, has no folders, or waits for the
     /// cluster's second node. Outside the agent, a replaced computer is an error, and the run is never idle.
     fn check_if_idle(&self, profile: &Profile, nightly: Option<&VaultFolder>) -> anyhow::Result<bool> {
-        let is_retired = nightly.is_some_and(|vault| ComputerLineage::of(vault).retired.is_some());
+        let was_replaced = nightly.is_some_and(|vault| ComputerLineage::of(vault).retired.is_some());
         anyhow::ensure!(
-            self.is_agent_run || !is_retired,
+            self.is_agent_run || !was_replaced,
             "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
         );
         let lacks_second_node = nightly.is_some_and(waits_for_first_friend);
         let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
-        Ok(self.is_agent_run && (is_retired || lacks_second_node || has_no_files))
+        Ok(self.is_agent_run && (was_replaced || lacks_second_node || has_no_files))
     }
 
     /// Logs which folders the nightly run has backed up, and ends the exclusions that are no longer needed.
@@ -125,7 +126,7 @@ impl ProfileRun<'_> {
         if matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace) {
             self.warn_if_not_logged(SelectionLog::note_saved(vault, profile, (self.context.environment.clock)()));
         }
-        self.include_deleted_erased_paths(vault, report);
+        self.stop_excluding_deleted_paths(vault, report);
     }
 
     /// Saves the run's results for `status` and the metrics, unless the run has not begun or the agent will resume it.
@@ -156,14 +157,14 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps between the `before` and `after` commands, as far as they are due.
-    async fn run_vault_steps(&self, sections: &[ProfileStep], report: &mut RunReport) {
+    async fn run_vault_steps(&self, configured_steps: &[ProfileStep], report: &mut RunReport) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
-            let steps = self.steps_of(kind, sections).await;
+            let steps = self.steps_of(kind, configured_steps).await;
             let warn_of_skip = |why: &str| self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
             let has_work = !steps.is_empty();
-            match plan_step(report, kind, has_work) {
+            match begin_step(report, kind, has_work) {
                 Ok(_) => self.run_steps(steps, report).await,
                 Err(SkipReason::OutOfSpace) => warn_of_skip("some files had no room, so no snapshot is forgotten"),
                 Err(SkipReason::BackupFailed) => warn_of_skip("a backup failed, so no snapshot is forgotten or pruned"),
@@ -171,6 +172,7 @@ impl ProfileRun<'_> {
             }
         }
     }
+
     /// Warns if the log of backed-up folders could not be written. That is no error, because a full disk must not stop
     /// the backup.
     fn warn_if_not_logged(&self, log_result: std::io::Result<()>) {
@@ -181,9 +183,9 @@ impl ProfileRun<'_> {
 
     /// Stops excluding paths whose erase another computer has undone. If the vault does not open, the backup will
     /// report that.
-    async fn include_unerased_paths(&self, vault: &VaultFolder) {
-        if let Ok(device) = unattended_key_folder(vault)
-            && let Ok(session) = Session::open(&self.context.environment, device, None).await
+    async fn stop_excluding_undone_erases(&self, vault: &VaultFolder) {
+        if let Ok(key_folder) = unattended_key_folder(vault)
+            && let Ok(session) = Session::open(&self.context.environment, key_folder, None).await
         {
             resume_backup_of_unerased_paths(self.context.screen, &session).await;
             session.close().await;
@@ -192,7 +194,7 @@ impl ProfileRun<'_> {
 
     /// Stops excluding erased paths that no longer exist on the disk, so that a later file of the same name is backed
     /// up.
-    fn include_deleted_erased_paths(&self, vault: &VaultFolder, report: &RunReport) {
+    fn stop_excluding_deleted_paths(&self, vault: &VaultFolder, report: &RunReport) {
         let screen = self.context.screen;
         let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
         if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
@@ -223,23 +225,25 @@ impl ProfileRun<'_> {
     }
 
     /// Returns the steps of one kind. Flush and recode have no section in a profile, and are added here when needed.
-    async fn steps_of(&self, kind: StepKind, sections: &[ProfileStep]) -> Vec<ProfileStep> {
-        let mut steps = Vec::from_iter(sections.iter().filter(|step| step.kind == kind).cloned());
+    async fn steps_of(&self, kind: StepKind, configured_steps: &[ProfileStep]) -> Vec<ProfileStep> {
+        let mut steps = Vec::from_iter(configured_steps.iter().filter(|step| step.kind == kind).cloned());
         match kind {
-            StepKind::Flush => steps.extend(self.flush_steps(sections).await),
-            StepKind::Recode => steps.extend(self.recode_step(sections)),
+            StepKind::Flush => steps.extend(self.flush_steps(configured_steps).await),
+            StepKind::Recode => steps.extend(self.recode_step(configured_steps)),
             _ => {}
         }
         steps
     }
 
     /// Returns a flush step for each of the sections' vaults in which a stopped mount has left changes.
-    async fn flush_steps(&self, sections: &[ProfileStep]) -> Vec<ProfileStep> {
+    async fn flush_steps(&self, configured_steps: &[ProfileStep]) -> Vec<ProfileStep> {
         let screen = self.context.screen;
         let mut steps = Vec::new();
         let mut checked_vaults = Vec::new();
-        for section in sections {
-            let Some(vault) = section.vault(screen).filter(|vault| !checked_vaults.contains(vault)) else { continue };
+        for configured_step in configured_steps {
+            let Some(vault) = configured_step.vault(screen).filter(|vault| !checked_vaults.contains(vault)) else {
+                continue;
+            };
             // A mount that hangs can take minutes to answer.
             let has_changes = tokio::select! {
                 biased;
@@ -247,8 +251,8 @@ impl ProfileRun<'_> {
                 has_changes = has_abandoned_changes(screen, &vault) => has_changes,
             };
             if has_changes {
-                let options = CommonOptions { vault: Some(vault.name().into()), ..section.options.clone() };
-                steps.push(ProfileStep { kind: StepKind::Flush, options, task: StepCommand::Flush });
+                let options = CommonOptions { vault: Some(vault.name().into()), ..configured_step.options.clone() };
+                steps.push(ProfileStep { kind: StepKind::Flush, options, command: StepCommand::Flush });
             }
             checked_vaults.push(vault);
         }
@@ -256,14 +260,14 @@ impl ProfileRun<'_> {
     }
 
     /// Returns a recode step if this is the nightly profile, and its vault has old data that can get more parity.
-    fn recode_step(&self, sections: &[ProfileStep]) -> Option<ProfileStep> {
+    fn recode_step(&self, configured_steps: &[ProfileStep]) -> Option<ProfileStep> {
         let warn =
             |why: &_| self.context.screen.warn(format!("cannot tell whether older data has a spare copy: {why}"));
         let Ok(Some((home, vault))) = vault_to_recode(self.path).inspect_err(warn) else { return None };
-        let mut options = sections[0].options.clone();
+        let mut options = configured_steps[0].options.clone();
         options.home = Some(home.path().into());
         options.vault = Some(vault.name().into());
-        Some(ProfileStep { kind: StepKind::Recode, options, task: StepCommand::Recode })
+        Some(ProfileStep { kind: StepKind::Recode, options, command: StepCommand::Recode })
     }
 
     /// Runs the steps of one kind, and records their results.
@@ -272,7 +276,7 @@ impl ProfileRun<'_> {
         let step_count = steps.len();
         for mut step in steps {
             let Ok(id) = report.try_begin_with_work(step.kind) else { return };
-            if let StepCommand::Backup(backup) = &mut step.task {
+            if let StepCommand::Backup(backup) = &mut step.command {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
                 // recovery must know whether the snapshot ends a run that has stored everything.
@@ -326,36 +330,38 @@ impl ProfileRun<'_> {
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
     fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
-        let ending = StepResult::of_error(exit_code(Err(error), self.context.screen));
-        if ending.code != ExitCode::Interrupted {
+        let step_result = StepResult::of_error(exit_code(Err(error), self.context.screen));
+        if step_result.code != ExitCode::Interrupted {
             report.failure_reason.get_or_insert(CANNOT_START);
         }
-        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result: ending, took });
+        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result: step_result, took });
     }
 
     /// Runs the `after` command.
     fn run_after_command(&self, command: &str, report: &mut RunReport) {
         // Ignore the command's own exit code, because one such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every
         // good night. Only 126 and 127 count, with which the shell says that it cannot run a program.
-        let ended = shell(command, report.exit()).map(|status| match status.code() {
+        let result = shell(command, report.exit()).map(|status| match status.code() {
             Some(126 | 127) => ExitCode::Missing,
             _ => ExitCode::Success,
         });
-        report.record_step_health(StepKind::After, exit_code(ended, self.context.screen));
+        report.record_step_health(StepKind::After, exit_code(result, self.context.screen));
     }
 }
 
 /// Begins the step of this `kind`, or returns why it is skipped. In an idle run, no step has work.
-fn plan_step(report: &mut RunReport, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
+fn begin_step(report: &mut RunReport, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
     let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
     report.try_begin(kind, facts)
 }
 
-/// Returns the profile's `before` or `after` command if it has one, and if that step is due.
-fn due_command<'a>(report: &mut RunReport, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
-    let is_due = plan_step(report, kind, command.is_some()).is_ok();
+/// Begins the step of the profile's `before` or `after` command, and returns that command. Returns `None` if there is
+/// none, or the step is skipped.
+fn begin_command_step<'a>(report: &mut RunReport, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
+    let is_due = begin_step(report, kind, command.is_some()).is_ok();
     if is_due { command } else { None }
 }
+
 /// Runs a command of the profile, with `code` in `POTLUCK_EXIT_CODE`.
 fn shell(command: &str, code: ExitCode) -> anyhow::Result<ExitStatus> {
     let mut shell = crate::os::shell(command);

@@ -8,7 +8,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{Profile, ProfileError, ProfileSection, RunReport, StepKind, StepResult};
 use potluck_engine::session::SessionError;
 
-use crate::cli::backups::backup::{BackupArgs, backup};
+use crate::cli::backups::backup::{BackupArgs, BackupOutcome, backup};
 use crate::cli::backups::snapshots::{ForgetArgs, forget};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
@@ -22,13 +22,15 @@ use crate::cli::{FROM_NOT_ACCEPTED, failure, unless_interrupted};
 
 #[derive(Debug, Clone)]
 pub(super) struct ProfileStep {
+    /// The engine's name for `command`, by which it orders the steps and decides which to skip.
     pub(super) kind: StepKind,
     /// The section's common options, with those of the whole run as defaults.
     pub(super) options: CommonOptions,
-    pub(super) task: StepCommand,
+    pub(super) command: StepCommand,
 }
 
-/// The command that a step runs, with its arguments.
+/// The command that a step runs, with its arguments. `Flush` and `Recode` have no section in a profile: the run adds
+/// them when they are needed.
 #[derive(Debug, Clone)]
 pub(super) enum StepCommand {
     /// Uploads the changes that a stopped mount has left on the local disk.
@@ -54,12 +56,17 @@ impl StepCommand {
 }
 
 impl ProfileStep {
-    /// Parses all sections of a profile. `run` holds the options of the whole run.
-    pub(super) fn all(profile: &Profile, run: &CommonOptions) -> Result<Vec<Self>, ProfileError> {
+    /// Parses all sections of a profile. `run_options` are those of the whole run.
+    pub(super) fn all(profile: &Profile, run_options: &CommonOptions) -> Result<Vec<Self>, ProfileError> {
         let read = |section: &ProfileSection<'_>| {
-            let task = StepCommand::read(section)?;
+            let command = StepCommand::read(section)?;
+            // This rejects the keys that no command has read.
             section.finish()?;
-            Ok(Self { kind: section.step.kind, options: CommonOptions::read(section)?.with_defaults(run), task })
+            Ok(Self {
+                kind: section.step.kind,
+                options: CommonOptions::read(section)?.with_defaults(run_options),
+                command,
+            })
         };
         profile.sections()?.iter().map(read).collect()
     }
@@ -72,13 +79,14 @@ impl ProfileStep {
     /// Runs the step once, without retries.
     pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<StepResult> {
         const INTERRUPT_HINT: &str = "Nothing is lost: the next run goes on from there.";
-        let Self { kind, options, task } = self;
-        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, UsageError(FROM_NOT_ACCEPTED.into()));
+        let Self { kind, options, command } = self;
+        let has_from_flag = !options.sources.is_empty();
+        anyhow::ensure!(!has_from_flag || kind == StepKind::Check, UsageError(FROM_NOT_ACCEPTED.into()));
         let context = &CommandContext::new(options.clone(), screen)?;
-        let work = match task {
+        let work = match command {
             // A backup handles signals itself.
             StepCommand::Backup(args) => {
-                let (step_result, backup_result) = Box::pin(backup(context, *args)).await?;
+                let BackupOutcome { step_result, backup_result } = Box::pin(backup(context, *args)).await?;
                 if let Some(backup_result) = backup_result {
                     report.gaps.extend(backup_result.stats.gaps.all().iter().cloned());
                     report.snapshot_ids.push(backup_result.id);
@@ -95,34 +103,39 @@ impl ProfileStep {
     }
 }
 
-/// Returns the vault of each backup step, or `None` for a dry run.
+/// Returns, for each backup step, the vault in which its result is recorded. That is `None` for a dry run, and if the
+/// vault cannot be found.
 pub(super) fn backup_vaults(steps: &[ProfileStep], screen: &Screen) -> Vec<Option<VaultFolder>> {
-    let vault = |step: &ProfileStep| match &step.task {
-        StepCommand::Backup(backup) => Some(step.vault(screen).filter(|_| !backup.dry_run)),
-        _ => None,
-    };
-    steps.iter().filter_map(vault).collect()
+    let mut vaults = Vec::new();
+    for step in steps {
+        if let StepCommand::Backup(args) = &step.command {
+            let vault = step.vault(screen);
+            vaults.push(if args.dry_run { None } else { vault });
+        }
+    }
+    vaults
 }
 
 /// Returns a fixed sentence on why a backup has failed, for a notification. The error's own text is not sent, because
 /// it may name files.
 pub(super) fn failure_summary(error: &anyhow::Error) -> &'static str {
-    let session = error.chain().find_map(|cause| cause.downcast_ref::<SessionError>());
-    let disk = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
-    match (error.downcast_ref(), session, failure::exit_code(error)) {
-        (Some(StoreError::Unreadable(..)), ..) => {
-            "The backup has failed: its folders cannot be read, or their disk is absent."
+    if matches!(error.downcast_ref(), Some(StoreError::Unreadable(..))) {
+        return "The backup has failed: its folders cannot be read, or their disk is absent.";
+    }
+    match error.chain().find_map(|cause| cause.downcast_ref::<SessionError>()) {
+        Some(SessionError::OverQuota(_)) => return "The backup has failed: your share or quota has no room.",
+        Some(SessionError::Put(put_error)) if put_error.is_out_of_space() => {
+            return "The backup has failed: the machines have no room.";
         }
-        (_, Some(SessionError::OverQuota(_)), _) => "The backup has failed: your share or quota has no room.",
-        (_, Some(SessionError::Put(put)), _) if put.is_out_of_space() => {
-            "The backup has failed: the machines have no room."
-        }
-        (.., ExitCode::Keys) => "The backup has failed: this computer's key was not accepted.",
-        (.., ExitCode::Damaged) => "The backup has failed: the vault is damaged, or older than it was.",
-        (.., ExitCode::Usage) => "The backup has failed: its profile, nightly.toml, has an error.",
-        _ if disk.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull) => {
-            "The backup has failed: this computer's disk is full."
-        }
+        _ => {}
+    }
+    let io_error = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_disk_full = io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull);
+    match failure::exit_code(error) {
+        ExitCode::Keys => "The backup has failed: this computer's key was not accepted.",
+        ExitCode::Damaged => "The backup has failed: the vault is damaged, or older than it was.",
+        ExitCode::Usage => "The backup has failed: its profile, nightly.toml, has an error.",
+        _ if is_disk_full => "The backup has failed: this computer's disk is full.",
         _ => "The backup has failed: 'potluck status' shows the error.",
     }
 }

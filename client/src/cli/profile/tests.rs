@@ -36,7 +36,7 @@ fn the_keys_of_a_section_are_the_flags_of_its_command() {
             });
             let typed = parser.try_get_matches_from_mut(["potluck".into(), name.into()].into_iter().chain(words));
             let typed = typed.and_then(|matches| Arguments::from_arg_matches(&matches));
-            let written = read(&format!("[{name}]{text}")).ok().map(|steps| format!("{:?}", steps[0].task));
+            let written = read(&format!("[{name}]{text}")).ok().map(|steps| format!("{:?}", steps[0].command));
             assert_eq!(written, typed.ok().map(|line| format!("{:?}", line.command)), "[{name}]{text}");
             written.is_some()
         };
@@ -82,7 +82,7 @@ fn errors_name_the_unknown_key_or_section() {
 fn top_level_paths_apply_only_to_the_backup() {
     let steps = read("paths = [\"~/a\"]\n[Backup]\ndry_run = true\n[forget]\nkeep-last = 1_0").unwrap();
     let path = std::env::home_dir().unwrap().join("a");
-    let [backup, forget] = [0, 1].map(|number| format!("{:?}", steps[number].task));
+    let [backup, forget] = [0, 1].map(|number| format!("{:?}", steps[number].command));
     assert!(backup.contains(&format!("paths: [{path:?}]")) && backup.contains("dry_run: true"), "{backup}");
     assert!(forget.contains("ids: []") && forget.contains("keep_last: Some(10)"), "{forget}");
 }

@@ -2,9 +2,14 @@
 //!
 //! The setup wizard plans the recovery, and the agent restores the files. This command then shows the agent's progress.
 //!
-//! With `--from`, files come from a *copy*, a replica of the vault in a local folder. A recovery is *provisional* while
-//! a newer backup of the lost computer may still appear. The flags `--sheet` and `--words` both name a file with the
-//! recovery phrase. The common options hold `--words`, and have `--from` as `sources`.
+//! A *copy* is a replica of the vault in a local folder. The flags choose where the files come from:
+//!
+//! - without `--from`: from the cluster;
+//! - with `--from`: from the cluster and the copies that it names;
+//! - with `--from` and `--words`: from those folders alone, without a cluster, an agent or a setup.
+//!
+//! A recovery has *ended* once the agent has tried every file. It is still *unfinished* if files are missing, or if it
+//! is *provisional*, which means that a newer backup of the lost computer may still appear.
 
 mod from_copy;
 
@@ -127,37 +132,50 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     }
 
     let mut context = context.via_node(args.at.clone());
+    // The copies are registered now, so the later steps must not treat `--from` as their only source.
     context.options.sources.clear();
     let context = &context;
     let vault = host_context(context).chosen_vault()?;
     let began_ms = (context.environment.clock)();
-    let existing_recovery = AgentReport::of(&vault, began_ms)?.and_then(|report| report.recovery);
-    let is_unfinished = Recovery::unfinished(&vault).is_some();
-    if existing_recovery.is_some_and(|recovery| args.follows_existing(&recovery.plan, is_unfinished)) {
-        if is_unfinished {
-            // Make sure that the agent runs. Its next run continues the recovery before it backs up.
-            AgentFolder::of(&context.home).request_backup(&vault)?;
-            open::start_agent(context)?;
-        }
+    if follows_existing_recovery(context, &args, &vault, began_ms)? {
         return follow_progress(context, &vault, began_ms).await;
     }
 
     require_terminal(args.yes)?;
     let setup_options = setup_options(context, &args)?;
     let outcome = run_wizard(context, &args, &setup_options).await;
-    // Only now is the vault known, so unregister the copies that turn out to belong to another one.
+    // Only now is it known which vault is recovered.
     for copy in &copies {
-        let is_of_this_vault = vault.settings().is_ok_and(|profile| profile.vault == copy.vault());
-        if !is_of_this_vault {
-            RegisteredCopies::forget(&vault, copy.path())?;
-            if outcome.is_ok() {
-                context
-                    .screen
-                    .warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
-            }
+        let is_of_this_vault = vault.settings().is_ok_and(|settings| settings.vault == copy.vault());
+        if is_of_this_vault {
+            continue;
+        }
+        RegisteredCopies::forget(&vault, copy.path())?;
+        if outcome.is_ok() {
+            context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
         }
     }
     finish_setup(context, &outcome?, FirstRun::Wait).await
+}
+
+/// Returns whether the command refers to a recovery that already exists. If that is unfinished, has the agent continue
+/// it.
+fn follows_existing_recovery(
+    context: &CommandContext<'_>,
+    args: &Recover,
+    vault: &VaultFolder,
+    now_ms: u64,
+) -> anyhow::Result<bool> {
+    let existing_recovery = AgentReport::of(vault, now_ms)?.and_then(|report| report.recovery);
+    let is_unfinished = Recovery::unfinished(vault).is_some();
+    let follows_existing =
+        existing_recovery.is_some_and(|recovery| args.follows_existing(&recovery.plan, is_unfinished));
+    if follows_existing && is_unfinished {
+        // Every run of the agent continues the recovery before it backs up.
+        AgentFolder::of(&context.home).request_backup(vault)?;
+        open::start_agent(context)?;
+    }
+    Ok(follows_existing)
 }
 
 /// Decides whether the cluster is used beside the copies of `--from`. It is not if `--words` is given. Otherwise the
@@ -174,6 +192,7 @@ fn should_use_cluster(context: &CommandContext<'_>, args: &Recover) -> anyhow::R
 /// Registers the copies in `folders` with the vault, so that the agent reads from them as well as from the cluster.
 fn register_copies(context: &CommandContext<'_>, folders: &SourceFolders) -> anyhow::Result<()> {
     context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
+    // `--from` can also name a stopped node's data directory, which the agent cannot read.
     let are_all_copies = folders.copies.len() == context.options.sources.len();
     anyhow::ensure!(are_all_copies, UsageError("beside a club, --from takes only copies".into()));
     for copy in &folders.copies {
@@ -235,7 +254,7 @@ async fn recover_without_cluster(
 ) -> anyhow::Result<ExitCode> {
     // Without an address, `via_node` only copies the context.
     let mut context = context.via_node(None);
-    // Open the copy with the recovery phrase, because this computer's own key would hide its backups. Without a file,
+    // Always open the copy with the recovery phrase, and never with a device key that is set up here. Without a file,
     // the phrase is read from standard input.
     context.options.words = context.options.words.take().or(args.sheet.clone()).or(Some("-".into()));
     let passphrase = None;
@@ -270,7 +289,8 @@ pub(super) async fn follow_progress(
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
         let is_complete = !recovery.is_provisional() && !recovery.has_missing_files(vault);
         let is_retry_pending = retry_requested_ms.is_some_and(|since_ms| !has_finished_run_since(&report, since_ms));
-        if recovery.ended_ms.is_some() && (is_complete || !is_retry_pending) {
+        let has_final_result = recovery.ended_ms.is_some() && (is_complete || !is_retry_pending);
+        if has_final_result {
             drop(meter);
             return print_summary(context, &recovery, next_step_sentence(&recovery, is_complete));
         }
@@ -280,8 +300,9 @@ pub(super) async fn follow_progress(
         };
         let live_bytes = activity.progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
         meter.set(live_bytes.unwrap_or(recovery.tally.bytes));
-        let has_new_run_ended = last_run_end_ms(&report).is_some_and(|ms| Some(ms) != last_run_end_ms(&first_report));
-        if !activity.working && has_new_run_ended && recovery.ended_ms.is_none() {
+        let has_run_failed =
+            !activity.working && has_newer_run_ended(&report, &first_report) && recovery.ended_ms.is_none();
+        if has_run_failed {
             return Err(unfinished_recovery_error(&report));
         }
 
@@ -318,6 +339,12 @@ fn has_finished_run_since(report: &AgentReport, since_ms: u64) -> bool {
     report.journal.runs.iter().any(|run| run.begun_ms >= since_ms && run.outcome != RunOutcome::Unfinished)
 }
 
+/// Returns whether one of the agent's runs has ended between `earlier_report` and `report`.
+fn has_newer_run_ended(report: &AgentReport, earlier_report: &AgentReport) -> bool {
+    let end_ms = last_run_end_ms(report);
+    end_ms.is_some() && end_ms != last_run_end_ms(earlier_report)
+}
+
 /// Returns when the agent's latest run ended, or `None` if that run is unfinished.
 fn last_run_end_ms(report: &AgentReport) -> Option<u64> {
     report.journal.runs.last().filter(|run| run.outcome != RunOutcome::Unfinished).map(|run| run.ended_ms)
@@ -325,7 +352,8 @@ fn last_run_end_ms(report: &AgentReport) -> Option<u64> {
 
 /// Says what happens after a recovery has ended. `is_complete` means that no file is missing.
 fn next_step_sentence(recovery: &Recovery, is_complete: bool) -> &'static str {
-    // If the user has chosen the backup, no newer one will be fetched, so only the retirement is left.
+    // If the user has chosen the backup, no newer one will be fetched. The recovery only waits until the old computer
+    // has stopped backing up.
     let is_backup_chosen = recovery.plan.is_chosen;
     if !recovery.is_provisional() && is_complete {
         "This computer's own backups have begun."

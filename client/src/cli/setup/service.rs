@@ -1,5 +1,5 @@
 //! The hidden command `potluck service`, which `join` and `leave` run (as root if necessary) to manage the node's
-//! service.
+//! service. On Linux that is a systemd unit.
 
 use std::path::PathBuf;
 
@@ -39,6 +39,7 @@ pub(crate) enum Service {
         data: PathBuf,
     },
     /// Run the commands that arrive on standard input, for a set-up on the page
+    // The web UI starts this once as root, so that the user is asked for the administrator's password only once.
     Helper,
     /// What Windows itself starts: the service, or a step as an administrator
     System { words: Vec<String> },
@@ -48,14 +49,14 @@ impl Service {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Prepare { disk } => service::prepare(&disk, print_notice)?,
-            Self::Start { user, anew } => service::start(user, anew, print_notice)?,
+            Self::Start { user: uid, anew: should_restart } => service::start(uid, should_restart, print_notice)?,
             Self::Remove { erase } => service::remove(erase)?,
             Self::Call { data } => {
                 elevation::execute_request(&data, std::io::stdin(), std::io::stdout(), crate::cli::node::parse_settings)
                     .await?
             }
             Self::Helper => elevation::run_root_helper(std::io::stdin(), std::io::stdout().lock())?,
-            Self::System { words } => service::for_system(&words)?,
+            Self::System { words: arguments } => service::for_system(&arguments)?,
         }
         Ok(())
     }

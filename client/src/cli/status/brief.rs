@@ -40,7 +40,7 @@ pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table
         let total_count = online_count + count_nodes(&[MemberState::Away, MemberState::Excluded]);
         table.labelled_row("machines", format!("{online_count} of {total_count} are on"));
     }
-    super::add_dht(status, &mut table);
+    super::full::add_dht(status, &mut table);
     add_problems(status, &mut table);
     for work in status.all_pending_work() {
         table.labelled_row("waiting", human::name(work.as_bytes()));

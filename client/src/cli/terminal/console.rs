@@ -1,8 +1,9 @@
 //! Turns the engine's events during a backup, put, restore or get into messages and a progress bar.
 //!
-//! `JobReporter` handles the events that depend on the job or move its bar, and passes the others to `Screen`. A *put*
-//! and a *get* copy files into and out of the vault's live files. An event's `nth` counts the events of its kind from
-//! 1, so that only the first few are printed.
+//! The engine sends a job's *events* to a `Reporter`, and *notices* that any task can cause to an `Observer`.
+//! `JobReporter` is both. It handles what depends on the job or moves its bar, and passes the rest to `Screen`.
+//!
+//! An event's `nth` counts the events of its kind from 1, so that only the first few are printed.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -40,7 +41,7 @@ pub(crate) struct JobReporter<'a> {
     screen: &'a Screen,
     job: JobKind,
     pub(crate) meter: ProgressMeter,
-    /// Warnings that a later pass of a restore must not repeat.
+    /// The warnings shown so far. A restore goes over its files again when nodes return, and must not repeat them.
     shown: Mutex<HashSet<String>>,
     left_out_count: AtomicU64,
 }
@@ -65,29 +66,27 @@ impl<'a> JobReporter<'a> {
 
     /// Shows the `nth` warning of one kind, unless too many have been shown.
     fn warn(&self, nth: u64, text: String) {
-        if nth > MAX_NAMED {
-            return;
+        if nth <= MAX_NAMED {
+            self.warn_always(text);
         }
+    }
+
+    /// Shows a warning regardless of `MAX_NAMED`, unless a restore has already shown the same text.
+    fn warn_always(&self, text: String) {
         let is_repeated = matches!(self.job, JobKind::Restore { .. }) && !self.shown.lock().insert(text.clone());
         if !is_repeated {
             self.meter.suspend(|| self.screen.warn(text));
         }
     }
 
-    /// Shows a warning that does not count towards the limit `MAX_NAMED`.
-    fn warn_always(&self, text: String) {
-        self.warn(1, text);
-    }
-
     /// Counts a file that could not be stored or restored, and warns about it.
-    fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
+    fn report_left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let label = if self.job == JobKind::Backup { "not read" } else { "left out" };
         let path = human::path(path);
         // A restore names every file that it cannot read from the vault, however many there are.
         let is_lost = matches!((self.job, &reason), (JobKind::Restore { .. }, FileError::Session(_)));
-        let nth = if is_lost { 1 } else { nth };
-        let what = match reason {
+        let description = match reason {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
             FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),
             FileError::Unmounted => {
@@ -98,8 +97,9 @@ impl<'a> JobReporter<'a> {
             }
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };
-        self.warn(nth, format!("{label}: {what}"));
-        if nth == MAX_NAMED + 1 && !matches!(self.job, JobKind::Restore { .. }) {
+        if is_lost || nth <= MAX_NAMED {
+            self.warn_always(format!("{label}: {description}"));
+        } else if nth == MAX_NAMED + 1 && !matches!(self.job, JobKind::Restore { .. }) {
             self.warn_always(format!("{label}: more, not named here"));
         }
     }
@@ -115,7 +115,7 @@ impl Reporter for JobReporter<'_> {
             Event::Phase(Phase::Committing) => meter.set_activity("committing"),
             Event::PassStarted => meter.set(0),
             Event::Advanced(bytes) => meter.add(bytes),
-            Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
+            Event::LeftOut { path, reason, nth } => self.report_left_out(path, reason, nth),
             Event::Lost { nth, .. } if nth == MAX_NAMED + 1 => {
                 self.warn_always("more files are stored anew, not named here".into())
             }
@@ -163,6 +163,7 @@ impl Observer for JobReporter<'_> {
 impl Reporter for Screen {
     fn report(&self, event: Event<'_>) {
         match event {
+            // Events of a backup or a put.
             Event::QuotaShort { new, room } => self.warn(format!(
                 "up to {} are new, and the vault's share or quota has room for {}: that is enough only if much of it \
                  shrinks or is stored already",
@@ -228,6 +229,7 @@ impl Reporter for Screen {
             Event::NodeStore(path) => self.note(format!("{} {}", human::path(path), why_left_out(path))),
             Event::Secret { path, secret, was_stored } => warn_of_secret(self, path, secret, was_stored),
             Event::Patterns(warnings) => warn_of_patterns(self, &warnings),
+            // Events of a restore or a get.
             Event::WaitingForNodes { files, first, away, timeout } => self.warn(format!(
                 "all readable files are restored. For {}{}, {}. Waiting up to {}; Ctrl-C keeps the restored files",
                 human::count(files, "more file"),
@@ -266,8 +268,9 @@ pub(crate) fn displaced_files(files: u64, folders: &[PathBuf]) -> String {
     format!("{} that may be in no backup to {folders}", human::count(files, "local file"))
 }
 
-fn why_left_out(store: &Path) -> &'static str {
-    match potluck_engine::copy::CopyFolder::open(store) {
+/// Says why a folder of shards, which is a vault's copy or a node's store, is left out of a backup.
+fn why_left_out(shard_folder: &Path) -> &'static str {
+    match potluck_engine::copy::CopyFolder::open(shard_folder) {
         Ok(_) => "is a copy of a vault, and its blocks are left out",
         Err(_) => "is a node's store and is left out: the cluster repairs what it holds",
     }
@@ -287,19 +290,20 @@ fn warn_of_secret(screen: &Screen, path: &Path, secret: SecretKind, was_stored: 
 }
 
 /// Says which of the offline nodes must come back.
-fn needed_nodes(away: &[NodeId]) -> String {
-    let named: Vec<String> = away.iter().take(MAX_NAMED as usize).map(|node| node.short().to_string()).collect();
-    match away.len() {
-        1 => format!("the node {} has to come back", named[0]),
-        count => format!("some of the {count} nodes that are away have to come back ({})", named.join(", ")),
+fn needed_nodes(offline_nodes: &[NodeId]) -> String {
+    let node_names: Vec<String> =
+        offline_nodes.iter().take(MAX_NAMED as usize).map(|node| node.short().to_string()).collect();
+    match offline_nodes.len() {
+        1 => format!("the node {} has to come back", node_names[0]),
+        count => format!("some of the {count} nodes that are away have to come back ({})", node_names.join(", ")),
     }
 }
 
 /// Warns once about all unreadable parts of a tree. Returns the exit code, which is a success if there were none.
-pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &UnreadableParts) -> ExitCode {
-    let Some(why) = &unlisted.last_error else { return ExitCode::Success };
-    let files = human::count(unlisted.files, "file");
-    let bytes = human::size(unlisted.bytes);
+pub(crate) fn warn_of_unlisted(screen: &Screen, unreadable: &UnreadableParts) -> ExitCode {
+    let Some(why) = &unreadable.last_error else { return ExitCode::Success };
+    let files = human::count(unreadable.files, "file");
+    let bytes = human::size(unreadable.bytes);
     screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));
     why.exit()
 }

@@ -1,4 +1,5 @@
-//! `potluck vault lock` and `vault delay`, the two protections against theft and ransomware.
+//! `potluck vault lock` and `vault delay`, the two protections against theft and ransomware, and `vault sheet --check`,
+//! which tests the recovery phrase that a locked vault depends on.
 //!
 //! *Locking* removes the recovery phrase from this computer and leaves it a device key that can be revoked. The *delay*
 //! is the deletion grace period: how long nodes keep the data that a device has deleted. The *epoch* counts the changes
@@ -51,28 +52,38 @@ pub(crate) struct DelayArgs {
 }
 
 fn parse_delay(text: &str) -> Result<Duration, String> {
-    match text.parse() {
-        _ if text.eq_ignore_ascii_case("off") => Ok(Duration::ZERO),
-        Ok(Span(delay)) if delay > MAX_DELAY => Err("that is more than ten years".into()),
-        read => read.map(|Span(delay)| delay).map_err(|error| error.to_string()),
+    if text.eq_ignore_ascii_case("off") {
+        return Ok(Duration::ZERO);
     }
+    let Span(delay) = text.parse::<Span>().map_err(|error| error.to_string())?;
+    if delay > MAX_DELAY { Err("that is more than ten years".into()) } else { Ok(delay) }
 }
 
+/// Returns the passphrase that protects the key file after the lock.
+///
+/// Nobody can type a passphrase at night, so a vault with one has a second device for the nightly backup. After the
+/// lock, one key serves for both, and so must have no passphrase, unless the user wants to keep both devices.
+fn passphrase_after_lock<T: Clone>(session: &Session, args: &LockArgs, passphrase: &Option<T>) -> Option<T> {
+    let has_nightly_device = session.folder().nightly_home().path().exists();
+    if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None }
+}
+
+/// Runs `vault lock`: checks the recovery phrase, replaces it by a device key, and switches the nightly backup to that
+/// key. Then warns of backed-up files that still contain the phrase.
 pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let passphrase = context.ask_passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
     session.access().provide_phrase(require_phrase(context)?)?;
-    // Drop the passphrase if the nightly backup has had a separate key without one, because it will now share this key.
-    let has_nightly_device = session.folder().nightly_home().path().exists();
-    let new_passphrase = if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None };
-    waiting(screen, "nodes to list this machine", session.access().lock(protection(&new_passphrase))).await?;
+    let new_passphrase = passphrase_after_lock(&session, &args, &passphrase);
+    let key_file_protection = protection(&new_passphrase);
+    waiting(screen, "nodes to list this machine", session.access().lock(key_file_protection)).await?;
     if new_passphrase != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
     crate::system::join::switch_to_own_key(crate::cli::local_system::host_context(context), session.folder()).await?;
     let exposure = search_for_phrase(context, &session).await;
-    print_protection(context, &session, Some(&exposure))?;
+    print_theft_protection(context, &session, Some(&exposure))?;
     screen.remark(
         "Copies of this machine's old key file still have the words. A founder also runs 'potluck node lock-key'.",
     )?;
@@ -93,16 +104,18 @@ pub(super) fn check_phrase(context: &CommandContext<'_>) -> anyhow::Result<ExitC
     Ok(ExitCode::Success)
 }
 
+/// Runs `vault delay`: sets the deletion grace period if one is given, and shows it.
 pub(super) async fn delay(context: &CommandContext<'_>, args: DelayArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     // Before the first key epoch there is no grace period, so turning it off changes nothing.
     if let Some(delay) = args.delay
         && (session.access().lock_status().epoch > 0 || !delay.is_zero())
     {
+        // A locked vault needs the recovery phrase for this. It stays locked.
         context.unlock(&session)?;
         waiting(context.screen, "nodes to take the new delay", session.access().set_grace_period(delay)).await?;
     }
-    print_protection(context, &session, None)?;
+    print_theft_protection(context, &session, None)?;
     session.close().await;
     Ok(ExitCode::Success)
 }
@@ -115,19 +128,19 @@ async fn search_for_phrase(context: &CommandContext<'_>, session: &Session) -> P
 }
 
 /// Prints whether the computer is locked, and the delay. `exposure` lists the backed-up files that contain the phrase.
-fn print_protection(
+fn print_theft_protection(
     context: &CommandContext<'_>,
     session: &Session,
     exposure: Option<&PhraseExposure>,
 ) -> std::io::Result<()> {
     let screen = context.screen;
-    let guard = TheftProtection::of(session);
-    let TheftProtection { locked, epoch, grace_period_seconds, outdated, .. } = &guard;
+    let theft_protection = TheftProtection::of(session);
+    let TheftProtection { locked, epoch, grace_period_seconds, outdated, .. } = &theft_protection;
     if screen.json {
         screen.object(&json!({
             "locked": locked, "epoch": epoch, "delay_seconds": grace_period_seconds, "outdated": outdated, "words_in": exposure,
         }))
     } else {
-        screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes())))
+        screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(theft_protection.text().as_bytes())))
     }
 }

@@ -1,9 +1,10 @@
 //! The last phase of the setup wizard, which all its modes share: it completes the options, starts the node, sets up
 //! the vault and the nightly backup, and replaces a lost computer's node.
 //!
-//! A `Join` describes the computer before the setup, and has the methods that change it. The *opened vault* is an
-//! existing one that the user has opened with its recovery phrase, usually for a *recovery* of a lost computer's files.
-//! The *recovery sheet* is the paper with that phrase. The *cluster key* lets the founder administer the cluster.
+//! Three types hold the user's choices: `SetupOptions` has the flags, `EarlyAnswers` the answers so far, and
+//! `JoinOptions` the final choices. A `Join` holds what was found on this computer, and has the methods that set it up.
+//! The *opened vault* is an existing one that the user has opened with its recovery phrase, usually to recover a lost
+//! computer's files.
 
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::recovery::Recovery;
@@ -37,7 +38,8 @@ pub(super) async fn execute<'a, P: Prompter>(
     if !options.is_interactive && !join.vault.is_set_up() {
         warn_about_second_vault(host, node_info.as_ref(), cluster);
     }
-    // A vault that was not set up by a join may have other computers, whose notification targets suit this one too.
+    // A vault that was set up without this wizard may have other computers, whose notification targets suit this one
+    // too.
     if join.has_vault_without_join() && !join_options.folders.is_empty() {
         Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
     }
@@ -54,21 +56,33 @@ pub(super) async fn execute<'a, P: Prompter>(
     if let Some(opened_vault) = &opened_vault {
         // The user has just been asked about the earlier backups, and needs no warning on how to restore them.
         outcome.former_latest = None;
-        if opened_vault.has_reported_node && !join.may_have_node() {
+        let has_reported_node_lost = opened_vault.has_reported_node;
+        if has_reported_node_lost && !join.may_have_node() {
             outcome.node_info = replace_lost_node(wizard, options, &join, &mut join_options).await?;
         }
     }
+    let is_first_setup = is_new_vault || opened_vault.is_some();
+    report_final_warnings(host, wizard, &outcome, is_first_setup).await?;
+    let lockout_report = opened_vault.and_then(|vault| vault.locked_out);
+    Ok(SetupOutcome { join, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
+}
+
+/// Warns if a computer with a node goes to sleep by itself, and if a test notification has not appeared.
+async fn report_final_warnings<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    outcome: &crate::system::join::JoinOutcome,
+    is_first_setup: bool,
+) -> Result<(), P::Error> {
     if outcome.node_info.is_some()
         && let Some(warning) = potluck_sys::os::sleep_warning()
     {
         host.listener.report(SetupEvent::Sleeps(warning));
     }
-    let is_first_setup = is_new_vault || opened_vault.is_some();
     if is_first_setup && outcome.settings.notify.desktop && !test_notifications(wizard).await? {
         host.listener.report(SetupEvent::NotificationUnseen);
     }
-    let lockout_report = opened_vault.and_then(|vault| vault.locked_out);
-    Ok(SetupOutcome { join, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
+    Ok(())
 }
 
 /// Warns if the invited member already has a vault, according to the new node or else the invite's `preview`.
@@ -76,7 +90,8 @@ fn warn_about_second_vault(host: HostContext<'_>, node_info: Option<&NodeInfo>, 
     if let Some(cluster) = node_info.and_then(ClusterPreview::of_node).or(preview)
         && cluster.has_backups()
     {
-        host.listener.report(SetupEvent::SecondVault(&cluster.zone));
+        let member_name = &cluster.zone;
+        host.listener.report(SetupEvent::SecondVault(member_name));
     }
 }
 
@@ -88,6 +103,7 @@ fn request_recovery(join: &Join<'_>, opened_vault: Option<&OpenedVault>) -> Resu
     let has_recovery =
         Recovery::is_pending(&join.vault) || (opened_vault.is_some() && Recovery::unfinished(&join.vault).is_some());
     if has_recovery {
+        // Every run of the agent continues a recovery before it backs up.
         AgentFolder::of(join.host().home).request_backup(&join.vault)?;
     }
     Ok(has_recovery)
@@ -106,9 +122,10 @@ fn deliver_secrets<P: Prompter>(
     secrets: SetupSecrets,
 ) -> Result<bool, P::Error> {
     let is_phrase_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
+    let wants_keys_to_stay = options.lock == Some(false);
     if secrets.has_cluster_key
         && let Some(key_words) = wizard.prompter.deliver_cluster_key(&join.node)?
-        && options.lock != Some(false)
+        && !wants_keys_to_stay
         && let Err(why) = join.node.lock_key(&key_words)
     {
         join.host().listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });

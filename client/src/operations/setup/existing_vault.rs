@@ -33,7 +33,7 @@ use crate::system::join::{PassphraseUse, protection};
 const ADDRESS_ADVICE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
 the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";
 
-const SEARCH_TERMS: &str = "No known address leads to your club. If the club publishes its address in BitTorrent's \
+const DHT_CONSENT_TEXT: &str = "No known address leads to your club. If the club publishes its address in BitTorrent's \
     public directory, the DHT, Potluck can look it up there. Strangers then see this computer's address and an \
     identifier of your backups, but neither your words nor your files.";
 
@@ -82,8 +82,9 @@ fn parse_sheet(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, SystemError
 fn parse_web_sheet_addresses(text: &str) -> Option<NodeAddress> {
     let (_, rest) = text.split_once(ADDRESSES_HEADING)?;
     let lines = rest.lines().take_while(|line| !line.contains(RECOVERY_HEADING));
-    let bare = lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
-    Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
+    let unbulleted_lines =
+        lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
+    Vec::from_iter(unbulleted_lines.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
 }
 
 /// Whether the DHT may be searched for the cluster.
@@ -108,6 +109,7 @@ impl DhtConsent {
         }
     }
 }
+
 /// Asks for the recovery phrase, and opens its vault. `default_address` is used if the user gives none.
 ///
 /// If the vault's newest state is unreadable, this returns an earlier one.
@@ -130,19 +132,22 @@ pub(super) async fn open<P: Prompter>(
 
     // Try to open the vault. After a failure, ask for another phrase or another address, and try again.
     let (session, state) = loop {
-        let node = entered.typed_address.clone().or(default_address.clone()).or(entered.web_sheet_addresses.clone());
-        let has_address = node.is_some() || entered.sheet.is_some();
-        let environment = &Environment { node, ..host.environment.clone() };
+        let node_address =
+            entered.typed_address.clone().or(default_address.clone()).or(entered.web_sheet_addresses.clone());
+        let has_address = node_address.is_some() || entered.sheet.is_some();
+        let environment = &Environment { node: node_address, ..host.environment.clone() };
         let mut result = Box::pin(open_vault(HostContext { environment, ..host }, &vault, &entered, &passphrase)).await;
-        if is_cluster_unreachable(&result)
-            && agrees_to_search(host, wizard, &mut dht_consent)?
-            && let Some(by_dht) = Box::pin(open_vault_by_dht(host, &vault, &entered, &passphrase)).await.transpose()
-        {
-            result = by_dht.map(Some);
+        if is_cluster_unreachable(&result) && agrees_to_search(host, wizard, &mut dht_consent)? {
+            let dht_result = Box::pin(open_vault_by_dht(host, &vault, &entered, &passphrase)).await;
+            // If the DHT leads nowhere either, the first failure is the one to show.
+            if !matches!(dht_result, Ok(None)) {
+                result = dht_result;
+            }
         }
         let rejection = match result {
             Ok(Some(opened)) => break opened,
-            // There was no address to try.
+            // There was no address to try. A user is simply asked for one. Without a user, asking fails with this
+            // error.
             Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
             Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
                 let corrected = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
@@ -177,7 +182,8 @@ fn ask_passphrase<P: Prompter>(wizard: &Wizard<'_, P>, vault: &VaultFolder) -> R
     wizard.prompter.passphrase(purpose, vault, may_choose_new)
 }
 
-/// Returns what to show when asking for another address after `error`. Fails if another address would not help.
+/// Turns `error` into the reason to show when asking for another address. If another address would not help, `error` is
+/// returned as the failure instead.
 fn address_rejection(error: SessionError) -> Result<SystemError, SystemError> {
     match error {
         SessionError::Join(JoinError::Unreachable { last, .. }) => Ok(SystemError::Unreachable(Message::new(
@@ -219,7 +225,7 @@ fn agrees_to_search<P: Prompter>(
 ) -> Result<bool, P::Error> {
     if *consent == DhtConsent::Undecided {
         let agrees = if wizard.is_interactive {
-            wizard.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?
+            wizard.confirm(YesNoQuestion::SearchDht { terms: DHT_CONSENT_TEXT })?
         } else {
             host.listener.report(SetupEvent::Warning(Message::details_only(DHT_HINT)));
             false
@@ -237,18 +243,18 @@ async fn open_vault_by_dht(
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
     let deadline = Instant::now() + DHT_SEARCH_TIMEOUT;
-    let mut tried = Vec::new();
+    let mut tried_addresses = Vec::new();
     while Instant::now() < deadline {
         let dht_addresses = host.environment.dht_addresses(entered.secret.keys().vault().0);
         let mut dht_addresses =
             waiting(host.observer, "BitTorrent's DHT to say where your club is", dht_addresses).await;
-        dht_addresses.retain(|address| !tried.contains(address));
+        dht_addresses.retain(|address| !tried_addresses.contains(address));
         if dht_addresses.is_empty() {
             break;
         }
         // Try them one at a time, because a stranger's cluster may answer sooner than ours.
         for address in dht_addresses.into_iter().take_while(|_| Instant::now() < deadline) {
-            tried.push(address.clone());
+            tried_addresses.push(address.clone());
             let environment = &Environment { node: Some(address.into()), ..host.environment.clone() };
             match Box::pin(open_vault(HostContext { environment, ..host }, vault, entered, passphrase)).await {
                 Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
@@ -308,11 +314,14 @@ pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<
         }
     };
     let joined = Box::pin(async {
-        if !vault.is_set_up() {
-            Session::join_vault(environment, vault, &token, Protection::Bare).await?.0.close().await;
+        let (session, _) = if !vault.is_set_up() {
+            Session::join_vault(environment, vault, &token, Protection::Bare).await?
         } else if vault.device()? != token.cert.device() {
-            Session::replace_device(environment, vault, &token, Protection::Bare).await?.0.close().await;
-        }
+            Session::replace_device(environment, vault, &token, Protection::Bare).await?
+        } else {
+            return Ok(());
+        };
+        session.close().await;
         Ok::<_, SessionError>(())
     });
     Ok(waiting(host.observer, "a machine to show your backups", joined).await?)

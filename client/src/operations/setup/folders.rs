@@ -1,4 +1,5 @@
-//! The setup step that chooses the folders to back up and the member's name, with the parsing of typed paths.
+//! The setup step that chooses the folders to back up and the member's name. It also resolves all other paths that a
+//! user types during a setup: a node's disks, and the target of a recovery.
 //!
 //! The *profile* is the nightly backup's TOML configuration file, which the user may also edit by hand.
 //! A `PathKind` is a class of well-known paths that a backup can exclude, such as trash, caches or mount points.
@@ -42,37 +43,39 @@ pub(super) enum ProfileKind {
     /// The user has edited it to have several backups, which cover exactly the chosen folders. It stays as it is.
     HandEdited,
 }
-/// Asks for the member's name if `asks_name` is set, and for the folders unless there are `preset_folders`. The default
-/// answer is `current_folders`, or else the home folder.
+
+/// Asks one form with up to two questions: the member's name if `asks_name` is set, and the folders if no flag or
+/// recovery has given `preset_folders`. The suggested folders are `current_folders`, or else the home folder.
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
     asks_name: bool,
     preset_folders: Option<Vec<PathBuf>>,
     current_folders: Option<Vec<PathBuf>>,
 ) -> Result<FolderChoice, P::Error> {
-    let default = preset_folders.clone().or(current_folders).or_else(|| Some(vec![std::env::home_dir()?]));
-    let default = default
+    let default_folders = preset_folders.clone().or(current_folders).or_else(|| Some(vec![std::env::home_dir()?]));
+    let default_folders = default_folders
         .ok_or(SystemError::Refused(Message::details_only("HOME is not set: name what to keep with --folder")))?;
     if !wizard.is_interactive || (preset_folders.is_some() && !asks_name) {
-        return Ok(FolderChoice { name: None, folders: default, excluded: Vec::new() });
+        return Ok(FolderChoice { name: None, folders: default_folders, excluded: Vec::new() });
     }
-    let login = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
+    let login_name = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
     // A folder from an earlier selection is accepted unchecked, because its disk may be unplugged.
-    let resolve = |typed: &String| match default.iter().find(|known| known.as_os_str() == typed.as_str()) {
-        Some(known) => Ok(vec![known.clone()]),
-        None => parse_folder_list(typed),
-    };
+    let resolve_typed_folder =
+        |typed: &String| match default_folders.iter().find(|known| known.as_os_str() == typed.as_str()) {
+            Some(known) => Ok(vec![known.clone()]),
+            None => parse_folder_list(typed),
+        };
     let validate = |answer: FoldersAnswer| {
         let name = if asks_name { Some(super::parse_member_name(&answer.name)?) } else { None };
         let folders = match &preset_folders {
             Some(preset_folders) => preset_folders.clone(),
-            None => answer.folders.iter().map(resolve).collect::<Result<Vec<_>, _>>()?.concat(),
+            None => answer.folders.iter().map(resolve_typed_folder).collect::<Result<Vec<_>, _>>()?.concat(),
         };
         Ok(FolderChoice { name, folders, excluded: answer.excluded })
     };
     let question = FoldersQuestion {
-        default_name: asks_name.then_some(&login),
-        default_folders: preset_folders.is_none().then_some(&default),
+        default_name: asks_name.then_some(&login_name),
+        default_folders: preset_folders.is_none().then_some(&default_folders),
     };
     wizard.ask(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
 }
@@ -91,8 +94,11 @@ pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), Sys
     Ok(())
 }
 
-/// Returns whether the setup can save `folders` in the profile, or need not. Fails early if the profile cannot be
-/// changed, and either has other folders or would back up one of `excluded_paths`.
+/// Checks, before anything is changed, that the choice of `folders` and `excluded_paths` can be saved:
+///
+/// - A profile with one backup is `Editable`.
+/// - A profile with several backups is `HandEdited`, if it already has exactly these folders and exclusions.
+/// - Any other profile with several backups is an error.
 pub(super) fn check_profile(
     vault: &VaultFolder,
     folders: &[PathBuf],
@@ -100,12 +106,13 @@ pub(super) fn check_profile(
 ) -> Result<ProfileKind, SystemError> {
     let mut profile = Profile::nightly(vault)?;
     let has_same_folders = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
-    if profile.needs_manual_editing() && has_same_folders && !folders.is_empty() {
+    let has_several_backups = profile.needs_manual_editing();
+    if has_several_backups && has_same_folders && !folders.is_empty() {
         // This is only a trial, which fails if an exclusion would have to be added. The profile is not saved.
         profile.exclude(excluded_paths, folders)?;
         return Ok(ProfileKind::HandEdited);
     }
-    // This fails if the profile has several backups.
+    // Asking for the only backup fails if there are several.
     profile.backup()?;
     Ok(ProfileKind::Editable)
 }
@@ -147,8 +154,8 @@ pub(super) fn report_default_exclusions(
     // The backup will report an unreadable folder.
     let Ok(source) = Source::files(folders) else { return Ok(()) };
     let profile = Profile::nightly(vault)?;
-    let kinds: Vec<PathKind> = profile.backup()?.all("exclude-kind", str::parse)?;
-    let source = source.without_kinds(&kinds);
+    let excluded_kinds: Vec<PathKind> = profile.backup()?.all("exclude-kind", str::parse)?;
+    let source = source.without_kinds(&excluded_kinds);
     for mount_point in source.omitted_mounts() {
         host.listener.report(SetupEvent::MountLeftOut(mount_point));
     }
@@ -158,7 +165,7 @@ pub(super) fn report_default_exclusions(
         if bytes >= MIN_REPORTED_BYTES {
             host.listener.report(SetupEvent::TrashLeftOut { bytes });
         }
-    } else if kinds.is_empty() {
+    } else if excluded_kinds.is_empty() {
         host.listener.report(SetupEvent::KeepsTrash { profile: &profile.path });
     }
     Ok(())

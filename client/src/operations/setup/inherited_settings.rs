@@ -7,10 +7,12 @@
 //! A *copy* is a replica of the vault in a local folder, usually on an external disk. A *gap* is a file that a backup
 //! lacks, and the user can accept that. The *snapshot form* of a path is the same on all systems: `C:\x` is `/C/x`.
 
+mod notifications;
+
 use std::path::{Path, PathBuf};
 
+use potluck_engine::archive::PathKind;
 use potluck_engine::archive::paths::as_stored;
-use potluck_engine::archive::{PathKind, readable_snapshots};
 use potluck_engine::human;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::copies::RegisteredCopies;
@@ -18,16 +20,16 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{AgentSettings, Profile};
 use potluck_engine::recovery::{LostComputer, RecoveryLocations, RecoveryPlan};
-use potluck_engine::tasks::waiting;
 use potluck_engine::vault::setup::RecordedCopy;
 use potluck_proto::human::Span;
 use potluck_sys::durable;
 use toml::{Table, Value};
 
+pub(super) use self::notifications::copy_notification_targets;
 use crate::os;
 use crate::system::agent;
 use crate::system::error::{SystemError, step, write_error};
-use crate::system::host::{HostContext, Passphrase, SetupEvent};
+use crate::system::host::{HostContext, SetupEvent};
 use crate::system::nightly::NightlyBackup;
 
 /// The harmless keys: those at the top of a profile, and those under `[backup]`.
@@ -78,8 +80,9 @@ struct SplitProfile {
     needs_consent: Table,
 }
 
-/// Splits a profile, drops its backed-up paths and its device, and translates its exclusions to local paths.
-fn split(profile: Table, translator: &PathTranslator<'_>) -> SplitProfile {
+/// Splits a profile, and translates its exclusions to local paths. Drops `paths`, which the recovery's plan replaces,
+/// and `home` and `vault`, which name the old computer's keys.
+fn split_profile(profile: Table, translator: &PathTranslator<'_>) -> SplitProfile {
     let (mut harmless, mut needs_consent): (Table, Table) =
         profile.into_iter().partition(|(key, _)| BANDWIDTH_KEYS.contains(&key.as_str()));
     needs_consent.retain(|key, _| !["home", "vault", "paths"].contains(&key));
@@ -168,7 +171,7 @@ fn has_only_defaults(profile: &Table, defaults: &Table, potluck_folders: &[PathB
         .all(|(key, value)| key == "backup" && value.as_table().is_some_and(|backup| backup.iter().all(is_default)))
 }
 
-/// Reverses `split`: combines the keys of both parts, and merges the tables that both have.
+/// Reverses `split_profile`: combines the keys of both parts, and merges the tables that both have.
 fn merged(mut harmless: Table, needs_consent: Table) -> Table {
     for (key, value) in needs_consent {
         match (harmless.get_mut(&key), value) {
@@ -215,6 +218,7 @@ fn describe_schedule(settings: &AgentSettings) -> String {
     };
     format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", describe_targets(settings))
 }
+
 impl InheritedSettings {
     /// Reads the settings of `lost`, and translates their paths according to `plan`.
     pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
@@ -223,17 +227,17 @@ impl InheritedSettings {
         let restored_paths = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
         let folders = restored_paths.map(|path| locations.local_path(path)).chain(absent_folders.clone()).collect();
         let mut inherited = Self { folders, ..Self::default() };
-        let Some((setup, _)) = &lost.setup else { return inherited };
-        inherited.settings = setup.agent_toml.as_ref().and_then(|text| text.parse().ok());
-        inherited.choices = setup.choices_json.as_ref().and_then(|text| serde_json::from_str(text).ok());
+        let Some((setup_record, _)) = &lost.setup else { return inherited };
+        inherited.settings = setup_record.agent_toml.as_ref().and_then(|text| text.parse().ok());
+        inherited.choices = setup_record.choices_json.as_ref().and_then(|text| serde_json::from_str(text).ok());
 
         let mut old_potluck_home = None;
-        if let Some(text) = &setup.profile_toml
+        if let Some(text) = &setup_record.profile_toml
             && let Ok(profile) = Profile::parse(FORMER_PROFILE.as_ref(), text)
         {
             let table = profile.into_table();
             old_potluck_home = table.get("home").and_then(|home| locations.local_path_of_setting(home.as_str()?));
-            let parts = split(table, &PathTranslator { locations, absent_folders: &absent_folders });
+            let parts = split_profile(table, &PathTranslator { locations, absent_folders: &absent_folders });
             inherited.harmless = parts.harmless;
             inherited.needs_consent = parts.needs_consent;
             inherited.profile = Some(text.clone());
@@ -252,7 +256,8 @@ impl InheritedSettings {
     }
 
     /// Defuses settings that a thief may have written: drops the user's decisions, makes retention keep at least the
-    /// default backups, and requires consent for everything in the profile but the default exclusions.
+    /// default backups, and requires consent for the whole profile, unless it has only the default exclusions. For
+    /// example, even `exclude = ['*']` would let a thief empty this computer's backups.
     fn distrust(&mut self, old_potluck_home: Option<PathBuf>) {
         self.is_untrusted = true;
         if let Some(choices) = self.choices.take() {
@@ -337,10 +342,13 @@ impl InheritedSettings {
     ) -> Result<Vec<PathBuf>, SystemError> {
         let nightly = NightlyBackup::of(vault)?;
         let needs_any_consent = !self.settings_needing_consent().is_empty();
-        let mut current_folders = nightly.changeable_folders()?.unwrap_or_default();
-        // Drop the folders of a recovery that was started with another target, as they have no files yet.
-        current_folders.retain(|folder| !self.folders.contains(folder) && nightly.has_run());
-        self.folders.extend(current_folders);
+        // Folders that have never been backed up are left from a recovery with another target, and are dropped.
+        let current_folders = nightly.changeable_folders()?.unwrap_or_default();
+        if nightly.has_run() {
+            let additional_folders =
+                Vec::from_iter(current_folders.into_iter().filter(|folder| !self.folders.contains(folder)));
+            self.folders.extend(additional_folders);
+        }
         for RecordedCopy { path, updated_ms } in &self.copies {
             RegisteredCopies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
                 .map_err(step("the list of copies is not saved"))?;
@@ -350,6 +358,7 @@ impl InheritedSettings {
         }
 
         if let Some(mut settings) = self.settings {
+            // No backup may start before the setup is complete, which then enables the agent.
             settings.enabled = false;
             if !has_consent {
                 settings.metrics = PathBuf::new();
@@ -360,8 +369,10 @@ impl InheritedSettings {
             UserChoices::change(vault, |saved| *saved = choices).map_err(step("the choices are not saved"))?;
         }
         let text = self.profile.unwrap_or_default();
-        let is_one_backup = self.needs_consent.get("backup").is_none_or(Value::is_table);
-        if needs_any_consent && !(has_consent && is_one_backup) {
+        // The setup can put this computer's folders only into a single `[backup]`, and not into a list of `[[backup]]`.
+        let has_single_backup_section = self.needs_consent.get("backup").is_none_or(Value::is_table);
+        let may_apply_whole_profile = has_consent && has_single_backup_section;
+        if needs_any_consent && !may_apply_whole_profile {
             let file = vault.path().join(FORMER_PROFILE);
             durable::replace(&file, text.as_bytes()).map_err(write_error(&file))?;
             host.listener.report(SetupEvent::CommandsLeftOut(&file));
@@ -373,38 +384,6 @@ impl InheritedSettings {
         }
         nightly.initialize_profile(merged(self.harmless, self.needs_consent), &self.folders).map(|()| self.folders)
     }
-}
-
-/// Copies the notification targets from the member's most recent other computer. A failure only causes a warning.
-pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
-    let copying = Box::pin(async {
-        if AgentSettings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
-            return Ok(None);
-        }
-        let session = host.open(vault, passphrase).await?;
-        let computers = async {
-            let state = session.state().await?;
-            LostComputer::all(&session, &state, &readable_snapshots(&session, &state, host.observer).await?).await
-        };
-        let computers = computers.await;
-        session.close().await;
-        let name_and_settings = |computer: &LostComputer| {
-            Some((computer.host().to_owned(), computer.setup.as_ref()?.0.agent_toml.as_ref()?.parse().ok()?))
-        };
-        let mut computers = computers?.into_iter().filter(|computer| computer.belongs_to_owner && !computer.is_revoked);
-        let Some((name, AgentSettings { notify, .. })) = computers.find_map(|computer| name_and_settings(&computer))
-        else {
-            return Ok(None);
-        };
-        let mut new_settings = AgentSettings { enabled: false, notify, ..AgentSettings::default() };
-        // Pings from this computer would hide that the other one has stopped.
-        new_settings.notify.ping.clear();
-        agent::save_settings(vault, &new_settings, (host.environment.clock)())?;
-        Ok::<_, SystemError>(Some((name, describe_targets(&new_settings))))
-    });
-    host.listener.report(SetupEvent::NotificationsCopied(
-        waiting(host.observer, "your other computers' settings", copying).await,
-    ));
 }
 
 #[cfg(unix)]
@@ -443,7 +422,7 @@ mod tests {
         "#;
         let profile = Profile::parse(FORMER_PROFILE.as_ref(), profile).unwrap().into_table();
         let locations = serde_json::from_str(places).unwrap();
-        let parts = split(profile, &PathTranslator { locations: &locations, absent_folders: &[] });
+        let parts = split_profile(profile, &PathTranslator { locations: &locations, absent_folders: &[] });
         let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
         assert_eq!(parts.harmless, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
         let commands =

@@ -1,9 +1,11 @@
 //! Asks the setup wizard's remaining questions, in this order: name and folders, space, recovery phrase, passphrase and
 //! reachability. A question is skipped if a flag has answered it. The computer is not changed yet.
 //!
-//! A `Join` describes the computer before the setup. The *opened vault* is an existing one that the user has opened
-//! with its recovery phrase. To *lock* a vault is to remove that phrase from this computer. A *passphrase* is something
-//! else: it encrypts the local key file. The *profile* is the nightly backup's configuration file.
+//! The inputs are the flags (`SetupOptions`), the answers so far (`EarlyAnswers`), and what was found on this computer
+//! (`Join`). The output is the final choices (`JoinOptions`).
+//!
+//! To *lock* a vault is to remove its recovery phrase from this computer. A *passphrase* is something else: it encrypts
+//! the local key file.
 
 use std::path::PathBuf;
 
@@ -30,32 +32,22 @@ pub(super) fn complete_options<P: Prompter>(
     let excluded_paths = [&options.secret_files[..], &excluded].concat();
     let folders = review_folders(wizard, options, join, folders, &excluded_paths)?;
 
+    // A founder whose node would share a disk with the files may choose to back up only once a second node has joined.
     let awaits_second_node = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
     let space = match options.space {
-        Some(ByteSize(0)) if join.is_founding() => return Err(SystemError::FounderGivesNothing.into()),
-        Some(ByteSize(1..)) if !join.may_have_node() => return Err(SystemError::SpaceWithoutInvitation.into()),
-        Some(space) => space::accept_from_flag(join, &disks, space)?,
-        None if !join.may_have_node() => ByteSize(0),
-        None => space::choose(wizard, join, &disks, &folders, &excluded, answers)?,
+        Some(flag_value) => check_space_flag(join, &disks, flag_value)?,
+        None if join.may_have_node() => space::choose(wizard, join, &disks, &folders, &excluded, answers)?,
+        None => ByteSize(0),
     };
     space::confirm_change(wizard, join, space)?;
 
     let shows_phrase = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
     obtain_recovery_phrase(wizard, options, join, shows_phrase)?;
-    let locking = match options.lock {
-        Some(true) => Locking::Yes,
-        // Locking a vault that no join has set up could shut out other programs that use it.
-        None if shows_phrase && !join.has_vault_without_join() => Locking::IfPhraseSaved,
-        _ => Locking::No,
-    };
-    let may_choose_passphrase = wizard.is_interactive && locking == Locking::No;
-    let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.opened_vault) {
-        (_, Some(opened_vault)) => opened_vault.passphrase.clone(),
-        (PassphraseUse::Nothing, None) => None,
-        (purpose, None) => wizard.prompter.passphrase(purpose, &join.vault, may_choose_passphrase)?,
-    };
+    let locking = choose_locking(options, join, shows_phrase);
+    let passphrase = choose_passphrase(wizard, join, answers, &folders, locking)?;
 
     let mut settings = options.settings.clone();
+    // A member's name is stored as the zone of their nodes.
     settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
     settings.extend(reachability::ask_port_mapping(wizard, join, options)?);
     settings.extend(reachability::ask_founder_about_dht(wizard, join, options)?);
@@ -72,6 +64,44 @@ pub(super) fn complete_options<P: Prompter>(
         excluded_paths,
         awaits_second_node,
     })
+}
+
+/// Validates the value of `--space`.
+fn check_space_flag(join: &Join<'_>, disks: &[PathBuf], offer: ByteSize) -> Result<ByteSize, SystemError> {
+    match offer {
+        ByteSize(0) if join.is_founding() => Err(SystemError::FounderGivesNothing),
+        ByteSize(1..) if !join.may_have_node() => Err(SystemError::SpaceWithoutInvitation),
+        _ => space::accept_from_flag(join, disks, offer),
+    }
+}
+
+/// Decides whether to lock the vault. Without a flag, that is done only if this run shows the recovery phrase.
+fn choose_locking(options: &SetupOptions, join: &Join<'_>, shows_phrase: bool) -> Locking {
+    match options.lock {
+        Some(true) => Locking::Yes,
+        // Locking a vault that was set up without this wizard could shut out other programs that use it.
+        None if shows_phrase && !join.has_vault_without_join() => Locking::IfPhraseSaved,
+        _ => Locking::No,
+    }
+}
+
+/// Asks for the passphrase if the setup needs one, unless it was already given to open an existing vault.
+fn choose_passphrase<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    join: &Join<'_>,
+    answers: &EarlyAnswers,
+    backup_folders: &[PathBuf],
+    locking: Locking,
+) -> Result<crate::system::host::Passphrase, P::Error> {
+    let purpose = join.passphrase_use(backup_folders, locking)?;
+    if let Some(opened_vault) = &answers.opened_vault {
+        return Ok(opened_vault.passphrase.clone());
+    }
+    if matches!(purpose, PassphraseUse::Nothing) {
+        return Ok(None);
+    }
+    let may_choose_new = wizard.is_interactive && locking == Locking::No;
+    wizard.prompter.passphrase(purpose, &join.vault, may_choose_new)
 }
 
 /// Asks for the member's name unless an invite or a flag has it, and for the folders unless a flag or a recovered
@@ -111,7 +141,7 @@ fn review_folders<P: Prompter>(
     Ok(folders)
 }
 
-/// Obtains the recovery phrase if this run needs it, and stores it in the host context. `shows_phrase` is set if this
+/// Obtains the recovery phrase if this run needs it, and keeps it for the later steps. `shows_phrase` is set if this
 /// run will display the phrase, so that locking does not need the user to enter it.
 fn obtain_recovery_phrase<P: Prompter>(
     wizard: &Wizard<'_, P>,

@@ -1,8 +1,8 @@
 //! The setup modes that open an existing vault with its recovery phrase, above all the recovery of a lost computer.
 //!
-//! A recovery identifies the lost computer, revokes its devices, and saves a plan. The agent then restores the files,
-//! and this computer becomes the lost one's *successor*. A `LostComputer` is any computer that has backed up into the
-//! vault, since each is a candidate.
+//! A recovery identifies the lost computer, revokes its devices (its keys), and saves a plan. The agent then restores
+//! the files. In a *replacement*, the old computer still works: it is asked for one last backup, and keeps its key
+//! until then.
 //!
 //! A *twin* is another computer with the same device key, such as one whose disk was cloned. A *copy* is a replica of
 //! the vault in a local folder. To *lock* this computer is to remove the recovery phrase from it; to *lock out* a thief
@@ -47,6 +47,7 @@ use crate::system::nightly::NightlyBackup;
 
 /// The computer name which means that nothing is recovered.
 const NO_COMPUTER: &str = "none";
+
 /// An existing vault that was opened with its recovery phrase.
 pub(super) struct OpenedVault {
     pub(super) passphrase: Passphrase,
@@ -58,7 +59,7 @@ pub(super) struct OpenedVault {
     pub(super) has_reported_node: bool,
 }
 
-/// Adds this computer to an existing vault, without recovering any files.
+/// Adds this computer to an existing vault. That is a recovery in which no computer is chosen, so no files come back.
 pub(super) async fn add<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
@@ -68,7 +69,7 @@ pub(super) async fn add<P: Prompter>(
     recover(host, wizard, &SetupOptions { recovery, ..options.clone() }, None).await
 }
 
-/// Makes this computer the successor of one that still works.
+/// Makes this computer the replacement of one that still works.
 pub(super) async fn replace<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
@@ -91,18 +92,19 @@ pub(super) async fn renew_key<P: Prompter>(
         _ => None,
     };
     let is_for_locking = false;
-    let words = wizard.prompter.words(is_for_locking)?;
+    let phrase = wizard.prompter.words(is_for_locking)?;
     let renewal = Box::pin(async {
         // A mistyped passphrase must not become the new key's passphrase.
         if passphrase.as_ref().map_or(Ok(false), |typed| vault.is_wrong_passphrase(typed))? {
             return Err(SessionError::from(KeyfileError::WrongPassphrase).into());
         }
         let work_lock = AgentFolder::of(host.home).lock_work(vault).await;
+        // Keep the agent from running a backup while the key changes.
         let _work_lock = work_lock.map_err(step("a backup is running: try again after it"))?;
         potluck_engine::session::setup::device_replacement::replace_device_with_phrase(
             host.environment,
             vault,
-            words.clone(),
+            phrase.clone(),
             protection(&passphrase),
         )
         .await?;
@@ -116,7 +118,7 @@ pub(super) async fn renew_key<P: Prompter>(
         record_sheet_shown(vault)
     });
     waiting(host.observer, "the machines to list this computer's new key", renewal).await?;
-    host.recovery_phrase.get_or_init(|| words);
+    host.recovery_phrase.get_or_init(|| phrase);
     Ok(OpenedVault {
         passphrase,
         folders: NightlyBackup::of(vault)?.folders()?,
@@ -164,17 +166,18 @@ async fn plan_recovery<P: Prompter>(
     record_recovery_begun(vault, &options.recovery)?;
     let cluster_lacks_backups = upload_from_copies(host, session, &mut state).await?;
     let computers = find_candidates(host, session, &state, &options.recovery).await?;
-    let (mut lost, answers) = identify_lost_computer(wizard, &computers, &options.recovery, vault)?;
+    let (mut lost, loss_report) = identify_lost_computer(wizard, &computers, &options.recovery, vault)?;
     let mut is_trusted = true;
-    if answers.is_stolen {
+    if loss_report.is_stolen {
         (state, is_trusted) =
-            lock_thief_out(host, session, &computers, &mut lost, answers.since_ms, opened_vault).await?;
+            lock_thief_out(host, session, &computers, &mut lost, loss_report.since_ms, opened_vault).await?;
     }
     let lost = lost.as_ref();
 
     let mut approval = None;
     if let Some(lost) = lost {
-        let planner = RecoveryPlanner { session, state: &state, lost, options: &answers, is_untrusted: !is_trusted };
+        let planner =
+            RecoveryPlanner { session, state: &state, lost, options: &loss_report, is_untrusted: !is_trusted };
         approval = Some(Box::pin(planner.get_approval(wizard)).await?);
     }
     if !matches!(approval, Some(ApprovedRecovery::Unchanged)) {
@@ -183,21 +186,30 @@ async fn plan_recovery<P: Prompter>(
     abandon_earlier_replacement(session, &computers, lost).await?;
     match (lost, approval) {
         (Some(lost), Some(approval)) => {
-            opened_vault.folders = save_approval(host, session, lost, &answers, approval).await?
+            opened_vault.folders = save_approval(host, session, lost, &loss_report, approval).await?
         }
         _ => Recovery::cancel(vault).map_err(SystemError::from)?,
     }
 
-    if answers.is_stolen {
+    if loss_report.is_stolen {
         record_successor_of_stolen(host, session, lost).await;
         return Ok(());
     }
     // Without a theft, the lost computer's node is reported and its devices are revoked only now, after the approval.
-    let destroyed = if answers.still_works { None } else { lost };
-    opened_vault.has_reported_node = give_up_node(host, session, destroyed).await;
-    let to_revoke = lost.filter(|lost| may_revoke_now(host, vault, lost, cluster_lacks_backups));
+    let computer_with_lost_node = if loss_report.still_works { None } else { lost };
+    opened_vault.has_reported_node = give_up_node(host, session, computer_with_lost_node).await;
+    let computer_to_revoke = match lost {
+        // A replaced computer still needs its key for one last backup.
+        Some(_) if awaits_last_backup(vault) => None,
+        // Nodes would reject a copy's backups if they came from a revoked device.
+        Some(lost) if cluster_lacks_backups => {
+            host.listener.report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::UnreadBackup) });
+            None
+        }
+        lost => lost,
+    };
     let should_lock = options.lock.unwrap_or(session.access().lock_status().was_locked);
-    Ok(revoke_lost_computer(host, session, to_revoke, should_lock, &opened_vault.passphrase).await?)
+    Ok(revoke_lost_computer(host, session, computer_to_revoke, should_lock, &opened_vault.passphrase).await?)
 }
 
 /// Records that the user has the recovery phrase, and creates the `recovery_marker` on a computer without backups.
@@ -302,26 +314,13 @@ async fn give_up_node(host: HostContext<'_>, session: &Session, lost: Option<&Lo
     succession::report_lost_node(host, session, lost, LossKind::Lost).await
 }
 
-/// Returns whether the `lost` computer's key is no longer needed. Warns if it is needed for backups in a copy.
-fn may_revoke_now(
-    host: HostContext<'_>,
-    vault: &VaultFolder,
-    lost: &LostComputer,
-    cluster_lacks_backups: bool,
-) -> bool {
-    // A replaced computer still needs its key for one last backup.
-    if Recovery::unfinished(vault).is_some_and(|recovery| recovery.awaits_last_backup()) {
-        return false;
-    }
-    // Nodes would reject a copy's backups if they came from a revoked device.
-    if cluster_lacks_backups {
-        host.listener.report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::UnreadBackup) });
-    }
-    !cluster_lacks_backups
+/// Returns whether an unfinished replacement waits for the old computer's last backup.
+fn awaits_last_backup(vault: &VaultFolder) -> bool {
+    Recovery::unfinished(vault).is_some_and(|recovery| recovery.awaits_last_backup())
 }
 
-/// Locks the thief out, and rewinds `stolen` to the time when it was last safe. Returns the vault's new state, and
-/// whether that computer's remaining backups can be trusted.
+/// Locks the thief out, and drops from `stolen` the backups that were made after `since_ms`. Returns the vault's new
+/// state, and whether that computer's remaining backups can be trusted.
 async fn lock_thief_out(
     host: HostContext<'_>,
     session: &Session,
@@ -378,7 +377,7 @@ async fn upload_from_copies(host: HostContext<'_>, session: &Session, state: &mu
     Ok(lacks_backups)
 }
 
-/// Returns whether the agent is working on an unfinished recovery, and so holds the vault's work lock.
+/// Returns whether the agent is working on an unfinished recovery right now.
 fn is_recovery_running(host: HostContext<'_>, vault: &VaultFolder) -> bool {
     Recovery::unfinished(vault).is_some() && AgentFolder::of(host.home).try_lock_work(vault).is_err()
 }

@@ -2,10 +2,9 @@
 //!
 //! The user can pick another backup or another target folder, and then sees a new plan. Nothing is saved here.
 //!
-//! A *recovery* restores a lost computer's files on this one; its *plan* says which backup goes to which folders.
-//! Files that cannot go to their own paths are put *aside*, into a separate folder. *Commands* are the lost computer's
-//! settings that could run programs or delete backups. A *twin* is another computer with the same device key. A *mass
-//! deletion* (one of a plan's `losses`) is a point in the backups' history at which many files vanished.
+//! A recovery's *plan* says which backup of the lost computer goes to which folders here. A `Recovery` is a plan
+//! together with its progress. Files that cannot go to their own paths are put *aside*, into a separate folder. A
+//! *twin* is another computer with the same device key.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,16 +22,16 @@ use super::{RecoveryOptions, folders};
 use crate::system::error::SystemError;
 use crate::system::node::free_in;
 
-const GIVES_SPACE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
+const GIVES_SPACE_NOTE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
                            disk has room. Your system may ask for your password for that.";
 
-const NEEDS_CLUSTER_KEY: &str = "The lost computer gave space to the club, and this one can take that over. Unless a \
+const NEEDS_CLUSTER_KEY_NOTE: &str = "The lost computer gave space to the club, and this one can take that over. Unless a \
                                  deputy's machine is on, that needs the 24 words of the club's key, from your second \
                                  paper. Your files come back without them.";
 
-const ALREADY_BEGUN: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
+const ALREADY_BEGUN_NOTE: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
 
-const SETTINGS_UNTRUSTED: &str = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may \
+const SETTINGS_UNTRUSTED_WARNING: &str = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may \
                      have changed them.";
 
 /// The beginning of the warning about a twin, which each front end completes with its own advice.
@@ -42,7 +41,7 @@ const TWIN_WARNING: &str = "Another computer has the same key, and loses it too.
 const REPLACEMENT_NOTE: &str = "The old computer makes one more backup, and then stops. If it gives space, it goes on with \
                         that until it leaves the club: on its page";
 
-const LATER_CHANGES_FOLLOW: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
+const LATER_CHANGES_NOTE: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
 
 /// The recovery that the user has approved.
 pub(super) enum ApprovedRecovery {
@@ -52,7 +51,7 @@ pub(super) enum ApprovedRecovery {
     Plan {
         recovery: Box<Recovery>,
         inherited: Box<InheritedSettings>,
-        /// Whether the user consents to the lost computer's commands.
+        /// Whether the user consents to those of the lost computer's settings that can run programs or delete backups.
         allows_commands: bool,
     },
 }
@@ -78,6 +77,17 @@ pub(crate) async fn as_of(
     };
     let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
+}
+
+/// Explains what happens to an old computer that still works.
+fn replacement_notes(plan: &recovery::RecoveryPlan) -> Vec<Message> {
+    let mut notes =
+        vec![Message::new(format!("{REPLACEMENT_NOTE}."), format!("{REPLACEMENT_NOTE}, or with 'potluck leave'."))];
+    // If the user has chosen a certain backup, the old computer's later backups are not restored.
+    if !plan.is_chosen {
+        notes.push(Message::plain(LATER_CHANGES_NOTE));
+    }
+    notes
 }
 
 /// For each backed-up folder whose separate disk is absent, asks whether that disk has survived. `answers` caches the
@@ -127,6 +137,7 @@ impl PreviousRecoveries {
         Some(Message::plain(format!("This gives up the unfinished recovery of {name} into {target}.")))
     }
 }
+
 /// The inputs for planning the recovery of one computer.
 pub(super) struct RecoveryPlanner<'a> {
     pub(super) session: &'a Session,
@@ -147,33 +158,35 @@ impl RecoveryPlanner<'_> {
         let mut target = self.initial_target(previous.to_continue(chosen_backup.as_deref()))?;
         let mut disk_answers = BTreeMap::new();
         loop {
-            let earlier = previous
+            let earlier_in_target = previous
                 .to_continue(chosen_backup.as_deref())
                 .filter(|recovery| recovery.plan.locations.home == target);
-            let abandon_note = if earlier.is_none() { previous.abandon_note() } else { None };
+            let abandon_note = if earlier_in_target.is_none() { previous.abandon_note() } else { None };
             let computer = as_of(self.session, self.state, self.lost, chosen_backup.as_deref()).await?;
 
-            let reuses_earlier =
-                chosen_backup.is_none() && earlier.as_ref().is_some_and(|earlier| self.can_reuse(earlier));
-            let mut recovery = match earlier {
-                Some(earlier) if reuses_earlier => earlier,
+            let reuses_earlier_plan =
+                chosen_backup.is_none() && earlier_in_target.as_ref().is_some_and(|earlier| self.can_reuse(earlier));
+            let mut recovery = match earlier_in_target {
+                Some(earlier) if reuses_earlier_plan => earlier,
                 earlier => {
                     let mut plan = self.new_plan(earlier.as_ref(), &computer, &target, wizard.is_interactive).await?;
                     ask_for_disks(wizard, &mut plan, &mut disk_answers)?;
                     Recovery::continuing(earlier, plan)
                 }
             };
-            // An interrupted setup may have saved the plan, but not the settings.
-            let has_settings = reuses_earlier && vault.nightly_profile().exists();
-            let inherited = if has_settings { None } else { Some(InheritedSettings::of(&computer, &recovery.plan)) };
+            // Nothing is left to inherit if the earlier setup has saved the settings too, and not only the plan.
+            let are_settings_saved = reuses_earlier_plan && vault.nightly_profile().exists();
+            let inherited =
+                if are_settings_saved { None } else { Some(InheritedSettings::of(&computer, &recovery.plan)) };
 
-            let mut preview = self.summarize(&recovery, inherited.as_ref())?;
+            let mut preview = self.build_preview(&recovery, inherited.as_ref())?;
             preview.notes.extend(abandon_note);
             match self.ask_for_decision(wizard, &preview)? {
                 PlanDecision::OtherTarget(folder) => target = folder,
                 PlanDecision::OtherBackup(id) => chosen_backup = Some(id),
                 PlanDecision::Begin { allows_commands } => {
-                    // The user has now decided about the mass deletions, and needs no further reminder of them.
+                    // The user has seen the points at which many files vanished, and has chosen a backup, so no
+                    // reminder is needed.
                     if wizard.is_interactive && preview.asks_backup {
                         recovery.plan.drop_loss_notes();
                     }
@@ -223,9 +236,11 @@ impl RecoveryPlanner<'_> {
         target: &Path,
         is_interactive: bool,
     ) -> Result<recovery::RecoveryPlan, SystemError> {
-        // Choosing another backup does not make a stolen computer trustworthy again.
-        let was_stolen = earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
-        let is_untrusted = self.is_untrusted || was_stolen;
+        // Choosing another backup does not make a stolen computer trustworthy again. If the theft is reported anew,
+        // `self.is_untrusted` already has the current answer.
+        let was_stolen_in_earlier_plan =
+            earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
+        let is_untrusted = self.is_untrusted || was_stolen_in_earlier_plan;
         let planning = recovery::RecoveryPlan::for_computer(
             (self.session, self.state),
             computer,
@@ -233,7 +248,7 @@ impl RecoveryPlanner<'_> {
             crate::os::may_write,
         );
         let mut plan = Box::pin(planning).await?;
-        plan.is_stolen = self.options.is_stolen || was_stolen;
+        plan.is_stolen = self.options.is_stolen || was_stolen_in_earlier_plan;
         if !is_interactive {
             // Nobody can choose a backup from before a mass deletion, so those files count as not restored.
             plan.accept_losses_unasked();
@@ -242,7 +257,7 @@ impl RecoveryPlanner<'_> {
     }
 
     /// Builds the summary of a plan that the user sees.
-    fn summarize(
+    fn build_preview(
         &self,
         recovery: &Recovery,
         inherited: Option<&InheritedSettings>,
@@ -250,18 +265,12 @@ impl RecoveryPlanner<'_> {
         let plan = &recovery.plan;
         let is_revoked = self.options.is_stolen || self.lost.is_revoked;
         let is_replacement = !is_revoked && (self.options.still_works || recovery.awaits_last_backup());
-        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::describe);
-        settings.extend(self.node_note());
-        // If the user has chosen a backup, later ones are not followed, and mass deletions need no decision.
         let is_backup_chosen = plan.is_chosen;
+        let mut settings =
+            inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN_NOTE)], InheritedSettings::describe);
+        settings.extend(self.node_note());
         if is_replacement {
-            settings.push(Message::new(
-                format!("{REPLACEMENT_NOTE}."),
-                format!("{REPLACEMENT_NOTE}, or with 'potluck leave'."),
-            ));
-            if !is_backup_chosen {
-                settings.push(Message::plain(LATER_CHANGES_FOLLOW));
-            }
+            settings.extend(replacement_notes(plan));
         }
         let mass_deletions = &plan.losses;
         let summarize_backup = |backup: &ListedSnapshot| BackupSummary {
@@ -301,7 +310,7 @@ impl RecoveryPlanner<'_> {
                 "The thief may have changed the settings of your programs. So those settings are not used here: they \
                  go into {aside}."
             );
-            warnings.push(Message::new(plain, SETTINGS_UNTRUSTED));
+            warnings.push(Message::new(plain, SETTINGS_UNTRUSTED_WARNING));
         }
         if self.lost.has_twin {
             warnings.push(Message::new(
@@ -320,7 +329,7 @@ impl RecoveryPlanner<'_> {
         }
         let may_need_cluster_key =
             self.session.cluster().members().view().table.losses().may_hold_cluster_key(&self.session.vault_id());
-        Some(Message::plain(if may_need_cluster_key { NEEDS_CLUSTER_KEY } else { GIVES_SPACE }))
+        Some(Message::plain(if may_need_cluster_key { NEEDS_CLUSTER_KEY_NOTE } else { GIVES_SPACE_NOTE }))
     }
 
     fn validate(&self, answer: RecoveryAnswer) -> Result<PlanDecision, SystemError> {

@@ -27,8 +27,11 @@ fn thief_not_locked_out() -> Message {
 
 const CANNOT_SAVE_PENDING: &str = "the note to shut the lost computer out cannot be kept";
 
-/// Revokes a computer that was lost but not stolen, and then locks this one if `should_lock` is set. The agent retries
-/// failures.
+/// Revokes a computer that was lost but not stolen, and then locks this one if `should_lock` is set. If `lost` is
+/// `None`, only a revocation that an earlier run has left is carried out.
+///
+/// A failed revocation stays recorded. If the agent can retry it, locking is left to the agent too, because the retry
+/// needs the recovery phrase. Otherwise the user is warned.
 pub(super) async fn revoke_lost_computer(
     host: HostContext<'_>,
     session: &Session,
@@ -52,17 +55,18 @@ pub(super) async fn revoke_lost_computer(
     pending.lock_afterwards = should_lock;
     pending.write(vault).map_err(step(CANNOT_SAVE_PENDING))?;
 
-    let name = lost.map_or("the lost computer", LostComputer::host);
+    let computer_name = lost.map_or("the lost computer", LostComputer::host);
     let revoked_devices = revoke_pending(host, session, &pending).await;
     let is_revoked = revoked_devices.is_ok();
-    // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it.
+    // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it. Locking
+    // changes that, so this is evaluated twice.
     let agent_can_use_phrase = || passphrase.is_none() && session.access().lock_status().has_secret;
     match revoked_devices {
         Err(why) if agent_can_use_phrase() => {
-            host.listener.report(SetupEvent::RevocationDeferred { name, why });
+            host.listener.report(SetupEvent::RevocationDeferred { name: computer_name, why });
             return Ok(());
         }
-        result => host.listener.report(SetupEvent::Revoked { name, names: result }),
+        result => host.listener.report(SetupEvent::Revoked { name: computer_name, names: result }),
     }
     if should_lock {
         remove_recovery_phrase(host, session, passphrase, LossKind::Lost).await?;
@@ -107,8 +111,8 @@ pub(super) async fn retire_node_in_cluster_of_two(
     }
 }
 
-/// Locks this computer. After a theft, this must happen before the keys are rotated, so a failure is an error.
-/// Otherwise a failure only causes a warning.
+/// Locks this computer. After a theft, this must happen before the keys are rotated, so a failure is an error unless
+/// the thief can be revoked anyway. Without a theft, a failure only causes a warning.
 pub(super) async fn remove_recovery_phrase(
     host: HostContext<'_>,
     session: &Session,
@@ -129,7 +133,7 @@ pub(super) async fn remove_recovery_phrase(
 }
 
 /// Revokes the `stolen` computer's devices and rotates the vault's keys. Then searches the vault's files for the
-/// recovery phrase, which the thief could have read there. `since_ms` is when the stolen computer was last safe.
+/// recovery phrase, which the thief could have read there. `last_safe_ms` is when the stolen computer was last safe.
 ///
 /// `stolen` is `None` if that computer has no backup. Then each of the owner's devices that belongs to none of
 /// `computers` is revoked.
@@ -138,7 +142,7 @@ pub(super) async fn revoke_stolen_devices(
     session: &Session,
     computers: &[LostComputer],
     stolen: Option<&LostComputer>,
-    since_ms: Option<u64>,
+    last_safe_ms: Option<u64>,
 ) -> Result<LockOutReport, SystemError> {
     let revocation = Box::pin(async {
         let response = TheftResponse::survey(session).await?;
@@ -150,12 +154,12 @@ pub(super) async fn revoke_stolen_devices(
             }
         });
         let device_names = stolen_devices.map(|device| device.name.clone()).collect();
-        response.lock_out(device_names, since_ms, host.observer).await
+        response.lock_out(device_names, last_safe_ms, host.observer).await
     });
     let mut report = revocation.await.map_err(step_with(thief_not_locked_out()))?;
     let search = Box::pin(PhraseExposure::search(session));
     let exposure = waiting(host.observer, "a search of the vault for its words", search).await;
     report.secret_exposed |= exposure.as_ref().is_ok_and(|exposure| !exposure.files.is_empty());
-    host.listener.report(SetupEvent::ExposureSearched { exposure, knows_time: since_ms.is_some() });
+    host.listener.report(SetupEvent::ExposureSearched { exposure, knows_time: last_safe_ms.is_some() });
     Ok(report)
 }

@@ -30,6 +30,7 @@ const WANTED_FAILURE_TOLERANCE: usize = 2;
 
 /// The powers of ten of the round sizes that are suggested: from gigabytes to petabytes.
 const ROUND_SIZE_POWERS: std::ops::Range<u32> = 9..16;
+
 /// How long the folders are measured. After that, their size is reported as a lower bound.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,7 +38,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 const TYPICAL_UPLINKS: [u64; 2] = [1_125_000, 4_500_000];
 
 /// Returns `count` quarters of `free` bytes, rounded down to gigabytes, or to megabytes on a small disk.
-fn quarters(count: u64, free: u64) -> u64 {
+fn quarters_of(count: u64, free: u64) -> u64 {
     let unit = if free >= 4 * GB { GB } else { GB / 1000 };
     (free / 4 * count / unit).max(1) * unit
 }
@@ -72,9 +73,9 @@ fn round_sizes(max_offer: u64) -> impl Iterator<Item = u64> {
 
 /// Returns the smallest offer, from `base_offer` upwards, with which the cluster tolerates two failures. Returns
 /// `base_offer` if no offer within three quarters of `free` achieves that.
-fn default_offer(estimate: impl Fn(u64) -> OfferEstimate, base_offer: u64, free: u64) -> u64 {
-    let max_offer = quarters(3, free);
-    let larger_offers = round_sizes(max_offer).chain([max_offer]).filter(|offer| *offer > base_offer);
+fn offer_for_two_failures(estimate: impl Fn(u64) -> OfferEstimate, base_offer: u64, free: u64) -> u64 {
+    let upper_limit = quarters_of(3, free);
+    let larger_offers = round_sizes(upper_limit).chain([upper_limit]).filter(|offer| *offer > base_offer);
     let mut offers = [base_offer].into_iter().chain(larger_offers);
     offers.find(|offer| estimate(*offer).tolerated_failures >= WANTED_FAILURE_TOLERANCE).unwrap_or(base_offer)
 }
@@ -87,7 +88,7 @@ fn suggested_offers(
     max_offer: u64,
     needed_bytes: u64,
 ) -> Vec<OfferEstimate> {
-    let mut offers = BTreeSet::from([0, default, quarters(2, max_offer), quarters(3, max_offer)]);
+    let mut offers = BTreeSet::from([0, default, quarters_of(2, max_offer), quarters_of(3, max_offer)]);
     offers.extend(round_sizes(max_offer).find(|offer| estimate(*offer).file_bytes >= needed_bytes));
     offers.retain(|offer| *offer == 0 || *offer >= MIN_OFFER || *offer == default);
     let mut suggestions = Vec::from_iter(offers.into_iter().map(estimate));
@@ -106,7 +107,7 @@ fn suggested_offers(
 /// Returns the capacity of the current or the former node, or else a quarter of the `free` space.
 fn base_offer(join: &Join<'_>, free: u64) -> u64 {
     let inherited_offer = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
-    join.current_capacity().or(inherited_offer).unwrap_or(quarters(1, free).max(MIN_OFFER.min(free)))
+    join.current_capacity().or(inherited_offer).unwrap_or(quarters_of(1, free).max(MIN_OFFER.min(free)))
 }
 
 /// Returns the sentence that states the assumptions behind the suggested offers, or an empty string.
@@ -139,8 +140,8 @@ pub(super) fn choose<P: Prompter>(
     excluded: &[PathBuf],
     answers: &EarlyAnswers,
 ) -> Result<ByteSize, P::Error> {
-    let free = join.free_space(disks)?;
-    let mut default = base_offer(join, free);
+    let free_bytes = join.free_space(disks)?;
+    let mut default = base_offer(join, free_bytes);
     let max_offer = space::largest_offer(join, disks)?;
     if !wizard.is_interactive {
         return Ok(ByteSize(default));
@@ -156,12 +157,14 @@ pub(super) fn choose<P: Prompter>(
         Some(ClusterPreview { table, zone, quota }) => {
             let member_name = answers.name.as_ref().unwrap_or(zone);
             let estimate = |offer| OfferEstimate::of(table, member_name, *quota, offer);
-            default = default_offer(estimate, default, free);
+            default = offer_for_two_failures(estimate, default, free_bytes);
             suggested_offers(estimate, default, max_offer, size.bytes)
         }
-        // A founder must offer space, so the first suggestion, which is zero, is dropped.
         None if join.is_founding() => {
-            suggested_offers(OfferEstimate::of_founder, default, max_offer, size.bytes).split_off(1)
+            let mut suggestions = suggested_offers(OfferEstimate::of_founder, default, max_offer, size.bytes);
+            // A founder must offer space.
+            suggestions.retain(|offer| offer.offered_bytes > 0);
+            suggestions
         }
         None => Vec::new(),
     };
@@ -192,8 +195,15 @@ pub(super) fn accept_from_flag(join: &Join<'_>, disks: &[PathBuf], space: ByteSi
 /// Returns the offer of a node that replaces a lost one: the `former` capacity, so that the cluster's scheme and shares
 /// stay the same, but at most three quarters of `free`. Returns `None` if that is less than a tenth of `former`.
 pub(super) fn successor_offer(former: u64, free: u64) -> Option<ByteSize> {
-    let offer = former.min(quarters(3, free));
+    let offer = former.min(quarters_of(3, free));
     (offer >= former / 10).then_some(ByteSize(offer))
+}
+
+/// A founder's validated answer to the warning that the only node shares a disk with the files.
+enum SharedDiskDecision {
+    BackUpNow,
+    AwaitSecondNode,
+    AddDisk(PathBuf),
 }
 
 /// Asks a founder what to do if the only node would share a disk with the `backed_up_folders`. May add a disk to
@@ -218,15 +228,18 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
     {
         return Ok(false);
     }
-    let (disk, awaits_second_node) = wizard.ask(P::ask_shared_disk, |answer| match answer {
-        SharedDiskAnswer::BackUpNow => Ok((None, false)),
-        SharedDiskAnswer::WaitForFriend => Ok((None, true)),
+    let decision = wizard.ask(P::ask_shared_disk, |answer| match answer {
+        SharedDiskAnswer::BackUpNow => Ok(SharedDiskDecision::BackUpNow),
+        SharedDiskAnswer::WaitForFriend => Ok(SharedDiskDecision::AwaitSecondNode),
         SharedDiskAnswer::UseDisk(typed) => match folders::resolve_disk(typed.as_ref())? {
             disk if shares_disk_with_files(&disk) => reject("that folder is on the same disk as your files"),
-            disk => Ok((Some(disk), false)),
+            disk => Ok(SharedDiskDecision::AddDisk(disk)),
         },
     })?;
-    disks.extend(disk);
+    let awaits_second_node = matches!(decision, SharedDiskDecision::AwaitSecondNode);
+    if let SharedDiskDecision::AddDisk(disk) = decision {
+        disks.push(disk);
+    }
     Ok(awaits_second_node)
 }
 
@@ -278,7 +291,7 @@ mod tests {
                 prospect.tolerated_failures = if given >= least * GB { 2 } else { 1 };
                 prospect
             };
-            default_offer(of, 250 * GB, 1000 * GB) / GB
+            offer_for_two_failures(of, 250 * GB, 1000 * GB) / GB
         };
         assert_eq!([100, 300, 600, 800].map(with_two_losses_from), [250, 500, 750, 250]);
     }

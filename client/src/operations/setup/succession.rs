@@ -31,14 +31,14 @@ pub(super) async fn report_lost_node(
 ) -> bool {
     let Some(lost) = lost else { return false };
     // Backups from before 0.5.0 do not record whether the computer had a node.
-    let has_node = lost.setup.as_ref().and_then(|(setup, _)| setup.has_node);
-    if has_node == Some(false) {
+    let recorded_has_node = lost.setup.as_ref().and_then(|(setup, _)| setup.has_node);
+    if recorded_has_node == Some(false) {
         return false;
     }
     let labels = session.cluster().members().view().table.names().labels();
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
-    // A twin (a clone with the same key) may have copied `has_node` from the computer that runs the node.
-    let certainly_has_node = has_node.is_some() && !lost.has_twin;
+    // A twin (a clone with the same key) may have copied `recorded_has_node` from the computer that runs the node.
+    let certainly_has_node = recorded_has_node == Some(true) && !lost.has_twin;
     let node =
         match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, certainly_has_node)
         {
@@ -75,7 +75,8 @@ pub(crate) fn parse_cluster_key(words: &str, cluster: ClusterId) -> Result<Key, 
 
 /// A prepared join, or the reason why this computer is not admitted. Unlike an error of the prompter, such a reason
 /// need not end the setup. `SpaceWithoutInvitation` means that the member needs an ordinary invite from a friend.
-type AdmissionResult<'a> = Result<Join<'a>, SystemError>;
+type PreparedSetup<'a> = Result<Join<'a>, SystemError>;
+
 /// Creates a node on this computer that replaces the member's former one.
 pub(super) struct Succession<'a, 'b, P> {
     pub(super) host: HostContext<'a>,
@@ -85,13 +86,14 @@ pub(super) struct Succession<'a, 'b, P> {
 
 impl<'a, P: Prompter> Succession<'a, '_, P> {
     /// Prepares a join with an automatic invite, if the member has a node that may be replaced.
-    async fn prepare_join_by_invite(&self, session: &Session) -> AdmissionResult<'a> {
+    async fn prepare_join_by_invite(&self, session: &Session) -> PreparedSetup<'a> {
         let (lost_node, capacity) = session.own_node().replaceable_node().ok_or(SystemError::SpaceWithoutInvitation)?;
         let request = Box::pin(session.own_node().invite_replacement());
         let token = waiting(self.host.observer, "a machine that can invite", request).await?;
         let mut join = survey(self.host, self.options, Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
-        // If the vault is assigned to another of the member's nodes, the new node must not take that one's place.
+        // The cluster assigns each vault to the node whose space earns its share. If that is not the lost node, the new
+        // node must not take its place.
         join.is_additional_node =
             table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost_node));
         join.former_capacity = Some(capacity);
@@ -99,7 +101,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
     }
 
     /// Prepares a join that is admitted by the cluster key's `words`. Fails unless the member has had a node.
-    fn prepare_join_by_cluster_key(&self, session: &Session, words: &str) -> AdmissionResult<'a> {
+    fn prepare_join_by_cluster_key(&self, session: &Session, words: &str) -> PreparedSetup<'a> {
         let key = parse_cluster_key(words, session.cluster_id())?;
         let table = session.cluster().members().view().table;
         let former_node = table.losses().former_node(&session.vault_id()).ok_or(SystemError::SpaceWithoutInvitation)?;
@@ -111,7 +113,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
 
     /// Prepares a join by the cluster key if the options have it, and otherwise by an automatic invite. If that fails
     /// for a member who may have the cluster key, asks for the key.
-    async fn prepare_join(&self, session: &Session) -> Result<AdmissionResult<'a>, P::Error> {
+    async fn prepare_join(&self, session: &Session) -> Result<PreparedSetup<'a>, P::Error> {
         if let Some(words) = &self.options.cluster_key {
             return Ok(self.prepare_join_by_cluster_key(session, words));
         }
@@ -137,14 +139,14 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         })
     }
 
-    async fn open_vault_and_prepare_join(&self, passphrase: &Passphrase) -> Result<AdmissionResult<'a>, P::Error> {
+    async fn open_vault_and_prepare_join(&self, passphrase: &Passphrase) -> Result<PreparedSetup<'a>, P::Error> {
         let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
             Ok(session) => session,
             Err(why) => return Ok(Err(why.into())),
         };
-        let admission = Box::pin(self.prepare_join(&session)).await;
+        let prepared_setup = Box::pin(self.prepare_join(&session)).await;
         session.close().await;
-        admission
+        prepared_setup
     }
 
     /// Prepares a join for a computer that was recovered in an earlier run. Returns `None` if it needs a manual invite.
@@ -153,6 +155,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         if !vault.is_set_up() {
             return Ok(None);
         }
+        // Ask for a passphrase only if the user has shown, by giving the cluster key, that a replacement is wanted.
         let passphrase = match vault.needs_passphrase().map_err(SystemError::from)? {
             Some(false) => None,
             _ if self.options.cluster_key.is_some() => {
@@ -163,7 +166,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         };
         match Box::pin(self.open_vault_and_prepare_join(&passphrase)).await? {
             Err(SystemError::SpaceWithoutInvitation) => Ok(None),
-            admission => Ok(Some(admission?)),
+            prepared_setup => Ok(Some(prepared_setup?)),
         }
     }
 
@@ -176,9 +179,9 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         passphrase: &Passphrase,
         pending_bytes: u64,
     ) -> Result<Option<NodeInfo>, P::Error> {
-        let admission = Box::pin(self.open_vault_and_prepare_join(passphrase)).await?;
+        let prepared_setup = Box::pin(self.open_vault_and_prepare_join(passphrase)).await?;
         let add_node = async {
-            let join = admission?;
+            let join = prepared_setup?;
             let free = join.free_space(&[])?.saturating_sub(pending_bytes);
             let space = join.former_capacity.and_then(|bytes| space::successor_offer(bytes, free));
             let space = space.ok_or_else(|| {

@@ -1,7 +1,8 @@
 //! The part of a join that creates or reconfigures the local node, and starts it.
 //!
-//! A `Join` describes the computer before the setup: `node_before` is the state of its node, if it had one, and
-//! `admission` is its way into the cluster. The *cluster key* lets the founder administer the cluster.
+//! `node_before` is the state of the computer's node before the setup, if it had one. A new node is admitted in one of
+//! three ways: it founds the cluster, it redeems an invite, or a founder who has lost a node readmits it with the
+//! *cluster key*, which administers the cluster.
 
 use std::net::Ipv4Addr;
 
@@ -25,15 +26,15 @@ impl Join<'_> {
             return Ok(None);
         }
         // In the agent's container, the node would face the internet as root, next to the vault's keys.
-        if is_new_node && container::is_for_agent() && !self.node.is_in_container() && !self.no_service {
+        let would_run_in_agent_container = is_new_node && container::is_for_agent() && !self.node.is_in_container();
+        if would_run_in_agent_container && !self.no_service {
             return Err(SystemError::NoContainer);
         }
 
-        let add_disks = |is_dry_run| self.node.add_disks(disks, *moves_shards, is_dry_run);
         let peer_addresses = self.peer_addresses();
         self.node.prepare(disks)?;
         // Check the disks with a dry run first, because the invite works only once.
-        add_disks(true)?;
+        self.node.check_disks(disks, *moves_shards)?;
         let needs_restart = match &self.node_before {
             Some(node_info) => self.update_settings(node_info, options)?,
             None => {
@@ -41,7 +42,7 @@ impl Join<'_> {
                 true
             }
         };
-        add_disks(false)?;
+        self.node.add_disks(disks, *moves_shards)?;
 
         let mut node_info = self.node.start(needs_restart, &peer_addresses)?;
         if let Admission::ByClusterKey(readmission) = &self.admission {
@@ -72,8 +73,10 @@ impl Join<'_> {
     /// Saves the settings of the existing node. Returns whether it must restart to apply them.
     fn update_settings(&self, node_info: &NodeInfo, options: &JoinOptions) -> Result<bool, SystemError> {
         let changes_only_space = options.settings.is_empty() && options.disks.is_empty();
+        // Only a running node reports the cluster's members.
         let is_running = node_info.member_counts.is_some();
         if changes_only_space && is_running {
+            // A running node can usually change its capacity without a restart.
             let is_applied = node_info.capacity == Some(options.space.0) || self.node.resize(options.space.0)?;
             return Ok(!is_applied);
         }
@@ -91,6 +94,7 @@ impl Join<'_> {
                 Request::Join { token: token.to_string(), addresses, settings }
             }
             Admission::ByClusterKey(readmission) => Request::Readmit { readmission: readmission.clone(), settings },
+            // `AlreadyMember` does not get here, because the wizard gives such a computer no new node.
             Admission::Founding | Admission::AlreadyMember => Request::CreateCluster { settings },
         };
         self.node.call(&request)?;

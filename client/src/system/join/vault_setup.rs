@@ -40,17 +40,20 @@ impl Join<'_> {
         deliver_secrets: impl FnOnce(SetupSecrets) -> Result<bool, E>,
     ) -> Result<JoinOutcome, E> {
         let is_new_vault = !self.vault.is_set_up();
-        let backs_up = !options.folders.is_empty();
+        let has_folders = !options.folders.is_empty();
+        // Let the vault's devices reach the local node directly.
         self.save_loopback_address(&node_now)?;
 
         let session = self.open_vault_if_needed(node_now.as_ref(), options).await?;
         self.link_node_and_vault(session.as_ref(), node_now.as_ref(), is_new_vault).await?;
-        if backs_up && self.nightly.may_have_foreign_job() {
+        if has_folders && self.nightly.may_have_foreign_job() {
             self.host.listener.report(SetupEvent::ForeignScheduler);
         }
         self.enable_retention_for_new_setup(is_new_vault)?;
+        // If this is the computer's first backup into an existing vault, `latest` will soon mean another snapshot.
+        // Remember the present one, so that the user can be told.
         let former_latest = match &session {
-            Some(session) if backs_up && !is_new_vault && !self.has_nightly_key() => {
+            Some(session) if has_folders && !is_new_vault && !self.has_nightly_key() => {
                 self.latest_snapshot(session).await?
             }
             _ => None,
@@ -67,7 +70,7 @@ impl Join<'_> {
             self.set_up_keys(&session, options, is_phrase_delivered).await?;
             session.close().await;
         }
-        if backs_up && self.vault.backs_up_itself().map_err(SystemError::from)? {
+        if has_folders && self.vault.backs_up_itself().map_err(SystemError::from)? {
             self.nightly.use_computer_key(self.host)?;
         }
         // Repeat this, because the devices may have been created since the first call.
@@ -76,7 +79,7 @@ impl Join<'_> {
         let settings = self.update_schedule(options).await?;
         Ok(JoinOutcome {
             node_info: node_now,
-            profile: backs_up.then(|| self.nightly.profile()),
+            profile: has_folders.then(|| self.nightly.profile()),
             settings,
             former_latest,
         })
@@ -89,7 +92,7 @@ impl Join<'_> {
         options: &JoinOptions,
     ) -> Result<Option<Session>, SystemError> {
         let has_new_node = node_now.is_some() && self.can_announce_new_node()?;
-        if self.needs_vault(&options.folders) || has_new_node || options.locking == Locking::Yes {
+        if self.must_open_vault(&options.folders) || has_new_node || options.locking == Locking::Yes {
             Ok(Some(self.open_vault(&options.passphrase).await?))
         } else {
             Ok(None)
@@ -128,7 +131,8 @@ impl Join<'_> {
             is_new_vault || (!self.nightly.profile().exists() && self.vault.is_locked_without_passphrase()?);
         if is_new_setup {
             let mut settings = agent::settings(&self.vault)?;
-            settings.thin = true;
+            let AgentSettings { thin: applies_retention, .. } = &mut settings;
+            *applies_retention = true;
             // No backup may start before the setup is complete. `start_agent` enables them.
             settings.enabled = false;
             agent::save_settings(&self.vault, &settings, (self.host.environment.clock)())?;
@@ -183,13 +187,13 @@ impl Join<'_> {
         }
         record_sheet_shown(&self.vault)?;
 
-        let backs_up = !options.folders.is_empty();
+        let has_folders = !options.folders.is_empty();
         // A scheme without parity shards means that the cluster has only one node.
         if session.scheme().m() == 0 && !options.awaits_second_node {
-            let agent_adds_parity_later = options.passphrase.is_none() && backs_up;
+            let agent_adds_parity_later = options.passphrase.is_none() && has_folders;
             self.host.listener.report(SetupEvent::NoRedundancy { spreads: agent_adds_parity_later });
         }
-        if backs_up && self.lacks_device {
+        if has_folders && self.lacks_nightly_device {
             self.provide_nightly_key(session, &options.passphrase).await?;
         }
         Ok(())
@@ -213,7 +217,8 @@ impl Join<'_> {
     /// Gives the nightly backup a key that needs no passphrase: a new device, or else the computer's own key.
     async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), SystemError> {
         let Self { host, nightly, vault, .. } = self;
-        // A computer that the agent is about to lock needs no nightly device.
+        // After a recovery, the agent may still have to revoke the lost computer and then lock this one, which then
+        // needs no nightly device.
         if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|revocation| revocation.lock_afterwards)
         {
             return nightly.use_computer_key(*host);
@@ -246,7 +251,8 @@ impl Join<'_> {
             return Ok(settings);
         }
         // The agent starts at login if the node is a service, or would be one if this system supported that.
-        let starts_at_login = node.is_service() || (!self.no_service && !service::is_available());
+        let wants_unavailable_service = || !self.no_service && !service::is_available();
+        let starts_at_login = node.is_service() || wants_unavailable_service();
         let install_error = agent.autostart.install(&program, starts_at_login, node.is_service()).err();
         let (_, start_error) = agent.start(&program)?;
         let service_error = install_error.or(start_error);
@@ -267,8 +273,8 @@ impl Join<'_> {
         if *locking == Locking::No {
             return Ok(());
         }
-        let locking_done = session.access().lock(protection(passphrase));
-        match waiting(self.host.observer, "nodes to list this machine", locking_done).await {
+        let lock_request = session.access().lock(protection(passphrase));
+        match waiting(self.host.observer, "nodes to list this machine", lock_request).await {
             Err(why) if *locking == Locking::IfPhraseSaved => self.host.listener.report(SetupEvent::NotLocked(why)),
             locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
         }

@@ -19,7 +19,7 @@ use crate::system::WEB_UI_VARIABLE;
 use crate::system::error::{SystemError, step, write_error};
 use crate::system::job::launchd_job;
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
-use crate::system::service::{ServiceNotice, erase_node, run, update_for};
+use crate::system::service::{ServiceNotice, erase_node, executable_unless_downgrade, run};
 
 /// Whether calls to the node need sudo. They do not, because the daemon runs as the user who makes them.
 pub(crate) const USES_SUDO: bool = false;
@@ -29,12 +29,15 @@ const PROMPT: &str = "Potluck sets its node up as a daemon. The Mac's password o
 /// How long the daemon may take to start. This exceeds the ten seconds for which launchd throttles a failed job.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Scripts that run as root, with the plist's path, label and text as arguments. A job exits some time after `bootout`.
-const INSTALL: &str = r#"umask 022; printf %s "$3" >"$1.new" && /bin/sync && /bin/mv -f "$1.new" "$1" || exit
+/// The script that installs the daemon, as root. `$1` is the plist's path, `$2` its label and `$3` its text. It retries
+/// `bootstrap`, because an old job exits only some time after `bootout`.
+const INSTALL_SCRIPT: &str = r#"umask 022; printf %s "$3" >"$1.new" && /bin/sync && /bin/mv -f "$1.new" "$1" || exit
 /bin/sync; /bin/launchctl bootout "system/$2" 2>/dev/null
 for try in $(seq 30); do /bin/launchctl bootstrap system "$1" 2>/dev/null && exit; sleep 1; done
 /bin/launchctl bootstrap system "$1""#;
-const REMOVE: &str = r#"/bin/launchctl bootout "system/$2" 2>/dev/null; rm -f "$1""#;
+
+/// The script that removes the daemon, as root, with the same arguments.
+const REMOVE_SCRIPT: &str = r#"/bin/launchctl bootout "system/$2" 2>/dev/null; rm -f "$1""#;
 
 /// An AppleScript that asks for an administrator's password, and runs its arguments as a command.
 const AS_ADMINISTRATOR: &str = "on run argv\nset joined to \"\"\nrepeat with argument in argv\n\
@@ -94,18 +97,20 @@ fn restart_daemon() -> Result<(), SystemError> {
     poll_until(NODE_TIMEOUT, || (pid() != Some(old_pid)).then_some(())).ok_or(SystemError::DoesNotStop(old_pid))
 }
 
-/// Runs `script` as root, with the plist's `text`. The web UI asks for the password in a dialog, a terminal by sudo.
-fn as_administrator(script: &str, text: &str) -> Result<(), SystemError> {
+/// Runs `script` as root, with the plist's `plist_text`. The web UI asks for the password in a dialog, a terminal by
+/// sudo.
+fn as_administrator(script: &str, plist_text: &str) -> Result<(), SystemError> {
     let (program, prompt_arguments) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
     } else {
         ("/usr/bin/sudo", ["-p", PROMPT])
     };
-    let script_command = ["/bin/sh", "-c", script, "sh", &plist_path(), &label(), text];
-    output(Command::new(program).args(prompt_arguments).args(script_command)).map(drop)
+    let script_command = ["/bin/sh", "-c", script, "sh", &plist_path(), &label(), plist_text];
+    run_for_stdout(Command::new(program).args(prompt_arguments).args(script_command)).map(drop)
 }
 
-fn output(command: &mut Command) -> Result<String, SystemError> {
+/// Runs `command`, and returns its standard output. If it fails, its standard error is the error.
+fn run_for_stdout(command: &mut Command) -> Result<String, SystemError> {
     let result = command.output()?;
     let [out, err] = [result.stdout, result.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
     if result.status.success() { Ok(out) } else { Err(SystemError::Process(err)) }
@@ -117,7 +122,7 @@ fn command_line() -> [PathBuf; 5] {
 }
 
 fn daemon_plist() -> Result<String, SystemError> {
-    let user = output(Command::new("/usr/bin/id").arg("-un"))?;
+    let user = run_for_stdout(Command::new("/usr/bin/id").arg("-un"))?;
     let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
     let arguments = command_line().map(|argument| argument.display().to_string());
     Ok(launchd_job(&label(), arguments.into_iter(), &keys, &user_home().to_string_lossy()))
@@ -133,8 +138,8 @@ pub(crate) fn prepare(_disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Res
     let data = service_data();
     let copy = program();
     durable::make_folder(&data).map_err(write_error(&data))?;
-    if let Some(bytes) = update_for(&copy, &report)? {
-        replace_with_mode(&copy, &bytes, 0o755).map_err(write_error(&copy))?;
+    if let Some(new_program_bytes) = executable_unless_downgrade(&copy, &report)? {
+        replace_with_mode(&copy, &new_program_bytes, 0o755).map_err(write_error(&copy))?;
         if login_job().is_active() {
             let restart = true;
             login_job().start(restart)?;
@@ -147,14 +152,16 @@ pub(crate) fn prepare(_disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Res
 
 /// Installs the daemon if necessary and waits until it runs. Falls back to a login job if it cannot be installed.
 pub(crate) fn start(_user_id: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
-    let text = daemon_plist()?;
-    let is_installed =
-        daemon_description().is_some() && fs::read_to_string(plist_path()).is_ok_and(|installed| installed == text);
+    let plist_text = daemon_plist()?;
+    let is_installed = daemon_description().is_some()
+        && fs::read_to_string(plist_path()).is_ok_and(|installed| installed == plist_text);
     if !is_installed {
         // Create the log now, because launchd would create it as root.
-        run(Command::new("/usr/bin/touch").arg(user_home().join(format!("Library/Logs/{}.log", label()))), "")?;
-        if let Err(why) = as_administrator(INSTALL, &text) {
-            // The text continues the notice that backups run only while the user is logged in.
+        let log_path = user_home().join(format!("Library/Logs/{}.log", label()));
+        let no_input = "";
+        run(Command::new("/usr/bin/touch").arg(log_path), no_input)?;
+        if let Err(why) = as_administrator(INSTALL_SCRIPT, &plist_text) {
+            // This notice prints "backups will run only while you are logged in: ", followed by the text.
             report(ServiceNotice::NoLinger(SystemError::Process(format!(
                 "so does the node, and macOS may cut it off from this house. 'potluck join' tries again to make it a \
                  daemon ({why})"
@@ -173,7 +180,8 @@ pub(crate) fn start(_user_id: u32, restart: bool, report: impl Fn(ServiceNotice)
 pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
     login_job().remove()?;
     if Path::new(&plist_path()).exists() {
-        as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
+        let plist_text = "";
+        as_administrator(REMOVE_SCRIPT, plist_text).map_err(step("the node's daemon is not removed"))?;
     }
     // A running node holds the lock on its data directory.
     let is_running = || matches!(Identity::open(&service_data()), Err(IdentityError::FolderInUse(_)));

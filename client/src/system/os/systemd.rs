@@ -12,7 +12,7 @@ use potluck_sys::durable;
 use super::freedesktop::SERVICE_DATA;
 use crate::os::replace_with_mode;
 use crate::system::error::{SystemError, step, write_error};
-use crate::system::service::{ServiceNotice, erase_node, is_newer, replacement, run};
+use crate::system::service::{ServiceNotice, erase_node, executable_if_different, is_newer, run};
 
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
@@ -155,7 +155,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
             report(ServiceNotice::KeepsNewer);
             return Ok(());
         }
-        if let Some(program) = replacement(PROGRAM.as_ref(), &report)? {
+        if let Some(program) = executable_if_different(PROGRAM.as_ref(), &report)? {
             write(PROGRAM, &program, 0o755)?;
             // This fails at the first installation, when there is nothing to restart.
             let _ = call("systemctl", &["try-restart", UNIT]);

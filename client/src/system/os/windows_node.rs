@@ -24,7 +24,7 @@ use super::windows_logon::{LOGS, service_data};
 use crate::os::windows::{calls, folder, quoted, system_program};
 use crate::system::error::{SystemError, step, write_error};
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
-use crate::system::service::{ServiceNotice, erase_node, run, update_for};
+use crate::system::service::{ServiceNotice, erase_node, executable_unless_downgrade, run};
 
 /// How long the elevated step may take, and the delay before a failed service restarts.
 const ELEVATION_TIMEOUT: Duration = Duration::from_secs(300);
@@ -72,8 +72,8 @@ fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let config = open_node_service(ServiceAccess::QUERY_CONFIG | ServiceAccess::START)
         .and_then(|service| service.query_config());
-    // `update_for` returns this program's bytes if the installed copy has to be replaced.
-    let is_up_to_date = update_for(&program(), &report)?.is_none()
+    // `executable_unless_downgrade` returns this program's bytes if the installed copy has to be replaced.
+    let is_up_to_date = executable_unless_downgrade(&program(), &report)?.is_none()
         && config.is_ok_and(|config| config.start_type == ServiceStartType::AutoStart)
         && disks.is_empty()
         && crate::os::may_write(&service_data())
@@ -170,7 +170,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     }
     let program = program();
     // An elevated process has nobody to show a notice to.
-    let update = update_for(&program, &drop)?;
+    let update = executable_unless_downgrade(&program, &drop)?;
     if let Some(bytes) = &update {
         replace_program(&program, bytes).map_err(write_error(&program))?;
     }

@@ -12,13 +12,13 @@ use potluck_engine::vault::path;
 use s3s::{S3ErrorCode, S3Request, dto};
 
 use super::{OperationResult, bucket, caller, owner, respond, with_checksums};
-use crate::caller::modified_time;
 use crate::error::GatewayError;
 use crate::s3::bucket::Object;
 use crate::s3::checksums::CHECKSUM_PREFIX;
 use crate::s3::listing::{self, ListQuery, MAX_PAGE_LEN};
 use crate::s3::multipart::{self, ListPosition, MultipartUpload};
 use crate::s3::names::unhex;
+use crate::store::modified_time;
 
 /// Most buckets on a page.
 const MAX_BUCKETS_PER_PAGE: i32 = 10_000;

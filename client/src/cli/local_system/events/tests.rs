@@ -101,7 +101,7 @@ fn render_both(Message { plain, text, .. }: &Message) -> String {
 fn events_and_errors_match_the_snapshot() {
     let notices = notices().into_iter().map(|notice| match describe(notice).unwrap() {
         EventText::Warning(message) => render_both(&message),
-        EventText::Note(text) | EventText::Remark(text) => format!("terminal: {text}\n"),
+        EventText::Hint(text) | EventText::Progress(text) => format!("terminal: {text}\n"),
     });
     let errors = errors().into_iter().map(|error| render_both(&failure::message(&error.into())));
     let all = Vec::from_iter(notices.chain(errors)).join("\n");

@@ -22,24 +22,26 @@ use crate::operations::erase::EraseOperation;
 use crate::operations::setup::{Prompter, RecoveryOptions, SetupMode, SetupOptions};
 use crate::system::elevation;
 
-/// Erases the path `key` from the backups after a confirmation, and then offers to erase files with the same contents.
-pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
+/// Erases `tree_path` from the backups after a confirmation, and then offers to erase files with the same contents. If
+/// the path is already deleted, offers to free all deleted data instead.
+pub(super) async fn erase(ui: &FormDialogue<'_>, tree_path: &[u8]) -> anyhow::Result<()> {
     let session = ui.session().await?;
     ensure!(
         session.may_remove().is_ok(),
         Message::plain("this computer may not delete backups without your passphrase")
     );
-    let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
+    let path = [b"/", tree_path.strip_suffix(b"/").unwrap_or(tree_path)].concat();
     let mut operation = EraseOperation::plan(&session, &path, None).await?;
     if operation.preview.is_empty() && !spares_other_computers_files(&operation) {
-        // The path is already deleted, and only kept by the grace period.
+        // No backup has the path any more. Only the grace period keeps its data, and that can only be ended for all
+        // data at once.
         session.close().await;
         return free_deleted(ui).await;
     }
     let affects_several_computers = operation.preview.hosts.len() > 1;
     if affects_several_computers || spares_other_computers_files(&operation) {
-        let host = choose_computer(ui, &operation)?;
-        operation = EraseOperation::plan(&session, &path, host).await?;
+        let computer = choose_computer(ui, &operation)?;
+        operation = EraseOperation::plan(&session, &path, computer).await?;
     }
 
     let grace_days = session.access().lock_status().grace_period.as_secs().div_ceil(86_400);
@@ -58,22 +60,22 @@ fn spares_other_computers_files(operation: &EraseOperation<'_>) -> bool {
 
 /// Asks from which computer's backups to erase. `None` means this computer's files, in the backups of all computers.
 fn choose_computer(ui: &FormDialogue<'_>, operation: &EraseOperation<'_>) -> anyhow::Result<Option<String>> {
-    let ErasePreview { hosts, kept_files: spared_files_by_host, .. } = &operation.preview;
+    let ErasePreview { hosts: computers, kept_files: spared_files_by_computer, .. } = &operation.preview;
     let mut form = Form::question("From which computer’s backups?");
     let mut choices = Vec::new();
     if !operation.preview.is_empty() {
-        form = if spared_files_by_host.is_empty() {
+        form = if spared_files_by_computer.is_empty() {
             form.option("From all of them", "")
         } else {
             form.option("This computer’s files, from all backups", "Files that only another computer has had stay.")
         };
         choices.push(None);
     }
-    for host in BTreeSet::from_iter(hosts.iter().chain(spared_files_by_host.keys())) {
-        let has_spared_files = spared_files_by_host.contains_key(host);
+    for computer in BTreeSet::from_iter(computers.iter().chain(spared_files_by_computer.keys())) {
+        let has_spared_files = spared_files_by_computer.contains_key(computer);
         let note = if has_spared_files { "That includes files that this computer never had." } else { "" };
-        form = form.option(format!("Only {}", human::name(host.as_bytes())), note);
-        choices.push(Some(host.clone()));
+        form = form.option(format!("Only {}", human::name(computer.as_bytes())), note);
+        choices.push(Some(computer.clone()));
     }
     ui.ask(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
 }
@@ -93,6 +95,7 @@ fn confirm_erase(
             ui.context.unlock(session)
         });
     }
+    // `show` returns when the user confirms, and fails if the user cancels.
     ui.show(form.paragraph(format!(
         "You get that room only after {}, because Potluck keeps the old backups so long in case of a mistake. \
          It also has to store some of your other files again, so the used room can rise until then. “Free it now”, \
@@ -152,10 +155,10 @@ pub(super) async fn apply_remedy(ui: &FormDialogue<'_>, remedy_name: &str, subje
     let problems = Box::pin(status::unattended_status(ui.context, None)).await?.problems();
     for problem in &problems {
         if problem.subject == subject
-            && let Some((name, label, args)) = problem.command()
-            && name == remedy_name
+            && let Some((command_name, title, args)) = problem.command()
+            && command_name == remedy_name
         {
-            return run_remedy(ui, problem, label, args).await;
+            return run_remedy(ui, problem, title, args).await;
         }
     }
     bail!(Message::plain("that problem is over"))
@@ -220,6 +223,7 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;
+    // `unmoved` counts the chunks that could not be read for repacking, so their stripes are not freed yet.
     let needs_offline_nodes = pruned.unmoved.is_some();
     ui.show(if needs_offline_nodes {
         Form::result("A part of the room is free")
@@ -231,7 +235,8 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-/// Runs `potluck` with `args`, and shows its output. Passes it the recovery phrase if the user has entered that.
+/// Runs `potluck` with `args` as this user, and shows its output. Passes it the recovery phrase if the user has entered
+/// that.
 fn run_command(ui: &FormDialogue<'_>, args: &[String]) -> anyhow::Result<()> {
     let phrase = ui.context.cached_phrase.get().map(|secret| zeroize::Zeroizing::new(secret.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);

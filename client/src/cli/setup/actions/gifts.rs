@@ -11,7 +11,7 @@ use potluck_engine::session::gifts::{GiftCode, ReceivedGift, Recipient};
 use potluck_proto::text::bare;
 
 use super::form::{Form, FormDialogue};
-use crate::cli::backups::gifts::{IRREVOCABLE_NOTE, check_target, create_gift, fetch};
+use crate::cli::backups::gifts::{IRREVOCABLE_NOTE, SearchScope, check_target, create_gift, fetch};
 use crate::cli::files::restored::existing_file_counts;
 use crate::os::NameBytes;
 use crate::system::awake::StayAwake;
@@ -35,7 +35,8 @@ pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> any
     let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
     form.has_no_default = true;
     let recipient = ui.ask(form, |answer| Ok(&members[answer.option]))?;
-    let (given, notes) = create_gift(ui.context, &session, Some(source), &OsStr::from_bytes(key), recipient).await?;
+    let (given, notes) =
+        create_gift(ui.context, &session, SearchScope::from_id(source), &OsStr::from_bytes(key), recipient).await?;
     session.close().await;
     let mut form = Form::result("Send this to your friend").paragraphs(notes);
     form.text_to_send = format!(

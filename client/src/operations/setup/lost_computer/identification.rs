@@ -1,8 +1,7 @@
 //! Determines which of a vault's computers is the lost one, and whether it was stolen.
 //!
-//! A `LostComputer` is any computer that has backed up into the vault, since each is a candidate. The answer comes from
-//! the options, from the user, or from the only possibility. A *twin* is another computer with the same device key,
-//! such as one whose disk was cloned.
+//! The answer comes from the options, from the user, or from the only possibility. A *twin* is another computer with
+//! the same device key, such as one whose disk was cloned.
 
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::local::home::VaultFolder;
@@ -28,39 +27,41 @@ pub(super) async fn list_computers(
 ) -> Result<Vec<LostComputer>, SystemError> {
     let listing = Box::pin(async {
         let existing = readable_snapshots(session, state, host.observer).await?;
-        let signer = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
+        let device_of = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
         // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
         let mut snapshots = session.history().past().await.forgotten_snapshots(state).await.unwrap_or_default();
-        snapshots.retain(|deleted| existing.iter().all(|listed| signer(listed) != signer(deleted)));
+        snapshots.retain(|deleted| existing.iter().all(|listed| device_of(listed) != device_of(deleted)));
         snapshots.extend(existing);
         LostComputer::all(session, state, &snapshots).await
     });
     Ok(waiting(host.observer, "the list of your backups", listing).await?)
 }
 
-/// Returns the stolen computer as it was at `since_ms`, and whether its backups can be trusted.
+/// Returns the stolen computer with only the backups that it had at `last_safe_ms`, and whether those are certain to be
+/// from before the theft. Without a time, all backups are returned as uncertain.
 ///
-/// A thief can backdate a snapshot, so this relies on the vault's history if that reaches back far enough.
+/// A thief can backdate a snapshot, so certainty needs the vault's history to reach back far enough.
 pub(super) async fn before_theft(
     host: HostContext<'_>,
     session: &Session,
     state: &State,
     stolen: &LostComputer,
-    since_ms: Option<u64>,
+    last_safe_ms: Option<u64>,
 ) -> Result<(LostComputer, bool), SystemError> {
     let mut snapshots = readable_snapshots(session, state, host.observer).await?;
     let mut is_trusted = false;
-    if let Some(since_ms) = since_ms {
-        snapshots.retain(|listed| listed.snapshot.time_ms <= since_ms);
+    if let Some(last_safe_ms) = last_safe_ms {
+        snapshots.retain(|listed| listed.snapshot.time_ms <= last_safe_ms);
         let past_listing =
-            Box::pin(async { session.snapshots(&session.history().past().await.state_at(since_ms).await?).await });
+            Box::pin(async { session.snapshots(&session.history().past().await.state_at(last_safe_ms).await?).await });
         if let Ok(past_snapshots) = past_listing.await {
             snapshots.retain(|listed| past_snapshots.iter().any(|past| past.id == listed.id));
             is_trusted = true;
         }
     }
     let is_stolen_computer = |computer: &LostComputer| {
+        // A shared key does not tell twins apart, so a twin is recognized by its backups alone.
         let has_stolen_key = !computer.devices.is_disjoint(&stolen.devices) && !computer.has_twin;
         has_stolen_key || stolen.backups.iter().any(|backup| backup.id == computer.last_backup().id)
     };
@@ -142,9 +143,10 @@ pub(super) fn identify_lost_computer<P: Prompter>(
 ) -> Result<(Option<LostComputer>, RecoveryOptions), P::Error> {
     let choice = ComputerChoice::from_options(computers, options)?;
     let asks_which = choice == ComputerChoice::Undecided;
-    let may_be_stolen = !options.is_stolen && choice != ComputerChoice::NoComputer;
+    let is_theft_undecided = !options.is_stolen && choice != ComputerChoice::NoComputer;
+    // A stolen computer has keys to revoke even if it has never made a backup.
     let has_no_candidates = computers.is_empty() && options.computer.is_none();
-    let asks_theft = (may_be_stolen || has_no_candidates) && !options.still_works;
+    let asks_theft = (is_theft_undecided || has_no_candidates) && !options.still_works;
     if wizard.is_interactive && (asks_which || asks_theft) {
         let summaries = Vec::from_iter(computers.iter().map(summarize));
         let question =
@@ -194,7 +196,7 @@ fn infer_lost_computer<'a>(
         return Ok(computer);
     }
     // If this computer already has backups of its own, the other one may still be in use. One that was added with a
-    // device code may be a friend's.
+    // device code may be a friend's. A revoked one can no longer be in use.
     let is_new_computer = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
     match computers {
         [only] if is_new_computer && (only.belongs_to_owner || only.is_revoked) => Ok(only),

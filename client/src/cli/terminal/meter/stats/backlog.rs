@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{KEEP_ALIVE_RATE, MIN_TIME_FOR_ESTIMATE, weight};
+use super::{KEEP_ALIVE_RATE, MIN_TIME_FOR_ESTIMATE, smoothing_weight};
 
 /// The approximate share of network traffic that is shards.
 const PAYLOAD_SHARE: f64 = 0.95;
@@ -59,7 +59,7 @@ impl UploadBacklog {
         let payload = traffic as f64 * PAYLOAD_SHARE;
         self.upload_time += elapsed;
         let current_speed = payload / elapsed.as_secs_f64().max(1e-3);
-        self.bytes_per_second += (current_speed - self.bytes_per_second) * weight(elapsed, self.upload_time);
+        self.bytes_per_second += (current_speed - self.bytes_per_second) * smoothing_weight(elapsed, self.upload_time);
         // Even an idle connection has some traffic, which must not count as progress.
         let idle_traffic = KEEP_ALIVE_RATE * elapsed.as_secs_f64();
         if traffic as f64 > idle_traffic {
