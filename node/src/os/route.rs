@@ -47,7 +47,7 @@ impl DefaultRoute {
             IpAddr::V4(_) => ipv4_router(&network_table("route")).map(|router| (router, 0)),
             IpAddr::V6(own) => ipv6_router(own, &network_table("if_inet6"), &network_table("ipv6_route")),
         };
-        let (router, interface) = listed.or_else(|| os::router(own))?;
+        let (router, interface) = listed.or_else(|| os::default_gateway(own))?;
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
         (family == IpFamily::V6 || source_address_for(router) == Some(own)).then_some(Self { own, router, interface })
     }

@@ -37,7 +37,7 @@ pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
 }
 
 /// The error of a process that has too many open files.
-pub(crate) fn out_of_files() -> io::Error {
+pub(crate) fn out_of_files_error() -> io::Error {
     Errno::MFILE.into()
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn network_table(name: &str) -> String {
 
 /// Returns the default router for the address `own`, and its interface, where there are no tables in `/proc`. Only IPv4
 /// on macOS is supported.
-pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+pub(crate) fn default_gateway(own: IpAddr) -> Option<(IpAddr, u32)> {
     if !cfg!(target_os = "macos") || !own.is_ipv4() {
         return None;
     }

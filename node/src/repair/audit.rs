@@ -1,17 +1,14 @@
 //! The audit task, which challenges the other holders of local stripes to prove that they still have their shards.
 //!
-//! The task runs one *round* of audits every `INTERVAL`. Each shard is due twice a week, at a time derived from its
-//! stripe's id, and the other holders take turns to challenge it. A large node challenges only a random sample of the
-//! due shards, so its cost does not grow with its data.
+//! The task runs one round of audits every `INTERVAL`. A round asks the peers which shards they hold (a `Census`), and
+//! then makes three kinds of audit:
 //!
-//! A round has three kinds of audit:
-//!
-//! - The regular challenges of the due stripes.
-//! - Extra challenges of *failing* peers, which have failed too many audits.
+//! - Scheduled audits. The rounds sweep through all stripe ids once per cycle, which is about twice a week, and a
+//!   stripe is *due* when the sweep passes its id. A large node audits only a random sample of the due stripes, so its
+//!   cost does not grow with its data.
+//! - Extra audits of *failing* peers, which have failed too many audits.
 //! - Proofs of new stripes. A stripe is *complete* once k of its shards are known to exist, and *new* until it is
 //!   marked so here. The holder with the lowest id challenges the others and sets the flag. They copy the flag from it.
-//!
-//! Each audit begins with a *census* of the stripe: the peers' answers on which shards they hold.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,41 +76,33 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Runs the audits that fell due between two times on the schedule's clock, and the extra ones.
+/// Runs one round, which covers the time from `last_ms` to `now_ms` on the schedule's clock.
 async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut StdRng) {
     let due_stripes = sample_due_stripes(repair, last_ms, now_ms, rng);
     let new_stripes = new_stripes(repair, StripeId(rng.random()));
     let view = repair.membership.view();
-    let peers = view.table.members_ignoring_votes().filter(|node| *node != view.me);
-    repair.scores.sample_uptime(peers.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
-    // Besides the failing peers, these include peers that have lost disks or are seldom up.
+    record_peer_uptimes(repair, &view);
     let distrusted = repair.scores.distrusted();
-    let failing = failing_peers_to_audit(repair, &view, rng);
-    let mut extra_audits_left = SUSPECT_AUDITS_PER_ROUND;
-    // This sample only serves to find shards of the failing peers.
-    let sample_size = if failing.is_empty() { 0 } else { SCAN_FACTOR * SUSPECT_AUDITS_PER_ROUND };
-    let sample = stripes_after(repair, StripeId(rng.random()), sample_size);
-    let stripes: BTreeSet<StripeId> = due_stripes.iter().chain(&new_stripes).copied().chain(sample).collect();
+    let failing_peers = failing_peers_to_audit(repair, &view, rng);
+    let mut stripes = stripes_to_find_failing_shards(repair, &failing_peers, rng);
+    stripes.extend(due_stripes.iter().chain(&new_stripes));
+    let mut extra_audits = ExtraAudits { failing_peers, remaining_count: SUSPECT_AUDITS_PER_ROUND };
 
     for batch in Vec::from_iter(stripes).chunks(ASSESSMENT_BATCH) {
         let context = repair.repair_context();
         let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
+            let mut nodes = extra_audits.failing_peers.clone();
             if new_stripes.contains(stripe) || due_stripes.contains(stripe) {
-                let likely_holders =
-                    context.first_preferred(stripe, scheme, scheme.n(), |node| !distrusted.contains_key(node));
-                &likely_holders | &failing
-            } else {
-                failing.clone()
+                // Repair avoids peers that fail audits, lose disks or are seldom up, so they are unlikely holders.
+                nodes
+                    .extend(context.first_preferred(stripe, scheme, scheme.n(), |node| !distrusted.contains_key(node)));
             }
+            nodes
         };
-        for (stripe, census) in poll::take_census(repair, &view, batch, nodes_to_ask).await.stripes {
+        let answers = poll::take_census(repair, &view, batch, nodes_to_ask).await;
+        for (stripe, census) in answers.stripes {
             let peer_shards: Vec<_> = shards(&census.live).filter(|(node, _)| *node != view.me).collect();
-            if let Some((node, index)) = peer_shards.iter().find(|(node, _)| failing.contains(node))
-                && extra_audits_left > 0
-            {
-                extra_audits_left -= 1;
-                challenge::challenge(repair, &view, stripe, *node, *index).await;
-            }
+            extra_audits.audit_stripe(repair, &view, stripe, &peer_shards).await;
             if new_stripes.contains(&stripe) {
                 audit_new_stripe(repair, &view, stripe, &census, &peer_shards, rng).await;
             } else if due_stripes.contains(&stripe)
@@ -123,6 +112,46 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
             }
         }
     }
+}
+
+/// Records which peers are up now, for the uptime in their scores. That includes the peers that were voted lost.
+fn record_peer_uptimes(repair: &Repair, view: &View) {
+    let peers = view.table.members_ignoring_votes().filter(|node| *node != view.me);
+    repair.scores.sample_uptime(peers.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
+}
+
+/// One round's extra audits of failing peers.
+struct ExtraAudits {
+    failing_peers: BTreeSet<NodeId>,
+    remaining_count: usize,
+}
+
+impl ExtraAudits {
+    /// Challenges the first failing peer among a stripe's holders, unless the round's extra audits are used up.
+    async fn audit_stripe(
+        &mut self,
+        repair: &Arc<Repair>,
+        view: &View,
+        stripe: StripeId,
+        peer_shards: &[(NodeId, usize)],
+    ) {
+        if let Some((node, index)) = peer_shards.iter().find(|(node, _)| self.failing_peers.contains(node))
+            && self.remaining_count > 0
+        {
+            self.remaining_count -= 1;
+            challenge::challenge(repair, view, stripe, *node, *index).await;
+        }
+    }
+}
+
+/// Returns random local stripes, enough that some probably have a shard on one of the `failing_peers`.
+fn stripes_to_find_failing_shards(
+    repair: &Repair,
+    failing_peers: &BTreeSet<NodeId>,
+    rng: &mut StdRng,
+) -> BTreeSet<StripeId> {
+    let stripe_count = if failing_peers.is_empty() { 0 } else { SCAN_FACTOR * SUSPECT_AUDITS_PER_ROUND };
+    stripes_after(repair, StripeId(rng.random()), stripe_count)
 }
 
 /// Returns the failing peers, or nothing if this node is not among their randomly chosen challengers in this round.
@@ -143,47 +172,74 @@ async fn audit_new_stripe(
     peer_shards: &[(NodeId, usize)],
     rng: &mut StdRng,
 ) {
+    match decide_on_new_stripe(repair, view, &stripe, census, rng) {
+        NewStripeAction::TrustPeer => challenge::mark_complete(repair, stripe).await,
+        NewStripeAction::Prove => {
+            let local_indices = census.live.get(&view.me).cloned().unwrap_or_default();
+            prove_complete(repair, view, stripe, census.scheme.k(), local_indices, peer_shards).await;
+        }
+        NewStripeAction::Wait => {}
+    }
+}
+
+/// What this node does about a stripe that it has not yet marked complete.
+enum NewStripeAction {
+    /// Mark it complete, because the census says that it is.
+    TrustPeer,
+    /// Challenge its holders.
+    Prove,
+    /// Leave it to the first holder, or to a later round.
+    Wait,
+}
+
+fn decide_on_new_stripe(
+    repair: &Repair,
+    view: &View,
+    stripe: &StripeId,
+    census: &Census,
+    rng: &mut StdRng,
+) -> NewStripeAction {
     let is_first_holder = census.live.keys().next() == Some(&view.me);
-    // No upload with fewer holders is acknowledged.
-    let has_enough_holders = census.live.len() >= census.scheme.degraded_minimum();
-    // A census also calls a stripe complete if the inventory lists it. That is no proof, so the first holder still asks
-    // for one.
-    let must_prove_anyway =
-        || is_first_holder && has_enough_holders && repair.inventory.is_listed(census.vault, &stripe);
-    if census.complete && !must_prove_anyway() {
-        challenge::mark_complete(repair, stripe).await;
-    } else if has_enough_holders && (is_first_holder || rng.random_ratio(1, RECHECK_ONE_IN)) {
-        let local_indices = census.live.get(&view.me).cloned().unwrap_or_default();
-        prove_complete(repair, view, stripe, census.scheme.k(), local_indices, peer_shards).await;
+    let min_holders_of_successful_upload = census.scheme.degraded_minimum();
+    let has_enough_holders = census.live.len() >= min_holders_of_successful_upload;
+    if census.complete {
+        // The census may say so only because the vault's inventory lists the stripe. That is no proof.
+        let needs_proof = is_first_holder && has_enough_holders && repair.inventory.is_listed(census.vault, stripe);
+        return if needs_proof { NewStripeAction::Prove } else { NewStripeAction::TrustPeer };
+    }
+    if has_enough_holders && (is_first_holder || rng.random_ratio(1, RECHECK_ONE_IN)) {
+        NewStripeAction::Prove
+    } else {
+        NewStripeAction::Wait
     }
 }
 
 /// Challenges the holders of `peer_shards` until k distinct shards are proved, and then marks the stripe complete.
-/// `proved` starts with the indices of the local shards.
+/// `proved_indices` starts with the indices of the local shards.
 async fn prove_complete(
     repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
     k: usize,
-    mut proved: BTreeSet<usize>,
+    mut proved_indices: BTreeSet<usize>,
     peer_shards: &[(NodeId, usize)],
 ) {
     for (node, index) in peer_shards {
-        if proved.len() >= k {
+        if proved_indices.len() >= k {
             break;
         }
-        if !proved.contains(index)
+        if !proved_indices.contains(index)
             && challenge::challenge(repair, view, stripe, *node, *index).await == AuditResult::Passed
         {
-            proved.insert(*index);
+            proved_indices.insert(*index);
         }
     }
-    if proved.len() >= k {
+    if proved_indices.len() >= k {
         challenge::mark_complete(repair, stripe).await;
     }
 }
 
-/// Returns up to `count` local stripes after `after`, wrapping around at the end.
+/// Returns up to `count` local stripes after `after`, wrapping around at the end. The set removes any repeats.
 fn stripes_after(repair: &Repair, after: StripeId, count: usize) -> BTreeSet<StripeId> {
     let mut stripes = repair.store.stripes(Some(after), count);
     stripes.extend(repair.store.stripes(None, count - stripes.len()));

@@ -1,15 +1,20 @@
 //! Empties a node that is leaving the cluster. The repair task calls this instead of rebalancing, for each batch of
 //! stripes whose holders it has just asked (an *assessment*).
 //!
-//! Each shard goes to its home. If that is down, full or distrusted, it goes to the next node without a shard of the
-//! stripe, so that one full disk cannot block the departure. If a stripe has more shards than nodes remain, the shard
-//! is dropped, provided that the stripe keeps a spare one. If too few nodes remain even to read the stripe, and its
-//! owner has left too and so cannot rewrite it with a smaller scheme, some node takes a second shard. `policy::moves`
-//! chooses among these cases, and this file carries them out.
+//! `policy::moves` chooses a `Handoff` for each local shard, and this file carries it out. To *drop* a shard is to move
+//! it to the trash.
 //!
-//! A *keeper* is a node that already has a copy of the shard, and a *taker* is one that is sent a copy. A keeper that
-//! reports itself as the shard's home will keep it. Any other might be leaving too, and hand its copy back. So the two
-//! exchange their member tables before this node relies on that copy.
+//! - `Send`: the shard goes to its home. If that is down, full or distrusted, the shard goes to another node, so that
+//!   one full disk cannot block the departure.
+//! - `Drop`: another node, the *keeper*, already has a copy. The local copy is dropped.
+//! - `DropAfterVettedCopy`: the keeper is too new a member to be trusted with the only copy, so the shard is first sent
+//!   to an older member.
+//! - `DropWithoutReplacement`: fewer nodes remain than the stripe has shards. The shard is dropped if the stripe still
+//!   has more than k shards without it.
+//!
+//! Two nodes that leave at the same time could each rely on the other's copy, and both drop theirs. So this node
+//! exchanges member tables with a peer, which reveals who is leaving, before it relies on that peer's copy. Only a
+//! keeper that reports itself as the shard's home needs no such check, since a leaving node is no shard's home.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +37,7 @@ struct SyncedPeers(BTreeSet<NodeId>);
 impl SyncedPeers {
     /// Returns whether `node` stays on the ring. Exchanges member tables with it first, once; returns false if that
     /// fails.
-    async fn stays(&mut self, repair: &Repair, node: NodeId) -> bool {
+    async fn confirm_stays(&mut self, repair: &Repair, node: NodeId) -> bool {
         if !self.0.contains(&node) {
             let synced =
                 exchange::exchange_with(&repair.membership, &repair.swim, &repair.ctx.endpoint, node, None).await;
@@ -52,46 +57,48 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
     let mut changes = NodesByStripe::new();
     // The departure can be cancelled at any moment.
     for &stripe in batch.stripes.keys().take_while(|_| repair.own_record.is_leaving()) {
-        let mut handover = StripeHandover {
+        let mut stripe_handoff = StripeHandoff {
             repair,
             view: &batch.view,
             stripe,
             synced: &mut synced,
-            takers: BTreeSet::new(),
+            recipients: BTreeSet::new(),
             changed_nodes: BTreeSet::new(),
         };
         for (index, handoff) in batch.placement(&repair.repair_context(), &stripe).departure_handoffs() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {
-                    if is_home || handover.synced.stays(repair, keeper).await {
-                        handover.leave_to_keeper(index, keeper).await;
+                    if is_home || stripe_handoff.synced.confirm_stays(repair, keeper).await {
+                        stripe_handoff.trash_if_keeper_proves(index, keeper).await;
                     }
                 }
-                Handoff::DropWithoutReplacement(holders) => handover.trash_if_holders_prove(index, holders).await,
-                Handoff::Send(targets) => handover.send(index, targets).await,
-                Handoff::DropAfterVettedCopy { keeper, takers } => handover.copy_and_trash(index, keeper, takers).await,
+                Handoff::DropWithoutReplacement(holders) => stripe_handoff.trash_if_holders_prove(index, holders).await,
+                Handoff::Send(targets) => stripe_handoff.send(index, targets).await,
+                Handoff::DropAfterVettedCopy { keeper, takers: targets } => {
+                    stripe_handoff.copy_and_trash(index, keeper, targets).await
+                }
             }
         }
-        changes.insert(stripe, &handover.changed_nodes | &handover.takers);
+        changes.insert(stripe, &stripe_handoff.changed_nodes | &stripe_handoff.recipients);
     }
     changes
 }
 
-/// The handover of this node's shards of one stripe.
-struct StripeHandover<'a> {
+/// The handoff of this node's shards of one stripe.
+struct StripeHandoff<'a> {
     repair: &'a Arc<Repair>,
     view: &'a View,
     stripe: StripeId,
     synced: &'a mut SyncedPeers,
-    /// The nodes that have taken a shard. Each gets only one.
-    takers: BTreeSet<NodeId>,
+    /// The nodes that have accepted a shard. Each gets only one.
+    recipients: BTreeSet<NodeId>,
     /// The other nodes whose shards the next assessment must ask for again.
     changed_nodes: BTreeSet<NodeId>,
 }
 
-impl StripeHandover<'_> {
+impl StripeHandoff<'_> {
     /// Trashes a shard once `keeper` has proved its own copy.
-    async fn leave_to_keeper(&mut self, index: usize, keeper: NodeId) {
+    async fn trash_if_keeper_proves(&mut self, index: usize, keeper: NodeId) {
         if self.repair.own_record.is_leaving()
             && rebuild::trash_after_proof(self.repair, self.view, self.stripe, index, keeper).await
         {
@@ -100,10 +107,10 @@ impl StripeHandover<'_> {
     }
 
     /// Sends a shard to one of `targets`. The local copy stays until the next assessment, because another leaving node
-    /// may choose the same taker.
+    /// may choose the same recipient. If no target accepts the shard and its vault is deleted elsewhere, drops it.
     async fn send(&mut self, index: usize, targets: Vec<NodeId>) {
-        let taker = self.find_taker(index, targets).await;
-        if taker.is_none() && is_vault_deleted_elsewhere(self.repair, self.view, &self.stripe) {
+        let recipient = self.find_recipient(index, targets).await;
+        if recipient.is_none() && is_vault_deleted_elsewhere(self.repair, self.view, &self.stripe) {
             self.trash(index).await;
         }
     }
@@ -111,26 +118,26 @@ impl StripeHandover<'_> {
     /// Sends a shard to one of `targets` although `keeper` has it, because `keeper` is too new a member to be trusted
     /// with the only copy. Then trashes the local copy.
     ///
-    /// That cannot wait for the next assessment. The taker may trust `keeper` already, and would drop its copy as
+    /// That cannot wait for the next assessment. The recipient may trust `keeper` already, and would drop its copy as
     /// redundant. This node would then send the shard again and again.
     async fn copy_and_trash(&mut self, index: usize, keeper: NodeId, targets: Vec<NodeId>) {
-        if let Some(taker) = self.find_taker(index, targets).await {
-            self.trash_if_holders_prove(index, vec![(taker, index), (keeper, index)]).await;
+        if let Some(recipient) = self.find_recipient(index, targets).await {
+            self.trash_if_holders_prove(index, vec![(recipient, index), (keeper, index)]).await;
         }
     }
 
     /// Offers a shard to those `targets` that have not taken another one. Returns the node that takes it.
-    async fn find_taker(&mut self, index: usize, mut targets: Vec<NodeId>) -> Option<NodeId> {
-        targets.retain(|node| !self.takers.contains(node));
-        let taker = offer(self.repair, self.view, self.stripe, index, targets).await?;
-        self.takers.insert(taker);
-        Some(taker)
+    async fn find_recipient(&mut self, index: usize, mut targets: Vec<NodeId>) -> Option<NodeId> {
+        targets.retain(|node| !self.recipients.contains(node));
+        let recipient = offer(self.repair, self.view, self.stripe, index, targets).await?;
+        self.recipients.insert(recipient);
+        Some(recipient)
     }
 
     /// Trashes a shard if all these `holders` stay on the ring, and each proves the shard with the given index.
     async fn trash_if_holders_prove(&mut self, index: usize, holders: Vec<(NodeId, usize)>) {
         for (node, held_index) in holders {
-            let is_proved = self.synced.stays(self.repair, node).await
+            let is_proved = self.synced.confirm_stays(self.repair, node).await
                 && proves_reliably(self.repair, self.view, self.stripe, node, held_index).await;
             if !is_proved {
                 return;
@@ -149,12 +156,13 @@ impl StripeHandover<'_> {
 
 /// Returns whether the stripe's whole vault awaits deletion here, and another node has already deleted it.
 ///
-/// Such a shard is dropped if no node takes it, because that other node may be the only target. A node that joined
-/// later, or was often off, would otherwise have to keep the vault for up to 90 days more before it could leave.
+/// A node that has deleted a vault refuses its shards, and may be the only target. Without this rule, the leaving node
+/// would have to keep such shards until its own deletion of the vault falls due.
 fn is_vault_deleted_elsewhere(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
-    let held = repair.store.shards_of(stripe);
-    repair.vaults.endings.is_ending(&held)
-        && held.first().is_some_and(|held| repair.refusals.is_deleted_elsewhere(held.vault, view.ring.nodes()))
+    let local_shards = repair.store.shards_of(stripe);
+    let Some(shard) = local_shards.first() else { return false };
+    repair.vaults.endings.is_ending(&local_shards)
+        && repair.refusals.is_deleted_elsewhere(shard.vault, view.ring.nodes())
 }
 
 /// Sends a shard to the first of `targets` that takes it, and returns that node.
@@ -193,7 +201,8 @@ pub(super) async fn finish(repair: &Arc<Repair>) {
         );
         return;
     }
-    match repair.blocking(move |repair| repair.own_record.renew(Renewal::Left)).await.flatten() {
+    let marked_as_left = repair.blocking(move |repair| repair.own_record.renew(Renewal::Left)).await.flatten();
+    match marked_as_left {
         // The departure was cancelled meanwhile.
         Ok(()) if !repair.own_record.is_leaving() => {}
         Ok(()) => {

@@ -33,15 +33,17 @@ pub(crate) async fn take_census(
     stripes: &[StripeId],
     nodes_to_ask: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
 ) -> CensusBatch {
-    let mut answers =
+    let mut censuses =
         CensusBatch { lineages: [(view.me, Some(repair.store.lineage()))].into(), ..CensusBatch::default() };
     let mut stripes_by_node: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
-        let held = repair.local_shards(stripe);
-        let Some(mut census) = Census::new(view.me, &held, repair.vaults.is_pending_deletion(stripe, &held)) else {
+        let local_shards = repair.local_shards(stripe);
+        let Some(mut census) =
+            Census::new(view.me, &local_shards, repair.vaults.is_pending_deletion(stripe, &local_shards))
+        else {
             continue;
         };
-        // Unless k shards are known to have existed, the stripe may be the remains of a failed upload.
+        // A stripe that was never known to be readable may be the remains of a failed upload, if no head refers to it.
         if !census.complete {
             census.head_reference = head_reference_if_unlisted(repair, view, census.vault);
         }
@@ -51,16 +53,16 @@ pub(crate) async fn take_census(
         for node in &nodes {
             stripes_by_node.entry(*node).or_default().push(*stripe);
         }
-        answers.asked.insert(*stripe, nodes);
-        answers.stripes.insert(*stripe, census);
+        censuses.asked.insert(*stripe, nodes);
+        censuses.stripes.insert(*stripe, census);
     }
     let queries = view.others_up().filter_map(|node| stripes_by_node.remove_entry(&node));
-    ask_and_add_replies(repair, view, &mut answers, queries).await;
-    answers
+    ask_and_add_replies(repair, view, &mut censuses, queries).await;
+    censuses
 }
 
-/// Returns what it means if the local inventory does not list a stripe of this vault, as it would if a head referred to
-/// the stripe.
+/// Returns what this node can tell about whether a head refers to a stripe that the local inventory does not list.
+/// The inventory lists every stripe of the vault `tag` that it knows a head to refer to.
 fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> HeadReference {
     let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == tag);
     let is_head_replica = vault.is_some_and(|vault| view.head_replicas(&vault).contains(&view.me));
@@ -76,70 +78,79 @@ fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> He
     }
 }
 
-/// Asks all nodes that were not asked yet about the `short` stripes, which lack shards so far, and adds their replies
-/// to the `answers`.
-pub(crate) async fn ask_all_nodes(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
-    let asked = std::mem::take(&mut answers.asked);
-    // A node that has just timed out would delay the assessment again.
-    let has_failed = |node: &NodeId| answers.lineages.get(node).is_some_and(Option::is_none);
-    let nodes: Vec<_> = view.others_up().filter(|node| !has_failed(node)).collect();
-    let unasked =
-        |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
-    ask_and_add_replies(
-        repair,
-        view,
-        answers,
-        nodes.into_iter().map(unasked).filter(|(_, stripes)| !stripes.is_empty()),
-    )
-    .await;
-    answers.asked = asked;
+/// Asks all nodes that were not asked yet about the `short_stripes`, which lack shards so far, and adds their
+/// replies to the `censuses`.
+pub(crate) async fn ask_all_nodes(
+    repair: &Repair,
+    view: &View,
+    censuses: &mut CensusBatch,
+    short_stripes: &[StripeId],
+) {
+    let asked = std::mem::take(&mut censuses.asked);
+    // A node that has just timed out would cause the same delay again.
+    let nodes: Vec<_> = view.others_up().filter(|node| !has_failed_to_answer(censuses, node)).collect();
+    let queries = nodes.into_iter().filter_map(|node| {
+        let unasked_stripes: Vec<_> =
+            short_stripes.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect();
+        (!unasked_stripes.is_empty()).then_some((node, unasked_stripes))
+    });
+    ask_and_add_replies(repair, view, censuses, queries).await;
+    censuses.asked = asked;
+}
+
+/// Returns whether a node was asked, and no reply with its lineage came.
+fn has_failed_to_answer(censuses: &CensusBatch, node: &NodeId) -> bool {
+    censuses.lineages.get(node) == Some(&None)
 }
 
 /// Asks the nodes that were evicted from the cluster about the stripes that cannot be rebuilt without them. Their
 /// shards do not count, but can be read, since the rebuilt shards are verified by hash.
-pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut CensusBatch) {
+pub(super) async fn ask_evicted(repair: &Repair, view: &View, censuses: &mut CensusBatch) {
     if view.evicted().next().is_none() {
         return;
     }
-    let short = stripes_with_too_few_shards(repair, answers, |_, scheme| scheme.k());
-    if short.is_empty() {
+    let short_stripes = stripes_with_too_few_shards(repair, censuses, |_, scheme| scheme.k());
+    if short_stripes.is_empty() {
         return;
     }
-    let mut replies = ask_each(repair, view, view.evicted().map(|node| (node, short.clone())));
+    let mut replies = ask_each(repair, view, view.evicted().map(|node| (node, short_stripes.clone())));
     while let Some((node, stripes, reply)) = replies.next().await {
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
-            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            let Some(census) = censuses.stripes.get_mut(stripe) else { continue };
             census.add(node, &holding.live, &holding.trash);
+            // The shards remain available as sources, but no longer count as stored.
             census.ignore_node(node);
         }
     }
 }
 
-/// Returns the stripes with fewer than `enough` trusted shards.
+/// Returns the stripes with fewer than `enough` shards. A shard does not count if it has failed an audit, or if its
+/// holder is excluded for failing too many.
 pub(super) fn stripes_with_too_few_shards(
     repair: &Repair,
-    answers: &CensusBatch,
+    censuses: &CensusBatch,
     enough: impl Fn(&StripeId, Scheme) -> usize,
 ) -> Vec<StripeId> {
     let excluded = repair.scores.excluded();
-    answers.short_of(enough, |stripe, node, index| {
+    censuses.short_of(enough, |stripe, node, index| {
         !excluded.contains(&node) && !repair.failed_audits.of(stripe).contains(&(node, index))
     })
 }
 
-/// Asks each of the nodes about its stripes, and adds the replies to the `answers`.
+/// Asks each of the nodes about its stripes, and adds the replies to the `censuses`.
 async fn ask_and_add_replies(
     repair: &Repair,
     view: &View,
-    answers: &mut CensusBatch,
+    censuses: &mut CensusBatch,
     queries: impl Iterator<Item = (NodeId, Vec<StripeId>)>,
 ) {
     let mut replies = ask_each(repair, view, queries);
     while let Some((node, stripes, reply)) = replies.next().await {
-        answers.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
+        censuses.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
-            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            let Some(census) = censuses.stripes.get_mut(stripe) else { continue };
             census.add(node, &holding.live, &holding.trash);
+            // The peer says whether it considers itself one of the stripe's homes.
             if holding.home {
                 census.homes.insert(node);
             }
@@ -154,20 +165,21 @@ pub(crate) fn ask_each<'a>(
     view: &'a View,
     queries: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
 ) -> impl Stream<Item = (NodeId, Vec<StripeId>, Option<wire::HaveShardsReply>)> + Unpin + 'a {
-    let answers = queries.map(move |(node, stripes)| async move {
+    let calls = queries.map(move |(node, stripes)| async move {
         let answer = match view.peer(&node) {
             Some(peer) => ask_peer(&repair.ctx.endpoint, &peer, &stripes).await,
             None => None,
         };
         (node, stripes, answer)
     });
-    Box::pin(stream::iter(answers).buffer_unordered(MAX_CONCURRENT_CALLS))
+    Box::pin(stream::iter(calls).buffer_unordered(MAX_CONCURRENT_CALLS))
 }
 
 /// Asks one peer. Returns `None` if the call fails or the reply is malformed.
 async fn ask_peer(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),
+        // Only ask. A value here would make the peer take the shards out of its trash.
         hold: None,
     });
     match endpoint.call(peer, call, Vec::new(), CENSUS_TIMEOUT).await {

@@ -1,17 +1,17 @@
-//! Executes repair plans: fetches k shards, rebuilds the missing ones, and places them. `surplus` moves existing
-//! shards.
+//! Executes repair plans: fetches k shards of a stripe (the *sources*), rebuilds the missing ones, and places them on
+//! their target nodes. The submodule `surplus` moves existing shards.
 //!
-//! No peer is trusted. Each rebuilt shard is checked against the header, and after a mismatch so are its sources, the
-//! *siblings*. A shard counts as placed, and a copy is dropped, only after the new holder has passed a challenge.
+//! No peer is trusted. Each rebuilt shard is checked against the header, and after a mismatch so are its sources. A
+//! shard counts as placed only after the new holder has passed a *challenge*, an audit that proves that it has it.
 //!
-//! The repair task sends an order for each stripe, after an *assessment* in which it has asked peers about a batch of
-//! stripes. *Slots* are semaphore permits that limit concurrency; a stripe takes one or two, by its size and the links'
-//! speed. The *budget* is the rate limit for background work, and `is_urgent` marks a stripe that is at risk or
-//! unreadable.
+//! The repair task sends an order for each stripe. *Slots* are semaphore permits that limit concurrency; a stripe takes
+//! one or two, by its size and the links' speed. All transfers keep to the *budget*, the rate limit for background
+//! work.
 //!
-//! All holders of a stripe with large shards compete for its repair. So before it fetches, this node waits for its
-//! *turn*, and it gives up if a faster holder *overtakes* it. `turn` has that protocol.
+//! Several holders may try to repair a stripe with large shards. So before it fetches, this node waits for its turn,
+//! and it gives up if a faster holder overtakes it. The submodule `turn` has that protocol.
 
+mod placing;
 mod sources;
 mod surplus;
 mod turn;
@@ -30,7 +30,7 @@ use potluck_proto::coding::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::wire::{self, reply, request};
 use potluck_sys::buffers::{BufferPool, PooledBuffer};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -38,27 +38,21 @@ use tokio::time::Instant;
 use self::sources::download;
 pub(super) use self::surplus::trash;
 pub(crate) use self::surplus::{SendResult, send_local_shard, trash_after_proof};
-use self::turn::RepairPermits;
+use self::turn::{AwaitedTurn, RepairPermits};
 use super::Repair;
-use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete};
+use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, mark_complete};
 use super::policy::ledger::RepairOutcome;
 use super::policy::links::{MAX_SLOTS, SourceLinks};
 use super::policy::moves::AssessedBatch;
 use super::policy::plan::{RepairPlan, RepairStep, StripeCondition};
-use super::policy::refusals::RefusalReason;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::store::{ShardKey, VaultTag};
-use crate::throttle::cost::shard_cost;
+use crate::store::ShardKey;
 
 /// The number of slots for fetching stripes, and likewise for placing them. That is enough for two stripes of 16 MiB at
 /// once, or four small ones. Small stripes need more concurrency because with k = 2 each uses only one link.
 const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS as usize;
-
-/// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
-/// out.
-const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
 /// The number of slots for stripes in memory, which lets some be placed while others are fetched. Since a stripe takes
 /// at least one slot, this is also the most stripes that are repaired at once.
@@ -74,7 +68,8 @@ const WHOLE_SHARD: std::ops::Range<u64> = 0..0;
 
 /// Returns the timeout for fetching or placing a shard of this size. Repair yields to other traffic, so it may be slow.
 pub(super) fn transfer_timeout(bytes: usize) -> Duration {
-    CALL_TIMEOUT + frame_timeout(bytes) - frame_timeout(0)
+    let time_for_payload = frame_timeout(bytes) - frame_timeout(0);
+    CALL_TIMEOUT + time_for_payload
 }
 
 /// Nodes that failed to answer during one batch of repairs. They are tried last, so that one cannot hold up every
@@ -165,6 +160,7 @@ struct StripeRepair<'a> {
     view: &'a View,
     batch: &'a AssessedBatch,
     slow_nodes: &'a SlowNodes,
+    /// The measured speeds of the links to other nodes.
     links: &'a Mutex<SourceLinks>,
     /// Slots to hold a stripe's shards, to fetch them, and to place one.
     memory_slots: &'a Semaphore,
@@ -176,7 +172,12 @@ struct StripeRepair<'a> {
 
 impl StripeRepair<'_> {
     /// Executes one plan. Adds the nodes that gain shards to `changed_nodes`.
-    async fn repair_stripe(&self, stripe: StripeId, plan: RepairPlan, changed: &mut BTreeSet<NodeId>) -> RepairOutcome {
+    async fn repair_stripe(
+        &self,
+        stripe: StripeId,
+        plan: RepairPlan,
+        changed_nodes: &mut BTreeSet<NodeId>,
+    ) -> RepairOutcome {
         let ordered_at = Instant::now();
         let mut has_revived_all = true;
         let mut to_rebuild = Vec::new();
@@ -184,7 +185,7 @@ impl StripeRepair<'_> {
             match step {
                 RepairStep::Revive { node, index } => {
                     if revive(self.repair, self.view, stripe, node, index).await {
-                        changed.insert(node);
+                        changed_nodes.insert(node);
                     } else {
                         has_revived_all = false;
                     }
@@ -195,7 +196,7 @@ impl StripeRepair<'_> {
         let outcome = if to_rebuild.is_empty() {
             RepairOutcome::Repaired
         } else {
-            self.rebuild_missing(stripe, plan.condition, to_rebuild, ordered_at, changed).await
+            self.rebuild_missing(stripe, plan.condition, to_rebuild, ordered_at, changed_nodes).await
         };
         if outcome == RepairOutcome::Repaired && !has_revived_all { RepairOutcome::Incomplete } else { outcome }
     }
@@ -208,7 +209,7 @@ impl StripeRepair<'_> {
         condition: StripeCondition,
         mut to_rebuild: Vec<(usize, Vec<NodeId>)>,
         ordered_at: Instant,
-        changed: &mut BTreeSet<NodeId>,
+        changed_nodes: &mut BTreeSet<NodeId>,
     ) -> RepairOutcome {
         let repair = self.repair;
         let shared = repair.clone();
@@ -218,13 +219,14 @@ impl StripeRepair<'_> {
         let header = Arc::new(header);
 
         let missing_at_start = to_rebuild.len();
-        let (rebuilt_by_others, permits) = self.await_turn(&header, &mut to_rebuild, changed).await;
+        let AwaitedTurn { rebuilt_by_others, permits } = self.await_turn(&header, &mut to_rebuild, changed_nodes).await;
         let still_missing = missing_at_start - rebuilt_by_others;
         // `await_turn` has also removed the shards that no node would take, and those stay missing.
-        let best_outcome =
-            if to_rebuild.len() < still_missing { RepairOutcome::Incomplete } else { RepairOutcome::Repaired };
-        let Some(RepairPermits { memory: _memory_permit, fetch: fetch_permit, first: assigned_shard }) = permits else {
-            return best_outcome;
+        let has_unplaceable_shard = to_rebuild.len() < still_missing;
+        let outcome_on_success =
+            if has_unplaceable_shard { RepairOutcome::Incomplete } else { RepairOutcome::Repaired };
+        let Some(RepairPermits { memory: _memory_permit, fetch: fetch_permit, reserved_shard }) = permits else {
+            return outcome_on_success;
         };
 
         let turn_began_at = Instant::now();
@@ -236,7 +238,7 @@ impl StripeRepair<'_> {
                 Err(outcome) => return outcome,
             };
             drop(fetch_permit);
-            let placing = self.place_all(&header, shards, to_rebuild, is_urgent, ordered_at, changed);
+            let placing = self.place_all(&header, shards, to_rebuild, is_urgent, ordered_at, changed_nodes);
             // The rebuilt shards match the header, which proves that k shards exist, so record that. An apparently
             // abandoned upload is not marked, since k shards do not prove that it was acknowledged.
             let is_abandoned = condition == StripeCondition::Unconfirmed;
@@ -245,36 +247,26 @@ impl StripeRepair<'_> {
             outcome
         };
         let outcome = tokio::select! {
-            biased;
-            outcome = rebuild_and_place => {
-                if outcome == RepairOutcome::Repaired && self.is_contested(&header) {
-                    self.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
-                }
-                outcome
-            }
-            // Stop if a faster holder places the shard first. With several missing shards, this node's own
-            // placement of the first one would look the same.
-            () = self.wait_until_overtaken(&header, assigned_shard), if still_missing == 1 && self.is_contested(&header) => {
-                let (_, target) = assigned_shard;
-                changed.insert(target);
-                RepairOutcome::Repaired
-            }
+                    biased;
+                    outcome = rebuild_and_place => {
+                        if outcome == RepairOutcome::Repaired && self.is_contested(&header) {
+                            self.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
+                        }
+                        outcome
+                    }
+                    // Stop if a faster holder places the shard first. With several missing shards, this node's own
+                    // placement of the first one would look the same.
+        () = self.wait_until_overtaken(&header, reserved_shard), if still_missing == 1 && self.is_contested(&header) => {
+        changed_nodes.insert(reserved_shard.target);
+        RepairOutcome::Repaired
+        }
         };
-        if outcome == RepairOutcome::Repaired { best_outcome } else { outcome }
+        if outcome == RepairOutcome::Repaired { outcome_on_success } else { outcome }
     }
 
     /// Returns how many slots a stripe of this size takes.
     fn slots_needed(&self, header: &SignedHeader) -> u32 {
         self.links.lock().slots(header.data_len.into())
-    }
-
-    /// Returns the semaphore that limits concurrent placements on `target`.
-    fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
-        self.permits_by_target
-            .lock()
-            .entry(target)
-            .or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET)))
-            .clone()
     }
 
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
@@ -283,21 +275,21 @@ impl StripeRepair<'_> {
         header: &Arc<SignedHeader>,
         wanted: &[usize],
         is_urgent: bool,
-    ) -> Result<Vec<(usize, Bytes, BlockTree)>, RepairOutcome> {
+    ) -> Result<Vec<RebuiltShard>, RepairOutcome> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
         let mut bad_sources = BTreeSet::new();
         loop {
             let fetch_began_at = Instant::now();
-            let siblings = self.fetch(header, &bad_sources, is_urgent).await;
+            let source_shards = self.fetch(header, &bad_sources, is_urgent).await;
             self.links.lock().record_transfer(
                 fetch_began_at.elapsed(),
                 transfer_timeout(header.shard_len as usize),
                 Instant::now(),
             );
-            let siblings = Arc::new(siblings.ok_or(RepairOutcome::Incomplete)?);
-            match rebuild(repair, header, &siblings, wanted).await {
+            let source_shards = Arc::new(source_shards.ok_or(RepairOutcome::Incomplete)?);
+            match rebuild(repair, header, &source_shards, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
                 Ok(None) => {}
                 Err(error) => {
@@ -305,12 +297,12 @@ impl StripeRepair<'_> {
                     return Err(RepairOutcome::Incomplete);
                 }
             }
-            let corrupt_siblings = corrupt_siblings(repair, header, &siblings).await;
-            if corrupt_siblings.is_empty() {
+            let corrupt_sources = corrupt_sources(repair, header, &source_shards).await;
+            if corrupt_sources.is_empty() {
                 tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
                 return Err(RepairOutcome::Malformed);
             }
-            for (node, index) in corrupt_siblings {
+            for (node, index) in corrupt_sources {
                 tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
                 if node != view.me {
                     repair.scores.record_audit(node, false);
@@ -321,67 +313,14 @@ impl StripeRepair<'_> {
             }
         }
     }
-
-    /// Places each rebuilt shard on the first target that takes it. `ordered_at` is the start of the repair, for the
-    /// log.
-    async fn place_all(
-        &self,
-        header: &Arc<SignedHeader>,
-        shards: Vec<(usize, Bytes, BlockTree)>,
-        to_rebuild: Vec<(usize, Vec<NodeId>)>,
-        is_urgent: bool,
-        ordered_at: Instant,
-        changed: &mut BTreeSet<NodeId>,
-    ) -> RepairOutcome {
-        let repair = self.repair;
-        let view = self.view;
-        let stripe = header.id();
-        let mut outcome = RepairOutcome::Repaired;
-        let mut used_targets = BTreeSet::new();
-        let vault = VaultTag::from(&header.vault);
-        let is_precaution = self.batch.placement(&repair.repair_context(), &stripe).is_precaution();
-        for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
-            let mut is_placed = false;
-            for target in targets {
-                let refuses =
-                    || repair.refusals.refusing_nodes(vault, header.shard_len, Instant::now()).contains(&target);
-                if used_targets.contains(&target) || refuses() {
-                    continue;
-                }
-                // The permits are held until the target has proved the shard.
-                let _target_permit = self.permits_of(target).acquire_owned().await;
-                let _placement_permit = self.placement_slots.acquire_many(self.slots_needed(header)).await;
-                // A refused shard costs budget too, since it was sent.
-                repair.throttle.pace_transfer(shard_cost(shard.len()), is_urgent).await;
-                let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
-                let sent_at = Instant::now();
-                let is_taken = place(repair, view, self.slow_nodes, to_place, target).await;
-                self.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard.len()), Instant::now());
-                if !is_taken {
-                    continue;
-                }
-                // Even without a proof the target may have this shard, so it gets no other.
-                used_targets.insert(target);
-                changed.insert(target);
-                if target == view.me
-                    || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
-                {
-                    repair.ctx.metrics.repaired_shards.inc();
-                    repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
-                    let took_ms = ordered_at.elapsed().as_millis() as u64;
-                    tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
-                    is_placed = true;
-                    break;
-                }
-            }
-            if !is_placed {
-                outcome = RepairOutcome::Incomplete;
-            }
-        }
-        outcome
-    }
 }
 
+/// A rebuilt shard that matches the header, with its hash tree.
+struct RebuiltShard {
+    index: usize,
+    bytes: Bytes,
+    tree: BlockTree,
+}
 /// An unverified shard and its source.
 struct SourceShard {
     node: NodeId,
@@ -391,25 +330,26 @@ struct SourceShard {
 
 /// Rebuilds the wanted shards; `None` if one does not match the header.
 ///
-/// A match proves the siblings too: each of the k contributes to every other shard, so one wrong sibling gives a wrong
+/// A match proves the sources too: each of the k contributes to every other shard, so one wrong source gives a wrong
 /// result. Only crafted errors could cancel out, and then the result is still right.
 async fn rebuild(
     repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
-    siblings: &Arc<Vec<SourceShard>>,
+    source_shards: &Arc<Vec<SourceShard>>,
     wanted: &[usize],
-) -> Result<Option<Vec<(usize, Bytes, BlockTree)>>, Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Option<Vec<RebuiltShard>>, Box<dyn std::error::Error + Send + Sync>> {
     let header = header.clone();
-    let siblings = siblings.clone();
+    let source_shards = source_shards.clone();
     let wanted = wanted.to_vec();
     let rebuilt = repair.ctx.executor.run(move || {
-        let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
+        let present: Vec<(usize, &[u8])> =
+            source_shards.iter().map(|source| (source.index, &source.bytes[..])).collect();
         let mut shards: Vec<PooledBuffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
         let mut buffers: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
         Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut buffers)?;
         let checked = wanted.iter().zip(shards).map(|(&index, shard)| {
             let (root, tree) = block_tree::hash_shard(&shard);
-            (root == header.shards[index]).then_some((index, shard.freeze(), tree))
+            (root == header.shards[index]).then_some(RebuiltShard { index, bytes: shard.freeze(), tree })
         });
         Ok::<_, CodecError>(checked.collect())
     });
@@ -440,91 +380,20 @@ pub(super) async fn delivers_intact(
     is_intact
 }
 
-/// Returns the node and index of each sibling that does not match its hash in the header.
-async fn corrupt_siblings(
+/// Returns the node and index of each source that does not match its hash in the header.
+async fn corrupt_sources(
     repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
-    siblings: &Arc<Vec<SourceShard>>,
+    source_shards: &Arc<Vec<SourceShard>>,
 ) -> Vec<(NodeId, usize)> {
     let header = header.clone();
-    let siblings = siblings.clone();
+    let source_shards = source_shards.clone();
     let checked = repair.ctx.executor.run(move || {
         let is_corrupt =
-            |sibling: &&SourceShard| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
-        siblings.iter().filter(is_corrupt).map(|sibling| (sibling.node, sibling.index)).collect()
+            |source: &&SourceShard| *blake3::hash(&source.bytes).as_bytes() != header.shards[source.index].0;
+        source_shards.iter().filter(is_corrupt).map(|source| (source.node, source.index)).collect()
     });
     checked.await.unwrap_or_default()
-}
-
-/// A shard that is to be placed.
-struct ShardToPlace<'a> {
-    header: &'a Arc<SignedHeader>,
-    index: usize,
-    shard: &'a Bytes,
-    tree: &'a BlockTree,
-    /// The shard replaces one on a node that is only down, so the target may refuse it if space is tight.
-    is_precaution: bool,
-}
-
-/// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
-async fn place(
-    repair: &Arc<Repair>,
-    view: &View,
-    slow: &SlowNodes,
-    to_place: ShardToPlace<'_>,
-    target: NodeId,
-) -> bool {
-    let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
-    let record_refusal = |record_refusal| repair.refusals.add(target, record_refusal, &view.table, Instant::now());
-    let no_space = RefusalReason::NoSpace { len: header.shard_len };
-    // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
-    // trash the shard.
-    let live_set = repair.vaults.live_sets.max_touched(&header.id());
-    if target == view.me {
-        let shared = repair.clone();
-        let header = header.clone();
-        let shard = shard.clone();
-        let tree = tree.clone();
-        let put = repair.ctx.executor.run(move || shared.store.put(&header, index, &shard, &tree, live_set)).await;
-        return match put {
-            Ok(Ok(_)) => true,
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "a rebuilt shard cannot be kept here");
-                record_refusal(no_space);
-                false
-            }
-            Err(_) => false,
-        };
-    }
-    let Some(peer) = view.peer(&target) else { return false };
-    let call = request::Kind::PutShard(wire::PutShard {
-        header: header.bytes().clone(),
-        index: index as u32,
-        live_set,
-        is_precaution,
-        ..Default::default()
-    });
-    match repair.ctx.endpoint.call(&peer, call, vec![shard.clone()], transfer_timeout(shard.len())).await {
-        Ok((reply::Kind::PutShard(_), _)) => {
-            repair.refusals.record_accepted(target, &header.vault);
-            true
-        }
-        Ok(_) => false,
-        Err(error) => {
-            slow.add_if_unresponsive(target, &error);
-            tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
-            match error.code() {
-                Some(Code::VaultEnded) => {
-                    repair.refusals.add_deleted(target, header.vault, &view.table, Instant::now())
-                }
-                Some(Code::Quota) => record_refusal(RefusalReason::Quota { vault: header.vault }),
-                // A failing disk counts as full.
-                Some(Code::Full | Code::Internal) => record_refusal(no_space),
-                _ => {}
-            }
-            false
-        }
-    }
 }
 
 /// Has a node take a shard out of its trash and prove it. Returns whether that worked.
@@ -546,8 +415,12 @@ pub(crate) async fn take_from_trash(
         let revived = repair.ctx.executor.run(move || {
             // A garbage-collected stripe must not be revived. Check by its header, because after a start the set of
             // such stripes is rebuilt only gradually.
-            let is_condemned = shared.vaults.live_sets.condemns_local_shards(&shared.store.header(&stripe)?);
-            if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
+            let is_garbage_collected = shared.vaults.live_sets.condemns_local_shards(&shared.store.header(&stripe)?);
+            if is_garbage_collected {
+                Ok(false)
+            } else {
+                shared.store.revive(ShardKey { stripe, index }).map(|()| true)
+            }
         });
         return matches!(revived.await, Ok(Ok(true)));
     }

@@ -1,15 +1,14 @@
-//! The survey: the task that drives repair. It gathers the facts that the ledger asks for, and executes its decisions.
+//! The survey: the task that drives repair. It gathers the facts that the *ledger* (repair's state, in
+//! `policy::ledger`) asks for, and executes the ledger's decisions. It alternates between these kinds of work:
 //!
-//! The *ledger* (`policy::ledger`) remembers the stripes that need work. A *pass* visits all local stripes, and puts
-//! those that may need work on the ledger's *agenda*. An *assessment* asks peers which shards of a batch of those
-//! stripes they hold, and queues the repairs. A *view* is a snapshot of the membership, and an *alert* reports a lost
-//! or moved shard.
+//! - A *pass* visits all local stripes, and puts those that may need work on the ledger's `agenda`.
+//! - An *assessment* asks peers which shards of those stripes they hold, and queues the repairs.
+//! - A round of queued repairs takes a few seconds, so reports of lost shards are handled soon however long the queue
+//!   is.
+//! - A *catch-up* assesses, between two passes, the stripes that lack shards and whose holders have reported a change.
+//! - *Shedding* hands over the shards that exceed this node's capacity.
 //!
-//! The ledger tracks only a bounded *window* of stripes, which a further pass refills. To *shed* is to hand over the
-//! shards that exceed this node's capacity.
-//!
-//! Repairs run in *steps* of a few seconds, so alerts are handled soon however long the queue is. Everything is
-//! idempotent: a step that is cut short or runs twice does no harm.
+//! Everything is idempotent: work that is cut short or runs twice does no harm.
 
 mod interim;
 mod pass;
@@ -21,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{NodeId, StripeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -87,7 +86,7 @@ struct Survey<'a> {
     ledger: RepairLedger,
     shedding: Shedding,
     running: RunningRepairs,
-    /// When the survey last turned from repair to other work.
+    /// When the last round of repairs ended.
     last_repair_step: Instant,
     /// Progress is not published again between passes before this time.
     next_publish_at: Instant,
@@ -203,35 +202,48 @@ impl<'a> Survey<'a> {
         self.next_publish_at.max(Instant::now() + delay)
     }
 
-    /// Informs the ledger of the current view and of moved shards. Asks the nodes that have returned for their
-    /// *lineage*, the id of their store, which shows whether they have lost shards.
+    /// Informs the ledger of the current membership, of moved shards, and of nodes that have lost shards.
     async fn update_ledger(&mut self) -> RepairContext<'a> {
         let repair = self.repair;
         let context = self.repair.repair_context();
-        // The ledger's cache must know each holder that the inventory may name, and since when a down one is absent.
+        self.register_inventory_holders(&context);
+        let returned_nodes = self.ledger.apply_view(&context, repair.alerts.take_moves());
+        self.poll_lineages(&context, returned_nodes).await;
+        context
+    }
+
+    /// Tells the ledger which holders the inventory may name, and which nodes have not reported their shards to it.
+    fn register_inventory_holders(&mut self, context: &RepairContext<'_>) {
+        let repair = self.repair;
         for node in repair.inventory.holders() {
             let generation = context.view.table.record(&node).map(|record| record.generation);
-            self.ledger.locations.register(node, || repair.scores.away_since(&node, generation, context.now));
+            let absent_since = || repair.scores.away_since(&node, generation, context.now);
+            self.ledger.locations.register(node, absent_since);
         }
         self.ledger.set_unreported(repair.inventory.unreported_nodes(&context.view));
-        let mut returned = self.ledger.apply_view(&context, repair.alerts.take_moves());
-        returned.retain(|node| *node != context.view.me);
-        self.ledger.record_lineage(&context, context.view.me, &repair.store.lineage());
-        let mut replies = poll::ask_each(repair, &context.view, returned.into_iter().map(|node| (node, Vec::new())));
+    }
+
+    /// Records the *lineage* of this node and of the `returned_nodes`: an id of their store, which changes if they have
+    /// lost shards.
+    async fn poll_lineages(&mut self, context: &RepairContext<'_>, mut returned_nodes: Vec<NodeId>) {
+        let repair = self.repair;
+        returned_nodes.retain(|node| *node != context.view.me);
+        self.ledger.record_lineage(context, context.view.me, &repair.store.lineage());
+        // Every reply has the lineage, so no stripe needs to be named.
+        let empty_queries = returned_nodes.into_iter().map(|node| (node, Vec::new()));
+        let mut replies = poll::ask_each(repair, &context.view, empty_queries);
         while let Some((node, _, reply)) = replies.next().await {
             if let Some(reply) = reply {
-                self.ledger.record_lineage(&context, node, &reply.lineage);
+                self.ledger.record_lineage(context, node, &reply.lineage);
             }
         }
-        drop(replies);
-        context
     }
 
     /// Assesses all stripes that are due, with a repair step and the moves after each batch.
     async fn work_agenda(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
-            // If a node has gone down, postpone verifications and their moves, so that the next pass can begin.
+            // If a node has gone down, postpone routine checks and their moves, so that the next pass can begin.
             if cause == AssessmentCause::Verify && self.ledger.has_node_gone_down(&self.repair.membership.view()) {
                 let later = Instant::now() + self.repair.ctx.config.survey_interval;
                 for stripe in stripes {
@@ -255,12 +267,13 @@ impl<'a> Survey<'a> {
     async fn take_alerts(&mut self) {
         let repair = self.repair;
         let now = Instant::now();
-        let is_held = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
-        let (held, not_held): (Vec<_>, Vec<_>) = repair.alerts.take_losses().into_iter().partition(is_held);
-        for stripe in held {
+        let has_live_shard = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
+        let (stored_here, gone_here): (Vec<_>, Vec<_>) =
+            repair.alerts.take_losses().into_iter().partition(has_live_shard);
+        for stripe in stored_here {
             self.ledger.agenda.add(stripe, now, AssessmentCause::Loss);
         }
-        for batch in not_held.chunks(ASSESSMENT_BATCH) {
+        for batch in gone_here.chunks(ASSESSMENT_BATCH) {
             notify::announce_losses(repair, &self.ledger, batch).await;
         }
     }
@@ -275,29 +288,22 @@ impl<'a> Survey<'a> {
         let is_wanted =
             |stripe: &&StripeId| !repair.vaults.live_sets.is_abandoned(stripe, &repair.store.shards_of(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
-        // Start from the inventory's holders for the stripes that the ledger does not know yet.
-        for stripe in &wanted {
-            if ledger.locations.scheme(stripe).is_none()
-                && let Some(inventory_entry) =
-                    describe_from_inventory(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
-            {
-                let is_store_full = false;
-                ledger.cache_from_inventory(&context, inventory_entry, is_store_full);
-            }
-        }
+        cache_unknown_stripes(repair, ledger, &context, &wanted);
         let mut answers = poll::take_census(repair, &context.view, &wanted, |stripe, scheme| {
             ledger.nodes_to_ask(&context, stripe, scheme, cause)
         })
         .await;
-        // A search goes on to all nodes if the nearby ones have too few shards.
+        // A search for missing shards goes on to all nodes if the likely ones have too few.
         if cause.searches() {
-            let short = poll::stripes_with_too_few_shards(repair, &answers, |stripe, scheme| {
+            let short_stripes = poll::stripes_with_too_few_shards(repair, &answers, |stripe, scheme| {
                 ledger.enough_shards(stripe, scheme)
             });
-            poll::ask_all_nodes(repair, &context.view, &mut answers, &short).await;
+            poll::ask_all_nodes(repair, &context.view, &mut answers, &short_stripes).await;
         }
+        // The nodes that were not asked are assumed to have what the cache says.
         ledger.fill_in_remembered(&context, &mut answers);
-        // Downloading a whole shard to clear a failed audit is worth it only if that may save a rebuild.
+        // Shards that have failed an audit do not count. Downloading such a shard to clear it is worth the traffic only
+        // if that may save a rebuild.
         let failed_claims = if cause == AssessmentCause::Repair {
             failed_claims::FailedClaims::Retry
         } else {
@@ -305,7 +311,9 @@ impl<'a> Survey<'a> {
         };
         failed_claims::drop_failed_claims(repair, &context.view, &mut answers, failed_claims).await;
         poll::ask_evicted(repair, &context.view, &mut answers).await;
-        ledger.assess(&RepairContext { view: context.view, ..repair.repair_context() }, cause, answers)
+        // The polls took time, so read the clock again, but keep the membership by which the nodes were asked.
+        let context = RepairContext { view: context.view, ..repair.repair_context() };
+        ledger.assess(&context, cause, answers)
     }
 
     /// Marks a batch's misplaced shards, so that the next pass assesses them again. It moves nothing.
@@ -313,5 +321,25 @@ impl<'a> Survey<'a> {
         // With the cause `Repair`, the ledger only marks the shards, and returns no moves.
         let is_store_full = false;
         self.ledger.plan_moves(&self.repair.repair_context(), batch, AssessmentCause::Repair, is_store_full);
+    }
+}
+
+/// Starts the ledger's cache with the inventory's holders, for those `stripes` that it does not know yet.
+fn cache_unknown_stripes(
+    repair: &Repair,
+    ledger: &mut RepairLedger,
+    context: &RepairContext<'_>,
+    stripes: &[StripeId],
+) {
+    for stripe in stripes {
+        let is_cached = ledger.locations.scheme(stripe).is_some();
+        if !is_cached
+            && let Some(entry) =
+                describe_from_inventory(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
+        {
+            // This only affects the result, which is not needed here.
+            let is_store_full = false;
+            ledger.cache_from_inventory(context, entry, is_store_full);
+        }
     }
 }

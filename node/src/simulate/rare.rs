@@ -1,10 +1,10 @@
-//! Estimates the probability of losing a stripe when it is too small to show in a sample.
+//! Estimates the probability of losing a stripe when it is too small to show in an ordinary simulation.
 //!
-//! A stripe is lost when it loses shards faster than repair replaces them. Each *step*, the loss of one more shard, is
-//! far likelier than the whole chain. So the simulation restarts many times from each step reached, and the fractions
-//! that get one step further are multiplied (splitting: Kahn and Harris, 1951). In those *continuations* the holders
-//! die faster than in the model, and each outcome is weighted by its likelihood ratio (failure biasing: Lewis and Böhm,
-//! 1984).
+//! A stripe is lost when it loses shards faster than repair replaces them. Its *level* is the number of shards that it
+//! has lost, and going up one level is far likelier than the whole chain. So the simulation restarts many times from
+//! saved states at each level, and the fractions that get one level further are multiplied (splitting: Kahn and Harris,
+//! 1951). In those *continuations* the holders die faster than in the model, and each outcome is weighted by its
+//! likelihood ratio (failure biasing: Lewis and Böhm, 1984).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -19,16 +19,16 @@ use super::{Churn, ClusterModel, ModelError};
 /// Number of independent estimates. Their spread shows how reliable they are.
 const ESTIMATES: u64 = 8;
 
-/// Continuations for each step of an estimate.
+/// Continuations for each level of an estimate.
 const CONTINUATIONS: usize = 3000;
 
-/// The next step starts from as many successful continuations as fit into `MEMORY_LIMIT` bytes, and at least
-/// `MIN_SAMPLES`.
+/// The next level starts from as many successful continuations as fit into `MEMORY_LIMIT` bytes, and at least
+/// `MIN_SAVED_STATES`.
 const MEMORY_LIMIT: usize = 64 << 20;
 const BYTES_PER_NODE: usize = 200;
-const MIN_SAMPLES: usize = 16;
+const MIN_SAVED_STATES: usize = 16;
 
-/// With repair, the first step ends once stripes have lost their first shard `FIRST_LOSSES` times, and the cluster has
+/// With repair, the initial run ends once stripes have lost their first shard `FIRST_LOSSES` times, and the cluster has
 /// run for `WARM_UP` seconds.
 const FIRST_LOSSES: usize = 2000;
 const WARM_UP: u64 = 60 * 86_400;
@@ -58,18 +58,18 @@ impl RareLossEstimate {
 }
 
 /// The state of a simulation with one stripe, which has lost a certain number of shards, and its weight among the other
-/// such samples.
-struct Sample<'a> {
+/// such states.
+struct SavedState<'a> {
     world: World<'a>,
     weight: f64,
 }
 
 /// What a run of the whole model has found about the stripes that lose their first shard.
 struct FirstLosses<'a> {
-    /// A random sample of those moments.
-    samples: Vec<Sample<'a>>,
-    /// How often a stripe loses its first shard in the model's simulated time, on average.
-    occurrences: f64,
+    /// A random selection of those moments.
+    states: Vec<SavedState<'a>>,
+    /// How often a stripe loses its first shard in the period `ClusterModel::time`, on average.
+    expected_times_reached: f64,
     /// The typical time from a loss to its repair, including the wait for the absent node.
     repair_seconds: f64,
 }
@@ -84,7 +84,7 @@ impl ClusterModel {
         self.estimate_rare_loss_with(CONTINUATIONS)
     }
 
-    /// Like `estimate_rare_loss`, with this many continuations per step.
+    /// Like `estimate_rare_loss`, with this many continuations per level.
     pub(super) fn estimate_rare_loss_with(&self, continuations: usize) -> Result<RareLossEstimate, ModelError> {
         self.check()?;
         let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.silent_loss_after) else {
@@ -101,7 +101,8 @@ impl ClusterModel {
                             seed: self.seed.wrapping_mul(ESTIMATES).wrapping_add(number),
                             ..self.clone()
                         };
-                        let yearly_loss = estimate(&model, *lifetime, continuations) * YEAR / model.time.as_secs_f64();
+                        let yearly_loss =
+                            expected_losses(&model, *lifetime, continuations) * YEAR / model.time.as_secs_f64();
                         estimates.lock().unwrap_or_else(PoisonError::into_inner).push(yearly_loss);
                     }
                 });
@@ -113,97 +114,106 @@ impl ClusterModel {
     }
 }
 
-/// Returns how many times a stripe is lost in the model's time, on average. `lifetime` is a node's mean time to death.
-fn estimate(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f64 {
+/// Returns how many times a stripe is lost in the period `model.time`, on average. `lifetime` is a node's mean time to
+/// death.
+fn expected_losses(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f64 {
     let mut rng = StdRng::seed_from_u64(model.seed);
-    let max_samples = (MEMORY_LIMIT / (BYTES_PER_NODE * model.nodes)).clamp(MIN_SAMPLES, continuations);
-    // In each step, `samples` have lost `shards_lost` shards, and `occurrences` is how often a stripe gets that far.
-    let FirstLosses { mut samples, mut occurrences, repair_seconds } = first_step(model, max_samples, &mut rng);
+    let max_states = (MEMORY_LIMIT / (BYTES_PER_NODE * model.nodes)).clamp(MIN_SAVED_STATES, continuations);
+    // At each level, the saved states have lost `shards_lost` shards, and a stripe gets that far
+    // `expected_times_reached` times.
+    let FirstLosses { mut states, mut expected_times_reached, repair_seconds } =
+        collect_first_losses(model, max_states, &mut rng);
     let death_rate = 1.0 / lifetime.as_secs_f64();
     let negligible = RareLossEstimate::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
 
     for shards_lost in 1..=model.scheme.m() {
-        // Further steps can only lower the probability.
-        if occurrences < negligible {
+        // Further levels can only lower the probability.
+        if expected_times_reached < negligible {
             break;
         }
         // Speed deaths up so that the next one comes about when repair finishes.
         let holder_count = model.scheme.n() - shards_lost;
         let speedup = (1.0 / (holder_count as f64 * death_rate * repair_seconds)).max(1.0);
-        let total_weight: f64 = samples.iter().map(|sample| sample.weight).sum();
-        let mut next_samples = Vec::new();
+        let total_weight: f64 = states.iter().map(|state| state.weight).sum();
+        let mut next_states = Vec::new();
         let mut reached_weight = 0.0;
         for _ in 0..continuations {
-            let Some(start) = draw_by_weight(&samples, total_weight, &mut rng) else { return 0.0 };
-            if let Some(sample) = start.run_continuation(shards_lost, rng.random(), speedup, death_rate) {
-                reached_weight += sample.weight;
-                if next_samples.len() < max_samples {
-                    next_samples.push(sample);
+            let Some(start) = draw_by_weight(&states, total_weight, &mut rng) else { return 0.0 };
+            if let Some(state) = start.run_continuation(shards_lost, rng.random(), speedup, death_rate) {
+                reached_weight += state.weight;
+                if next_states.len() < max_states {
+                    next_states.push(state);
                 }
             }
         }
-        occurrences *= reached_weight / continuations as f64;
-        samples = next_samples;
+        expected_times_reached *= reached_weight / continuations as f64;
+        states = next_states;
     }
-    occurrences
+    expected_times_reached
 }
 
-/// Draws a sample with a probability in proportion to its weight. Returns `None` if there are none.
-fn draw_by_weight<'s, 'a>(samples: &'s [Sample<'a>], total_weight: f64, rng: &mut StdRng) -> Option<&'s Sample<'a>> {
+/// Draws a state with a probability in proportion to its weight. Returns `None` if there are none.
+fn draw_by_weight<'s, 'a>(
+    states: &'s [SavedState<'a>],
+    total_weight: f64,
+    rng: &mut StdRng,
+) -> Option<&'s SavedState<'a>> {
     let mut remaining_weight = rng.random_range(0.0..1.0) * total_weight;
-    for sample in samples {
-        remaining_weight -= sample.weight;
+    for state in states {
+        remaining_weight -= state.weight;
         if remaining_weight <= 0.0 {
-            return Some(sample);
+            return Some(state);
         }
     }
-    samples.last()
+    states.last()
 }
 
 /// Runs the model once, and collects the moments when a stripe lost its first shard.
-fn first_step<'a>(model: &'a ClusterModel, max_samples: usize, rng: &mut StdRng) -> FirstLosses<'a> {
+fn collect_first_losses<'a>(model: &'a ClusterModel, max_states: usize, rng: &mut StdRng) -> FirstLosses<'a> {
     let mut world = World::new(model);
-    let mut samples = Vec::new();
+    let mut states = Vec::new();
     let mut loss_count = 0;
-    let model_seconds = model.time.as_secs_f64();
-    let mut simulated_seconds = model_seconds;
+    let horizon_seconds = model.time.as_secs_f64();
+    let mut seconds_run = horizon_seconds;
     let is_repair_on = model.budget > 0;
     world.begin();
     while world.step() {
         if is_repair_on && loss_count >= FIRST_LOSSES && world.now() >= WARM_UP {
-            simulated_seconds = world.now() as f64;
+            seconds_run = world.now() as f64;
             break;
         }
         for stripe in world.first_losses() {
             loss_count += 1;
             // Reservoir sampling.
-            let slot = if samples.len() < max_samples { samples.len() } else { rng.random_range(0..loss_count) };
-            if slot < max_samples {
-                let sample = Sample { world: world.isolate(*stripe), weight: 1.0 };
-                match samples.get_mut(slot) {
-                    Some(replaced) => *replaced = sample,
-                    None => samples.push(sample),
+            let slot = if states.len() < max_states { states.len() } else { rng.random_range(0..loss_count) };
+            if slot < max_states {
+                // Save a copy of the world that has only this stripe.
+                let state = SavedState { world: world.isolate(*stripe), weight: 1.0 };
+                match states.get_mut(slot) {
+                    Some(replaced) => *replaced = state,
+                    None => states.push(state),
                 }
             }
         }
     }
     let repair_times = world.finish().repair_times;
     let repair_seconds = if repair_times.is_empty() {
-        model_seconds
+        horizon_seconds
     } else {
         model.repair_lazy_after.as_secs_f64() + repair_times.quantile(0.5)
     };
     let stripe_count = model.files * model.stripes;
-    let occurrences = loss_count as f64 / stripe_count as f64 * model_seconds / simulated_seconds;
-    FirstLosses { samples, occurrences, repair_seconds }
+    let expected_times_reached = loss_count as f64 / stripe_count as f64 * horizon_seconds / seconds_run;
+    FirstLosses { states, expected_times_reached, repair_seconds }
 }
 
-impl<'a> Sample<'a> {
+impl<'a> SavedState<'a> {
     /// Runs a continuation until the stripe has lost more than `shards_lost` shards. Returns `None` if it is repaired
     /// first or the time is up. Holders die at `speedup` times `death_rate`, which is per second.
-    fn run_continuation(&self, shards_lost: usize, seed: u64, speedup: f64, death_rate: f64) -> Option<Sample<'a>> {
+    fn run_continuation(&self, shards_lost: usize, seed: u64, speedup: f64, death_rate: f64) -> Option<SavedState<'a>> {
         let began = self.world.now();
         let holders = self.world.holders();
+        // Draw a new random future from the saved state.
         let mut world = self.world.redraw(seed, &holders, speedup);
         // It may have lost two at once.
         while world.lost_shards() <= shards_lost {
@@ -214,8 +224,9 @@ impl<'a> Sample<'a> {
         let death_times = || holders.iter().map(|node| world.died_at(*node));
         let seconds_lived: u64 = death_times().map(|end| end.unwrap_or(world.now()) - began).sum();
         let death_count = death_times().flatten().count();
-        // The likelihood ratio of these deaths: at the true rate against the raised one.
+        // The likelihood ratio of these deaths, at the true rate against the raised one:
+        // speedup^(-deaths) * e^((speedup - 1) * rate * time).
         let weight = ((speedup - 1.0) * death_rate * seconds_lived as f64 - death_count as f64 * speedup.ln()).exp();
-        Some(Sample { world, weight })
+        Some(SavedState { world, weight })
     }
 }

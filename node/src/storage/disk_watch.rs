@@ -1,5 +1,9 @@
-//! The task that notices losses that cause no failed read: a removed disk, which stops the node, and deleted segments
-//! (the files of the store's log).
+//! The task that notices losses which no failed read would reveal. It has three jobs:
+//!
+//! - It stops the node if a disk was removed.
+//! - It salvages *segments*, the files of the store's log, that someone has deleted. A deleted file stays readable as
+//!   long as the store has it open.
+//! - It tells repair and the peers about lost shards.
 //!
 //! The store's *lineage* is an id that changes whenever shards may be gone. Peers remember which shards a node holds,
 //! and ask again only when its member record shows a restart. So a new lineage is published as if the node had
@@ -35,7 +39,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let mut announced_lineage = storage.store.lineage();
-    let mut reported = BTreeSet::new();
+    let mut logged_segments = BTreeSet::new();
     let mut folder_watch = FolderWatch::default();
     let open_folders = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
     let mut failed_checks = 0;
@@ -50,38 +54,44 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
             return storage.ctx.end(StopReason::FolderMissing);
         }
         failed_checks = 0;
-        if let Err(error) = salvage(&storage, &mut folder_watch, &mut reported).await {
+        if let Err(error) = salvage(&storage, &mut folder_watch, &mut logged_segments).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
-        for stripe in storage.store.losses.take_stripes() {
-            storage.alerts.add_loss(stripe);
-        }
-        let lineage = storage.store.lineage();
-        if lineage != announced_lineage {
-            match storage.blocking(|storage| storage.record.renew(Renewal::NewIncarnation)).await.flatten() {
-                Ok(()) => announced_lineage = lineage,
-                Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
-            }
+        announce_losses(&storage, &mut announced_lineage).await;
+    }
+}
+
+/// Alerts repair to the stripes that have lost a shard, and publishes the store's lineage if it has changed.
+async fn announce_losses(storage: &Arc<Storage>, announced_lineage: &mut bytes::Bytes) {
+    for stripe in storage.store.losses.take_stripes() {
+        storage.alerts.add_loss(stripe);
+    }
+    let lineage = storage.store.lineage();
+    if lineage != *announced_lineage {
+        match storage.blocking(|storage| storage.record.renew(Renewal::NewIncarnation)).await.flatten() {
+            Ok(()) => *announced_lineage = lineage,
+            Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
         }
     }
 }
 
-/// Copies what is still readable of deleted segments. `reported` has those that were logged already, since a failing
-/// disk makes the same segment appear again.
+/// Copies what is still readable of deleted segments. `logged_segments` has those that were logged already, since a
+/// failing disk makes the same segment appear again.
 async fn salvage(
     storage: &Arc<Storage>,
     folder_watch: &mut FolderWatch,
-    reported: &mut BTreeSet<u64>,
+    logged_segments: &mut BTreeSet<u64>,
 ) -> std::io::Result<()> {
-    let mut watch = std::mem::take(folder_watch);
-    let (vanished, watch) =
-        storage.blocking(move |storage| (watch.detect_vanished_if_due(&storage.store), watch)).await?;
-    *folder_watch = watch;
+    // The blocking thread needs to own the detector, and hands it back with the result.
+    let mut detector = std::mem::take(folder_watch);
+    let (vanished, detector) =
+        storage.blocking(move |storage| (detector.detect_vanished_if_due(&storage.store), detector)).await?;
+    *folder_watch = detector;
     let vanished = vanished?;
-    reported.retain(|segment| vanished.contains(segment));
+    logged_segments.retain(|segment| vanished.contains(segment));
     for segment in vanished {
         let salvaged = storage.blocking(move |storage| vanished::salvage(&storage.store, segment)).await?;
-        if reported.insert(segment) {
+        if logged_segments.insert(segment) {
             tracing::error!(
                 segment,
                 saved_bytes = salvaged.copied_bytes,
@@ -95,8 +105,12 @@ async fn salvage(
             rewrite(storage, kind, key).await;
         }
     }
-    let still_deleted =
-        if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.detect_vanished()).await??.len() };
+    // List the folder again, to count the segments that could not be salvaged.
+    let still_deleted = if logged_segments.is_empty() {
+        0
+    } else {
+        storage.blocking(|storage| storage.store.detect_vanished()).await??.len()
+    };
     storage.deleted_segments.store(still_deleted as u64, Ordering::Relaxed);
     Ok(())
 }

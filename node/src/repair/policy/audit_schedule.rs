@@ -1,11 +1,12 @@
-//! Decides when each shard is audited, and by which of its stripe's other holders.
+//! Decides when each shard is audited, and by which of its stripe's other holders. In an audit, one holder challenges
+//! another to prove that it still has its shard.
 //!
-//! A stripe's id gives it a fixed *position* in a repeating cycle. Each round of audits covers the positions that the
-//! clock has passed since the previous round, so the holders agree on the schedule without any messages.
+//! A stripe's id gives it a fixed *position* in a repeating audit cycle. Each round of audits covers the positions that
+//! the clock has passed since the previous round, so the holders agree on the schedule without any messages. If too
+//! many shards are due in a round, a random sample is audited, and the rest wait for the next cycle.
 //!
-//! So that idle disks can spin down, audits run only in one hour of every five (`disk_hours::CYCLE_HOURS`). The
-//! schedule therefore has its own clock, `disk_hours::working_ms`. It runs five times as fast in that hour, and stands
-//! still in the other four.
+//! So that idle disks can spin down, audits run only in one hour of every five. The schedule therefore has its own
+//! clock, `disk_hours::working_ms`. It runs five times as fast in that hour, and stands still in the other four.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,26 +16,28 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use crate::throttle::disk_hours;
 
-/// The time in which each shard is due once. It is no whole number of days, or some shards of a node that is off every
-/// night would never be challenged. Each shard is due four times in two weeks, at different hours.
+/// The time in which each shard is due once. It is deliberately not a whole number of days. Otherwise a shard would
+/// always be due at the same hour, and some shards of a node that is off every night would never be audited.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 
 /// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
+/// How much faster than real time the schedule's clock runs while audits are allowed.
+const CLOCK_SPEEDUP: u32 = disk_hours::CYCLE_HOURS;
 /// The most due shards that a node challenges in a round. With 120 rounds in every fifth hour, that makes 4,600 audits
 /// a day. A peer that has dropped one shard in a thousand fails several audits a day.
 pub(crate) const AUDITS_PER_ROUND: usize = 8;
 /// The most audits that a node makes in one cycle.
 pub(crate) const AUDITS_PER_CYCLE: u64 =
-    AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / disk_hours::CYCLE_HOURS as u64;
+    AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / CLOCK_SPEEDUP as u64;
 
 /// Extra challenges per round for peers that have failed some, so that they are soon either shut out or trusted again.
 pub(crate) const SUSPECT_AUDITS_PER_ROUND: usize = 4;
 
-/// Returns the number of the current cycle.
-pub(crate) fn cycle(now_ms: u64) -> usize {
-    (u128::from(now_ms) / CYCLE.as_millis()) as usize
+/// Returns the number of the audit cycle at the time `schedule_ms` on the schedule's clock.
+pub(crate) fn cycle(schedule_ms: u64) -> usize {
+    (u128::from(schedule_ms) / CYCLE.as_millis()) as usize
 }
 
 /// Returns a stripe's position in the cycle: the first eight bytes of its id. The cycle spans the whole range of `u64`.
@@ -45,18 +48,19 @@ pub(crate) fn position_of(stripe: &StripeId) -> u64 {
 /// Returns the positions that fall due between two readings of the schedule's clock. There are two ranges because the
 /// cycle wraps. After a clock change or a suspend, at most two rounds' worth is due.
 pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
-    let clock_advance_per_round = disk_hours::CYCLE_HOURS * INTERVAL;
+    let clock_advance_per_round = CLOCK_SPEEDUP * INTERVAL;
     let max_advance_ms = (2 * clock_advance_per_round).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(max_advance_ms), now_ms);
-    let position = |ms: u64| {
-        let cycle = CYCLE.as_millis();
-        let within = u128::from(ms) % CYCLE.as_millis();
-        // Below 2^64, as `within` is below `cycle`.
-        ((within << 64) / cycle) as u64
-    };
-    let from = position(last_ms);
-    let to = position(now_ms);
-    if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
+    let start = position_at(last_ms);
+    let end = position_at(now_ms);
+    if start <= end { [start..end, 0..0] } else { [start..u64::MAX, 0..end] }
+}
+
+/// Returns the position that is due at a time on the schedule's clock: the elapsed fraction of the cycle, times 2^64.
+fn position_at(schedule_ms: u64) -> u64 {
+    let cycle_ms = CYCLE.as_millis();
+    let elapsed_ms = u128::from(schedule_ms) % cycle_ms;
+    ((elapsed_ms << 64) / cycle_ms) as u64
 }
 
 /// Returns the holder and shard index that `me` challenges, given each holder's `live` shards.
@@ -68,13 +72,13 @@ pub(crate) fn challenge_target(
     me: NodeId,
     cycle: usize,
 ) -> Option<(NodeId, usize)> {
-    let own_position = live.keys().position(|node| *node == me)?;
+    let own_rank = live.keys().position(|node| *node == me)?;
     let peer_count = live.len() - 1;
     if peer_count == 0 {
         return None;
     }
     let distance_to_target = 1 + cycle % peer_count;
-    let (node, indices) = live.iter().nth((own_position + distance_to_target) % live.len())?;
+    let (node, indices) = live.iter().nth((own_rank + distance_to_target) % live.len())?;
     // If the target has several shards, each visit challenges the next one.
     let visit_number = cycle / peer_count;
     let index = indices.iter().nth(visit_number % indices.len().max(1))?;

@@ -1,10 +1,10 @@
 //! Decides how a node sheds shards after its operator has lowered its capacity below its usage.
 //!
-//! The ring also moves shards by weight, but not if all weights are equal or there are barely more nodes than a stripe
-//! has shards. So the node itself passes its excess to other nodes, choosing the least harmful way for each shard.
+//! Lowering a node's capacity lowers its weight on the ring, but that does not always move shards away. For example, if
+//! there are barely more nodes than a stripe has shards, nearly every node stays a home of every stripe. So the node
+//! itself passes its excess to other nodes, choosing the least harmful way for each shard.
 //!
-//! A *fallback* is any node after a stripe's homes in its preference list. The *zone cap* is the most shards of a
-//! stripe that should be in one zone.
+//! A *fallback* is any node after a stripe's homes in its preference list.
 
 use std::collections::BTreeMap;
 
@@ -32,42 +32,66 @@ pub(crate) enum ShedAction {
     },
 }
 
-/// Returns how `me` may shed one of its shards, or `None` if the stripe would become less safe. The fallbacks in
-/// `facts` must accept shards. `zone` gives a node's zone, and an empty name counts as a zone of its own.
+/// Returns how the node `me` may shed its shard `index`, or `None` if the stripe would become less safe.
+///
+/// The fallbacks in `facts` must accept shards. `zone_of` gives a node's zone; a node with an empty zone name shares
+/// its zone with no other.
 #[must_use]
 pub(crate) fn shed_action<'a>(
     facts: &StripeFacts<'_>,
     me: NodeId,
     index: usize,
-    zone: impl Fn(&NodeId) -> &'a str,
+    zone_of: impl Fn(&NodeId) -> &'a str,
 ) -> Option<ShedAction> {
     if let Some(keeper) = plan::keepers(facts, me, index).next() {
+        // The copy may go only if the stripe keeps as many shards on separate nodes without it.
         return plan::is_redundant_copy(facts, me, index).then_some(ShedAction::Drop { keeper });
     }
 
-    let others = || facts.live.keys().chain(facts.absent.keys()).filter(move |node| **node != me);
-    let mut holders_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
-    for zone in others().map(&zone).filter(|zone| !zone.is_empty()) {
-        *holders_by_zone.entry(zone).or_default() += 1;
-    }
-    // The holders in a node's zone, if that node held the shard.
-    let zone_size_with = |node: &NodeId| holders_by_zone.get(zone(node)).copied().unwrap_or(0) + 1;
-    // The zone cap, or the size of the fullest zone if that is larger.
-    let zone_limit =
-        zone_size_with(&me).max(holders_by_zone.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
-
-    let holds_no_shard =
-        |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
-    let free: Vec<NodeId> = facts.fallbacks.iter().filter(holds_no_shard).copied().collect();
-    // Leave enough free nodes for the stripe's missing shards.
-    let missing = plan::plan(facts).missing;
-    let mut targets: Vec<NodeId> = free.iter().filter(|node| zone_size_with(node) <= zone_limit).copied().collect();
-    targets.sort_by_key(|node| zone_size_with(node) > facts.scheme.zone_cap());
-    if targets.is_empty() || free.len() <= missing {
+    // The other nodes with a shard of the stripe, whether they are reachable (`live`) or down (`absent`).
+    let other_holders: Vec<NodeId> =
+        facts.live.keys().chain(facts.absent.keys()).copied().filter(|node| *node != me).collect();
+    let is_candidate = |node: &NodeId| *node != me && facts.up.contains(node) && !other_holders.contains(node);
+    let candidates: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_candidate).collect();
+    // The stripe's missing shards have the first claim on the candidates.
+    if candidates.len() <= plan::plan(facts).missing {
         return None;
     }
-    let is_home = !assignment(facts).is_surplus(&me, index);
-    Some(if is_home { ShedAction::SendFromHome { targets } } else { ShedAction::SendFromFallback { targets } })
+    let targets = targets_allowed_by_zones(candidates, me, &other_holders, facts.scheme.zone_cap(), zone_of);
+    if targets.is_empty() {
+        return None;
+    }
+    let belongs_elsewhere = assignment(facts).is_surplus(&me, index);
+    Some(if belongs_elsewhere {
+        ShedAction::SendFromFallback { targets }
+    } else {
+        ShedAction::SendFromHome { targets }
+    })
+}
+
+/// Returns the `candidates` to which `me` can move its shard without making the loss of a zone more harmful.
+///
+/// `zone_cap` is the most shards of a stripe that should be in one zone. The candidates that stay within it come first.
+/// A move may exceed it only as far as some zone already does.
+fn targets_allowed_by_zones<'a>(
+    mut candidates: Vec<NodeId>,
+    me: NodeId,
+    other_holders: &[NodeId],
+    zone_cap: usize,
+    zone_of: impl Fn(&NodeId) -> &'a str,
+) -> Vec<NodeId> {
+    let mut holders_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
+    for zone in other_holders.iter().map(&zone_of).filter(|zone| !zone.is_empty()) {
+        *holders_by_zone.entry(zone).or_default() += 1;
+    }
+    let holders_in_zone_after_adding = |node: &NodeId| holders_by_zone.get(zone_of(node)).copied().unwrap_or(0) + 1;
+    let holders_in_own_zone = holders_in_zone_after_adding(&me);
+    let holders_in_fullest_zone = holders_by_zone.values().copied().max().unwrap_or(0).max(holders_in_own_zone);
+    let max_holders_per_zone = zone_cap.max(holders_in_fullest_zone);
+
+    candidates.retain(|node| holders_in_zone_after_adding(node) <= max_holders_per_zone);
+    candidates.sort_by_key(|node| holders_in_zone_after_adding(node) > zone_cap);
+    candidates
 }
 
 #[cfg(test)]
@@ -83,36 +107,36 @@ mod tests {
     }
 
     /// The first four nodes of the preference list hold a 2+2 stripe. Each test names the nodes that accept shards.
-    struct World {
-        walk: Vec<NodeId>,
+    struct TestStripe {
+        preference_list: Vec<NodeId>,
         up: BTreeSet<NodeId>,
         live: BTreeMap<NodeId, BTreeSet<usize>>,
-        asleep: BTreeMap<NodeId, BTreeSet<usize>>,
-        takers: Vec<NodeId>,
+        absent: BTreeMap<NodeId, BTreeSet<usize>>,
+        fallbacks: Vec<NodeId>,
     }
 
-    impl World {
-        fn new(walk: u8, takers: &[u8]) -> Self {
-            let walk: Vec<NodeId> = (1..=walk).map(node).collect();
+    impl TestStripe {
+        fn new(preference_list: u8, fallbacks: &[u8]) -> Self {
+            let preference_list: Vec<NodeId> = (1..=preference_list).map(node).collect();
             Self {
-                up: walk.iter().copied().collect(),
-                live: (0..4).map(|index| (walk[index], BTreeSet::from([index]))).collect(),
-                asleep: BTreeMap::new(),
-                takers: takers.iter().copied().map(node).collect(),
-                walk,
+                up: preference_list.iter().copied().collect(),
+                live: (0..4).map(|index| (preference_list[index], BTreeSet::from([index]))).collect(),
+                absent: BTreeMap::new(),
+                fallbacks: fallbacks.iter().copied().map(node).collect(),
+                preference_list,
             }
         }
 
         /// The first node's relief, with one letter for each node's zone.
-        fn relief(&self, zones: &str) -> Option<ShedAction> {
+        fn shed_first_shard(&self, zones: &str) -> Option<ShedAction> {
             let none = BTreeMap::new();
             let facts = StripeFacts {
                 scheme: Scheme::new(2, 2).unwrap(),
-                preference_list: &self.walk,
-                fallbacks: &self.takers,
+                preference_list: &self.preference_list,
+                fallbacks: &self.fallbacks,
                 up: &self.up,
                 live: &self.live,
-                absent: &self.asleep,
+                absent: &self.absent,
                 trash: &none,
                 uncounted: &none,
                 complete: true,
@@ -128,46 +152,46 @@ mod tests {
 
     #[test]
     fn a_node_with_space_and_no_shard_of_the_stripe_takes_it() {
-        assert_eq!(World::new(8, &[2, 7, 1, 5]).relief(""), moves(&[7, 5]));
-        assert_eq!(World::new(8, &[]).relief(""), None);
-        assert_eq!(World::new(4, &[1, 2, 3, 4]).relief(""), None);
-        let mut world = World::new(8, &[5, 6]);
+        assert_eq!(TestStripe::new(8, &[2, 7, 1, 5]).shed_first_shard(""), moves(&[7, 5]));
+        assert_eq!(TestStripe::new(8, &[]).shed_first_shard(""), None);
+        assert_eq!(TestStripe::new(4, &[1, 2, 3, 4]).shed_first_shard(""), None);
+        let mut world = TestStripe::new(8, &[5, 6]);
         world.up.remove(&node(5));
-        assert_eq!(world.relief(""), moves(&[6]));
+        assert_eq!(world.shed_first_shard(""), moves(&[6]));
     }
 
     #[test]
     fn no_zone_gets_more_of_a_stripe_than_it_should() {
         // A zone gets one shard of four while there are enough zones.
-        assert_eq!(World::new(8, &[5, 6, 7, 8]).relief("abcdbcae"), moves(&[7, 8]));
+        assert_eq!(TestStripe::new(8, &[5, 6, 7, 8]).shed_first_shard("abcdbcae"), moves(&[7, 8]));
         // If one zone already has two, another may too.
-        assert_eq!(World::new(6, &[5, 6]).relief("abbcbc"), moves(&[6]));
+        assert_eq!(TestStripe::new(6, &[5, 6]).shed_first_shard("abbcbc"), moves(&[6]));
     }
 
     #[test]
     fn free_nodes_are_left_for_missing_shards() {
-        let mut world = World::new(6, &[5, 6]);
-        let asleep = world.live.remove(&node(4)).unwrap();
+        let mut world = TestStripe::new(6, &[5, 6]);
+        let absent = world.live.remove(&node(4)).unwrap();
         world.up.remove(&node(4));
-        world.asleep.insert(node(4), asleep);
-        assert_eq!(world.relief(""), moves(&[5, 6]));
-        world.takers.pop();
-        assert_eq!(world.relief(""), None);
+        world.absent.insert(node(4), absent);
+        assert_eq!(world.shed_first_shard(""), moves(&[5, 6]));
+        world.fallbacks.pop();
+        assert_eq!(world.shed_first_shard(""), None);
     }
 
     #[test]
     fn a_copy_is_dropped_before_anything_moves() {
-        let mut world = World::new(8, &[5, 6]);
+        let mut world = TestStripe::new(8, &[5, 6]);
         world.live.insert(node(7), BTreeSet::from([0]));
-        assert_eq!(world.relief(""), Some(ShedAction::Drop { keeper: node(7) }));
+        assert_eq!(world.shed_first_shard(""), Some(ShedAction::Drop { keeper: node(7) }));
         // That holder counts for another index.
         world.live.insert(node(7), BTreeSet::from([0, 3]));
-        assert_eq!(world.relief(""), moves(&[5, 6]));
+        assert_eq!(world.shed_first_shard(""), moves(&[5, 6]));
         // A fallback node's shard goes before one that is at home.
         world.live.remove(&node(7));
-        world.walk.rotate_left(1);
+        world.preference_list.rotate_left(1);
         let passes = Some(ShedAction::SendFromFallback { targets: vec![node(5), node(6)] });
-        assert_eq!(world.relief(""), passes);
+        assert_eq!(world.shed_first_shard(""), passes);
         assert!(Some(ShedAction::Drop { keeper: node(9) }) < passes && passes < moves(&[5]));
     }
 }

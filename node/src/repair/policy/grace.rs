@@ -1,23 +1,18 @@
 //! Grace periods: how long repair waits before it rebuilds a stripe's missing shards. These are pure functions.
 //!
-//! Absent nodes often come back, and rebuilding their shards would waste traffic. The scheme's parity covers temporary
-//! absence, and repair covers loss: only a known loss, or a long absence of many holders, cuts the wait short.
+//! Nodes that are down (*absent*) often come back, and rebuilding their shards would waste traffic. So repair waits,
+//! for at most `max_absence`, which is the setting `repair_lazy_after`. Which wait applies depends on what is known:
 //!
-//! - An *absent* (or *away*) node is known to be down. An *unresponsive* one is believed to be up, but did not answer.
-//! - A stripe's *margin* is its number of spare shards: the reachable ones beyond k. With one or none, the margin is
-//!   *thin* and the stripe is `AtRisk`. With more, a stripe that lacks shards is only `Degraded`.
-//! - Its *leaders* are its reachable holders in preference order, and a leader's *turn* is its position among them.
-//!   Turn 0 repairs, and the others take over if it does not.
-//! - An *assessment* asks peers which shards of a stripe they hold. `survey_interval` is the time between two checks of
-//!   all local stripes.
-//! - `lazy_after` is the setting `repair_lazy_after`: the longest time that repair waits for an absent node.
+//! - If a shard is known to be on an absent node, it still counts as stored for `absence_grace`.
+//! - If nobody knows where a shard is, it may yet be on an absent node, on one that did not answer, or in a running
+//!   upload. Repair waits for `grace_period`.
 //!
-//! When a holder goes down, the waits apply in this order:
+//! After the wait, the stripe's reachable holders (its *leaders*) get their *turns* in preference order, each after its
+//! `takeover_delay`.
 //!
-//! 1. Its shard still counts as stored for `absence_grace`, and is not rebuilt.
-//! 2. Shards that do count as missing are rebuilt once the stripe has lacked shards for the time that `grace_period`
-//!    returns. That covers holders that are unknown or unresponsive, and running uploads.
-//! 3. If the first leader does not act then, each further one takes over after its `takeover_delay`.
+//! Take a 4+3 stripe and a `max_absence` of 72 hours. If one holder goes down, two spare shards remain, and repair
+//! waits for 72 hours. If two go down, it waits for 48 hours, and if three do, for 24. Then the first leader rebuilds
+//! the shards. If it has not done so ten passes over the local stripes later, the second leader takes over.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +22,7 @@ use potluck_proto::stripe::Scheme;
 
 use super::plan::StripeCondition;
 
-/// Survey intervals that each of a stripe's leaders gives the previous one before it takes over.
+/// How many passes over the local stripes each leader gives the previous one before it takes over.
 const TAKEOVER_PASSES: u32 = 10;
 
 /// The minimum for that time, since the first leader may have many stripes to rebuild.
@@ -40,41 +35,40 @@ pub(crate) const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(30);
 /// The least time that repair waits for a possible upload. An assessment during one sees only some of the shards.
 pub(crate) const UPLOAD_GRACE: Duration = Duration::from_secs(10);
 
-/// `repair_lazy_after` is divided by this for a stripe that is close to being lost.
+/// A stripe without a spare shard waits only for a third of `max_absence`.
 pub(super) const AT_RISK_DIVISOR: u32 = 3;
 
-/// Returns how long a stripe's holders may be absent before their shards count as lost. `count_shards` gives the number
-/// of its shards on nodes that are up, or have been absent for less than the given time.
+/// Returns how long a stripe's holders may be absent before their shards count as lost. The fewer spare shards (those
+/// beyond k) it has, the shorter is the wait:
 ///
-/// The result depends on the spare shards that remain without the holders that have been absent for a third of
-/// `lazy_after`:
-///
-/// - With none, it is a third of `lazy_after`.
+/// - With none, it is a third of `max_absence`.
 /// - With one, if the scheme has three or more parity shards, it is two thirds.
-/// - Otherwise it is `lazy_after`.
+/// - Otherwise it is `max_absence`.
 ///
-/// The repair README compares this rule with others.
+/// A brief absence does not shorten the wait: shards count as long as their holder has been absent for less than the
+/// shortest wait. `count_shards` gives the number of shards on nodes that are up, or absent for less than a given time.
 pub(crate) fn absence_grace(
     scheme: Scheme,
-    lazy_after: Duration,
+    max_absence: Duration,
     count_shards: impl FnOnce(Duration) -> usize,
 ) -> Duration {
-    let one_third = lazy_after / AT_RISK_DIVISOR;
-    let spare_shards = count_shards(one_third).saturating_sub(scheme.k());
+    let shortest_wait = max_absence / AT_RISK_DIVISOR;
+    let spare_shards = count_shards(shortest_wait).saturating_sub(scheme.k());
     match spare_shards {
-        0 => one_third,
-        1 if scheme.m() > 2 => 2 * one_third,
-        _ => lazy_after,
+        0 => shortest_wait,
+        1 if scheme.m() > 2 => 2 * shortest_wait,
+        _ => max_absence,
     }
 }
 
-/// Divided by k, this is how long repair waits for missing shards that may be on absent nodes, if the stripe has few
-/// spare shards. The more holders it has, the sooner another one fails. This gives half an hour for 2+2, and still
-/// longer than a restart takes for 24+16.
+/// The wait of `thin_margin_wait` for k = 1.
 const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 
-/// Returns that wait for a stripe with `reachable` shards, and perhaps `absent` more on absent nodes. It is zero if
-/// the stripe has no spare shard, or if those nodes cannot have all the missing shards.
+/// Returns how long even an endangered stripe waits for absent nodes, so that a restart causes no rebuild. The stripe
+/// has `reachable` shards, and perhaps `absent` more on absent nodes.
+///
+/// The wait falls with k, because the more holders a stripe has, the sooner another one fails. It is half an hour for
+/// 2+2. It is zero if the stripe has no spare shard, or if the absent nodes cannot have all the missing shards.
 #[must_use]
 pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
     let can_wait = reachable > scheme.k() && reachable + absent >= scheme.n();
@@ -85,18 +79,18 @@ pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Urgency {
     /// Reachable shards beyond k.
-    margin: usize,
+    spare_shards: usize,
     /// This node's position among the leaders. Its own stripes come before those that it takes over.
     turn: usize,
     /// The expected number of the absent holders that are up at any moment, in thousandths.
-    likely_back: u32,
+    expected_returns_per_mille: u32,
 }
 
 impl Urgency {
-    /// Ranks a stripe with `margin` reachable shards beyond k, for the leader with this `turn`. `uptimes` gives the
+    /// Ranks a stripe with `spare_shards` beyond k, for the leader with this `turn`. `uptimes` gives the
     /// fraction of time that each absent holder is up.
-    pub(crate) fn new(margin: usize, turn: usize, uptimes: impl Iterator<Item = f64>) -> Self {
-        Self { margin, turn, likely_back: (uptimes.sum::<f64>() * 1000.0) as u32 }
+    pub(crate) fn new(spare_shards: usize, turn: usize, uptimes: impl Iterator<Item = f64>) -> Self {
+        Self { spare_shards, turn, expected_returns_per_mille: (uptimes.sum::<f64>() * 1000.0) as u32 }
     }
 }
 
@@ -105,9 +99,9 @@ impl Urgency {
 pub(crate) struct GraceInputs {
     /// The stripe's health.
     pub(crate) condition: StripeCondition,
-    /// Whether some member is absent and may have the missing shards.
+    /// Whether a shard whose holder is unknown may be on an absent member.
     pub(crate) may_be_on_absent_nodes: bool,
-    /// The wait for absent nodes despite a thin margin: see `thin_margin_wait`.
+    /// The short wait for absent nodes that applies if the stripe is endangered.
     pub(crate) thin_margin_wait: Duration,
     /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
     pub(crate) is_any_unresponsive: bool,
@@ -118,7 +112,7 @@ pub(crate) struct GraceInputs {
 }
 
 impl GraceInputs {
-    /// Describes a stripe whose holders are all known, with `reachable` shards and `absent` more on absent nodes.
+    /// Describes a stripe with `reachable` shards and `absent` more on absent nodes. No shard's holder is unknown.
     #[must_use]
     pub(crate) fn new(scheme: Scheme, condition: StripeCondition, reachable: usize, absent: usize) -> Self {
         Self {
@@ -135,8 +129,8 @@ impl GraceInputs {
 /// The longest time until a stripe that lacks shards is assessed again.
 pub(crate) const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Returns the pause before a stripe that has lacked shards for the time `shortage_duration` is assessed again. The
-/// pause can safely grow, since any change triggers an assessment.
+/// Returns the pause before the holders of a stripe that has lacked shards for `shortage_duration` are asked again.
+/// `survey_interval` is the time between two passes. The pause can safely grow, since any change ends it.
 #[must_use]
 pub(crate) fn recheck_interval(shortage_duration: Duration, survey_interval: Duration) -> Duration {
     (shortage_duration / 2).clamp(survey_interval / 2, MAX_RECHECK_INTERVAL.max(survey_interval))
@@ -144,12 +138,13 @@ pub(crate) fn recheck_interval(shortage_duration: Duration, survey_interval: Dur
 
 /// Returns how long a stripe must have lacked shards before its first leader acts.
 #[must_use]
-pub(crate) fn grace_period(inputs: GraceInputs, lazy_after: Duration) -> Duration {
+pub(crate) fn grace_period(inputs: GraceInputs, max_absence: Duration) -> Duration {
     if inputs.is_loss_known {
         return Duration::ZERO;
     }
+    // A `Degraded` stripe has at least two spare shards.
     let can_wait_long = inputs.condition == StripeCondition::Degraded && inputs.may_be_on_absent_nodes;
-    let for_absent_nodes = if can_wait_long { lazy_after } else { inputs.thin_margin_wait.min(lazy_after) };
+    let for_absent_nodes = if can_wait_long { max_absence } else { inputs.thin_margin_wait.min(max_absence) };
     let for_unresponsive_nodes = if inputs.is_any_unresponsive { UNRESPONSIVE_GRACE } else { Duration::ZERO };
     let for_upload = if inputs.may_be_uploading { UPLOAD_GRACE } else { Duration::ZERO };
     for_absent_nodes.max(for_unresponsive_nodes).max(for_upload)
@@ -266,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_fewest_spare_shards_come_first_then_those_whose_holders_are_seldom_there() {
-        let urgency = |margin, uptimes: &[f64]| Urgency::new(margin, 0, uptimes.iter().copied());
+        let urgency = |spare_shards, uptimes: &[f64]| Urgency::new(spare_shards, 0, uptimes.iter().copied());
         let ordered =
             [urgency(0, &[0.9, 0.9]), urgency(1, &[]), urgency(1, &[0.2, 0.3]), urgency(1, &[0.9]), urgency(2, &[])];
         assert!(ordered.is_sorted());

@@ -1,19 +1,12 @@
-//! Repair's state, and what it decides from that: which stripes to assess, which nodes to ask, and what to rebuild.
+//! Repair's state, and what it decides from that: which stripes to check, which nodes to ask, and what to rebuild. The
+//! ledger sends nothing and reads no clock; the survey task, which drives repair, does that.
 //!
-//! The survey task, which drives repair, feeds in a `RepairContext` and the peers' answers. The ledger sends nothing
-//! and reads no clock. `pass` picks the stripes to assess, and `assess` evaluates the answers.
-//!
-//! - A *pass* visits all local stripes, and counts them by their condition.
-//! - An *assessment* asks peers which shards of a stripe they hold. The *agenda* schedules assessments, each with a
-//!   *cause* that decides whom to ask. `Change` asks only the nodes whose shards may have changed, `Verify` all
-//!   holders, and `Search` further nearby nodes too. `Repair` is the last check before a rebuild.
-//! - A *short* stripe lacks shards, and its *deficit* says how many bytes and why. Its *leader*, the first reachable
-//!   holder in preference order, repairs and counts it.
-//! - Millions of stripes may need work, so only a bounded *window* of them is tracked individually. The `window` module
-//!   chooses them, and keeps estimated totals for the rest.
-//! - A *view* is a snapshot of the members, the ring, and which nodes are up.
-//! - A *lineage* is an id of a node's store that changes whenever shards may have been lost.
-//! - An *excluded* node has failed so many audits that its claims do not count.
+//! 1. A *pass* visits all local stripes (module `pass`). Millions may need work, so only a bounded *window* of them is
+//!    tracked individually (module `window`).
+//! 2. If the cached locations of a stripe's shards may be out of date, the stripe is put on the `agenda` for an
+//!    *assessment*, which asks peers for their shards (module `assess`).
+//! 3. A stripe that lacks shards is *short*, and gets a `Shortage`. Its *leader*, the first reachable holder in
+//!    preference order, puts it in the repair `queue` once it has waited long enough for absent nodes.
 
 mod assess;
 mod pass;
@@ -54,7 +47,7 @@ pub(crate) struct RepairLedger {
     pub(crate) agenda: Agenda,
     /// The stripes that this node is to repair now.
     pub(crate) queue: RepairQueue,
-    /// Where each shard was last seen.
+    /// Where each shard was last seen, and which nodes must be asked about it again (a "recheck").
     pub(crate) locations: LocationCache,
     /// The stripes that lacked shards at their last assessment.
     shortages: BTreeMap<StripeId, Shortage>,
@@ -62,11 +55,11 @@ pub(crate) struct RepairLedger {
     malformed: BTreeSet<StripeId>,
     /// Picks the healthy stripes that are due for a periodic assessment.
     refresh: Refresh,
-    /// The view at the beginning of the latest pass.
+    /// The members, the ring and the nodes that were up at the beginning of the latest pass.
     pass_view: Arc<View>,
     /// The view with which `locations` was last updated.
     locations_view: Arc<View>,
-    /// The nodes that were up and not excluded at the beginning of the latest pass.
+    /// The nodes that were up at the beginning of the latest pass, and not excluded for failing audits.
     up: BTreeSet<NodeId>,
     /// The ring of the last pass in which this node reached a majority, and so could move shards.
     balanced_ring: Option<Arc<Ring>>,
@@ -125,10 +118,15 @@ impl RepairLedger {
     /// stripe is at risk or has too few nodes to be repaired.
     #[must_use]
     pub(crate) fn needs_immediate_pass(&self, context: &RepairContext<'_>, before: &View) -> bool {
-        before.up.iter().any(|(node, since)| context.view.up.get(node) != Some(since))
-            || before.ring.nodes().iter().any(|node| !context.view.ring.contains(node))
-            || restarted(before, &context.view).next().is_some()
-            || context.uptime < context.config.survey_interval
+        let view = &context.view;
+        let has_node_gone_down = before.up.iter().any(|(node, up_since)| view.up.get(node) != Some(up_since));
+        let has_node_left = before.ring.nodes().iter().any(|node| !view.ring.contains(node));
+        let has_node_restarted = restarted_peers(before, view).next().is_some();
+        let has_just_started = context.uptime < context.config.survey_interval;
+        has_node_gone_down
+            || has_node_left
+            || has_node_restarted
+            || has_just_started
             || self.shortages.values().any(Shortage::needs_arrivals)
     }
 
@@ -174,22 +172,22 @@ impl RepairLedger {
         // The cost of the repairs that are due now, and the nodes whose shards they replace.
         let mut due_bytes = self.window.untracked_repair_cost;
         let mut replaced = BTreeSet::new();
-        let readable =
-            self.shortages.iter().filter(|(_, shortage)| shortage.summary.condition < StripeCondition::Unreadable);
-        for (stripe, shortage) in readable {
+        for (stripe, shortage) in &self.shortages {
+            let is_readable = shortage.summary.condition < StripeCondition::Unreadable;
+            if !is_readable {
+                continue;
+            }
             if shortage.is_due() && !self.malformed.contains(stripe) {
                 due_bytes += shortage.bytes;
             }
-            let given_up = Vec::from_iter(self.locations.holders_to_replace(
-                stripe,
-                self.absence_grace(context, stripe),
-                context.now,
-            ));
+            let absence_grace = self.absence_grace(context, stripe);
+            let holders_to_replace =
+                Vec::from_iter(self.locations.holders_to_replace(stripe, absence_grace, context.now));
             // The inventory does not say who had a lost shard, so name all nodes that have recently lost shards.
-            if given_up.is_empty() && self.locations.lost_count(stripe) > 0 {
+            if holders_to_replace.is_empty() && self.locations.lost_count(stripe) > 0 {
                 replaced.extend(&self.locations.nodes_with_recent_loss);
             }
-            replaced.extend(given_up);
+            replaced.extend(holders_to_replace);
         }
         // This also includes the repairs that still wait for their grace period.
         let repair_bytes = self.repair_bytes();
@@ -244,7 +242,7 @@ impl RepairLedger {
             self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck_at = context.now);
         }
         let before = std::mem::replace(&mut self.locations_view, context.view.clone());
-        for node in restarted(&before, &context.view) {
+        for node in restarted_peers(&before, &context.view) {
             self.locations.record_restart(&node, context.now);
             for (stripe, shortage) in &mut self.shortages {
                 if self.locations.holds(&node, stripe) {
@@ -260,31 +258,29 @@ impl RepairLedger {
         )
     }
 
-    /// Schedules a search if a short stripe had no live shard here, and `visited_count` now has one. A read revives a
+    /// Schedules a search if a short stripe had no live shard here, and `local_shards` now has one. A read revives a
     /// shard from the trash without notifying repair.
     pub(crate) fn check_for_revived_shard(
         &mut self,
         context: &RepairContext<'_>,
         stripe: StripeId,
-        held: &[ShardInfo],
+        local_shards: &[ShardInfo],
     ) {
         let had_no_live_shard = self.shortages.get(&stripe).is_some_and(|shortage| !shortage.was_live_here);
-        if had_no_live_shard && live_indices(held).next().is_some() {
+        if had_no_live_shard && live_indices(local_shards).next().is_some() {
             self.agenda.add(stripe, context.now, AssessmentCause::Search);
         }
     }
 
-    /// Records a node's store lineage. A new one means that the node has lost shards.
+    /// Records a node's `lineage`, an id of its store that changes whenever shards may have been lost.
     pub(crate) fn record_lineage(&mut self, context: &RepairContext<'_>, node: NodeId, lineage: &Bytes) {
-        // The lineage's first half identifies the disk, and only a change there lowers the node's score. The second
-        // half changes with each loss while the node runs, and changes back at the next restart, so one loss would
-        // count twice.
-        let disk = &lineage[..lineage.len().div_ceil(2)];
-        let is_same_disk = self.locations.lineage(&node).is_some_and(|before| before.starts_with(disk));
+        let is_same_disk = self.locations.lineage(&node).is_some_and(|previous| previous.starts_with(disk_id(lineage)));
         let Some(up_since) = context.view.up.get(&node) else { return };
         let has_lost_shards = self.locations.record_lineage(node, *up_since, lineage);
         if has_lost_shards {
             tracing::info!(node = %node.short(), "a node has lost what it had: its stripes are asked about");
+            // Only a new disk lowers the node's score. A loss on the same disk changes the lineage twice, at once and
+            // at the next restart, and so would be counted twice.
             if !is_same_disk {
                 context.scores.record_loss(node);
             }
@@ -307,33 +303,32 @@ impl RepairLedger {
         scheme: Scheme,
         cause: AssessmentCause,
     ) -> BTreeSet<NodeId> {
+        let cause = if is_leader_overdue(self, context, stripe) { AssessmentCause::Search } else { cause };
         let nodes_to_recheck = self.locations.nodes_to_recheck(stripe);
-        // If the leader has not reported a repair that is long due, it may know of a shard that this node has missed.
-        let is_left_to_leader =
-            |shortage: &Shortage| shortage.is_overdue(context) && shortage.summary.leader != context.view.me;
-        let is_overdue = self.shortages.get(stripe).is_some_and(is_left_to_leader)
-            && nodes_to_recheck.iter().all(BTreeSet::is_empty);
-        let cause = if is_overdue { AssessmentCause::Search } else { cause };
-
-        let mut nodes = match cause {
-            _ if cause.searches() => context.nearby(stripe, scheme),
-            AssessmentCause::Change if nodes_to_recheck.is_some() => BTreeSet::new(),
-            _ => context.likely_holders(stripe, scheme),
+        let is_cached = nodes_to_recheck.is_some();
+        // After a change, the cache says whom to ask. A search asks beyond the likely holders.
+        let mut nodes = if cause.searches() {
+            context.nearby(stripe, scheme)
+        } else if cause == AssessmentCause::Change && is_cached {
+            BTreeSet::new()
+        } else {
+            context.likely_holders(stripe, scheme)
         };
-        nodes.extend(nodes_to_recheck.into_iter().flatten());
-        // A holder may be back before a pass has recorded its lineage.
-        nodes.extend(self.locations.absent_holders(stripe).filter(|node| context.view.is_up(node)));
+        nodes.extend(nodes_to_recheck.unwrap_or_default());
+
+        let returned_holders = self.locations.absent_holders(stripe).filter(|node| context.view.is_up(node));
+        nodes.extend(returned_holders);
         if cause != AssessmentCause::Change {
-            nodes.extend(self.locations.reachable(stripe).map(|(_, node)| node));
+            let cached_holders = self.locations.reachable(stripe).map(|(_, node)| node);
+            nodes.extend(cached_holders);
         }
         if let Some(shortage) = self.shortages.get(stripe) {
-            let arrived =
+            let up_since_assessment =
                 context.view.up.iter().filter(|(_, since)| **since > shortage.assessed_at).map(|(node, _)| node);
-            nodes.extend(arrived.chain(&self.arrivals));
+            nodes.extend(up_since_assessment.chain(&self.arrivals));
             // An upload may have reached a node late, or the notification of a repair may have been lost.
-            nodes.extend(
-                context.likely_holders(stripe, scheme).into_iter().filter(|node| !self.locations.holds(node, stripe)),
-            );
+            let likely_holders = context.likely_holders(stripe, scheme).into_iter();
+            nodes.extend(likely_holders.filter(|node| !self.locations.holds(node, stripe)));
         }
         nodes
     }
@@ -376,7 +371,8 @@ impl RepairLedger {
             let has_sends = moves.iter().any(|(_, surplus)| surplus.is_send());
             match cause {
                 // Postpone the sends to a verification, which has the lowest priority and asks every holder. Sends take
-                // long, and the cache has only one shard per node, so two homes could get the same shard in turn.
+                // long. Also, the cache has only one shard per node: if home A already has a copy of the shard, the
+                // cache may not show that, and the shard would be sent to home B as well.
                 AssessmentCause::Change | AssessmentCause::Search if has_sends => {
                     self.agenda.add(*stripe, context.now, AssessmentCause::Verify)
                 }
@@ -408,11 +404,23 @@ impl RepairLedger {
     }
 }
 
+/// Returns the first half of a lineage, which identifies the node's disk. The second half marks losses on that disk.
+fn disk_id(lineage: &[u8]) -> &[u8] {
+    &lineage[..lineage.len().div_ceil(2)]
+}
 /// Returns the peers that have restarted between two views. Gossip misses a quick restart, which may be on another
 /// disk.
-fn restarted(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
+fn restarted_peers(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
     let records = now.table.records().filter(|record| record.node() != now.me);
     let newer = records
         .filter(|record| before.table.record(&record.node()).is_some_and(|old| old.start_count < record.start_count));
     newer.map(|record| record.node())
+}
+
+/// Returns whether another node leads the stripe, and has reported nothing although the repair is long due. That
+/// node may know of a shard that this node has missed.
+fn is_leader_overdue(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> bool {
+    let Some(shortage) = ledger.shortages.get(stripe) else { return false };
+    let has_reported_change = ledger.locations.nodes_to_recheck(stripe).is_some_and(|nodes| !nodes.is_empty());
+    shortage.is_overdue(context) && shortage.summary.leader != context.view.me && !has_reported_change
 }

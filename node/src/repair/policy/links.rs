@@ -11,8 +11,9 @@ use potluck_proto::id::NodeId;
 use potluck_proto::placement::link_estimate::{ASSUMED_UPLINK_RATE, LinkEstimate};
 use tokio::time::Instant;
 
-/// The estimators' clock runs this many times slower. Their memory suits a reader's short ranges, but a whole shard
-/// takes seconds, so they would forget a slow link between two shards.
+/// `LinkEstimate` forgets old measurements at a pace that suits short reads. A whole shard takes seconds, so it would
+/// forget a slow link between two shards. Repair therefore gives it a clock that runs this many times slower. On that
+/// clock all rates are this many times higher, and all durations this many times shorter.
 const TIME_SCALE: u32 = 8;
 
 /// A stripe with up to this many bytes of data may take one slot. A larger one takes `MAX_SLOTS`.
@@ -23,6 +24,21 @@ pub(crate) const MAX_SLOTS: u32 = 2;
 /// shard from that source.
 const HEDGE_FACTOR: f64 = 3.0;
 
+/// Before any measurement, a repair is assumed to take as long as this many shards on an idle home link: one download
+/// and one upload, each sharing the link with another stripe.
+const ASSUMED_TRANSFERS_PER_REPAIR: f64 = 4.0;
+
+/// One slow repair raises the estimated time by at most this factor.
+const MAX_ESTIMATE_GROWTH: f64 = 1.25;
+
+/// How many small stripes are repaired at once. On a slow link, many at once would all miss their deadline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Concurrency {
+    /// A small stripe takes as many slots as a large one.
+    Normal,
+    /// A small stripe takes only one slot.
+    Doubled,
+}
 /// The upper limit of a repair's estimated time. A repair that took longer was probably paused.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 
@@ -32,9 +48,8 @@ pub(crate) struct SourceLinks {
     began: Instant,
     /// One for each member that was asked, so the member table's limit bounds it.
     estimates: BTreeMap<NodeId, LinkEstimate>,
-    /// The slots that even a small stripe takes. On a slow link, many shards at once would all miss their deadline.
-    small_stripe_slots: u32,
-    /// `small_stripe_slots` is not lowered again before this time.
+    concurrency: Concurrency,
+    /// The concurrency is not doubled before this time.
     backoff_until: Instant,
     /// The seconds that recent repairs have taken for each byte of a shard.
     seconds_per_byte: Option<f64>,
@@ -45,7 +60,7 @@ pub(crate) struct SourceLinks {
 pub(crate) struct ShardFetch {
     pub(crate) node: NodeId,
     bytes: u64,
-    asked: Instant,
+    requested_at: Instant,
 }
 
 /// Returns the estimate for a link that was never measured: a typical home uplink.
@@ -60,7 +75,7 @@ impl SourceLinks {
         Self {
             began: now,
             estimates: BTreeMap::new(),
-            small_stripe_slots: MAX_SLOTS,
+            concurrency: Concurrency::Normal,
             backoff_until: now,
             seconds_per_byte: None,
         }
@@ -68,65 +83,76 @@ impl SourceLinks {
 
     /// Returns how long a node would take to deliver `bytes` more.
     pub(crate) fn delivers_in(&self, node: &NodeId, bytes: u64, now: Instant) -> Duration {
-        self.estimates.get(node).copied().unwrap_or_else(unmeasured).delivery_time(bytes, self.scaled(now)) * TIME_SCALE
+        self.estimates.get(node).copied().unwrap_or_else(unmeasured).delivery_time(bytes, self.slow_clock(now))
+            * TIME_SCALE
     }
 
     /// Records the start of a request for `bytes`.
     pub(crate) fn begin_fetch(&mut self, node: NodeId, bytes: u64, now: Instant) -> ShardFetch {
-        let scaled = self.scaled(now);
-        self.estimates.entry(node).or_insert_with(unmeasured).on_request(bytes, scaled);
-        ShardFetch { node, bytes, asked: now }
+        let slow_clock = self.slow_clock(now);
+        self.estimates.entry(node).or_insert_with(unmeasured).on_request(bytes, slow_clock);
+        ShardFetch { node, bytes, requested_at: now }
     }
 
-    /// Records the end of a request, of which `arrived` bytes were received.
-    pub(crate) fn end_fetch(&mut self, fetch: ShardFetch, arrived: u64, now: Instant) {
-        let now = self.scaled(now);
-        let arrived = arrived.min(fetch.bytes);
-        self.estimates.entry(fetch.node).and_modify(|estimate| estimate.on_ended(fetch.bytes, arrived, now));
+    /// Records the end of a request, of which `received_bytes` were received.
+    pub(crate) fn end_fetch(&mut self, fetch: ShardFetch, received_bytes: u64, now: Instant) {
+        let now = self.slow_clock(now);
+        let received_bytes = received_bytes.min(fetch.bytes);
+        self.estimates.entry(fetch.node).and_modify(|estimate| estimate.on_ended(fetch.bytes, received_bytes, now));
     }
 
-    /// Returns whether to ask the node `other` too, because only `arrived` bytes of `fetch` were received so far.
-    pub(crate) fn should_hedge(&self, fetch: ShardFetch, arrived: u64, other: &NodeId, now: Instant) -> bool {
-        let remains =
-            (now - fetch.asked).as_secs_f64() * fetch.bytes.saturating_sub(arrived) as f64 / arrived.max(1) as f64;
-        remains >= HEDGE_FACTOR * self.delivers_in(other, fetch.bytes, now).as_secs_f64()
+    /// Returns whether to ask the node `second_source` too, because only `received_bytes` of `fetch` were
+    /// received so far.
+    pub(crate) fn should_hedge(
+        &self,
+        fetch: ShardFetch,
+        received_bytes: u64,
+        second_source: &NodeId,
+        now: Instant,
+    ) -> bool {
+        let remaining_seconds = (now - fetch.requested_at).as_secs_f64()
+            * fetch.bytes.saturating_sub(received_bytes) as f64
+            / received_bytes.max(1) as f64;
+        remaining_seconds >= HEDGE_FACTOR * self.delivers_in(second_source, fetch.bytes, now).as_secs_f64()
     }
 
-    /// Returns how long a repair with shards of this size takes, from its first fetch to its last proof.
-    pub(crate) fn repair_time(&self, bytes: u32) -> Duration {
-        // Before any measurement, assume a fetch and a placement on a home link that two stripes share.
-        let seconds = f64::from(bytes) * self.seconds_per_byte.unwrap_or(4.0 / ASSUMED_UPLINK_RATE as f64);
+    /// Returns how long a repair with shards of this size takes, from its first fetch until the new holders have them.
+    pub(crate) fn repair_time(&self, shard_bytes: u32) -> Duration {
+        let assumed_seconds_per_byte = ASSUMED_TRANSFERS_PER_REPAIR / ASSUMED_UPLINK_RATE as f64;
+        let seconds = f64::from(shard_bytes) * self.seconds_per_byte.unwrap_or(assumed_seconds_per_byte);
         Duration::from_secs_f64(seconds.min(MAX_REPAIR_TIME.as_secs_f64()))
     }
 
     /// Records a finished repair. The estimate falls at once but rises slowly, since a quick repair shows what an idle
     /// link can do.
-    pub(crate) fn record_repair(&mut self, bytes: u32, took: Duration) {
-        let seconds_per_byte = took.as_secs_f64() / f64::from(bytes.max(1));
-        self.seconds_per_byte =
-            Some(self.seconds_per_byte.map_or(seconds_per_byte, |before| seconds_per_byte.min(1.25 * before)));
+    pub(crate) fn record_repair(&mut self, shard_bytes: u32, took: Duration) {
+        let seconds_per_byte = took.as_secs_f64() / f64::from(shard_bytes.max(1));
+        let limit = self.seconds_per_byte.map_or(f64::INFINITY, |previous| MAX_ESTIMATE_GROWTH * previous);
+        self.seconds_per_byte = Some(seconds_per_byte.min(limit));
     }
 
     /// Returns the slots that a stripe of this size takes while it is repaired.
-    pub(crate) fn slots(&self, bytes: u64) -> u32 {
-        if bytes <= SLOT_BYTES { self.small_stripe_slots } else { MAX_SLOTS }
+    pub(crate) fn slots(&self, stripe_bytes: u64) -> u32 {
+        if stripe_bytes <= SLOT_BYTES && self.concurrency == Concurrency::Doubled { 1 } else { MAX_SLOTS }
     }
 
-    /// Records how long a fetch or a placement took, compared with the time that was `allowed`. Near that deadline,
+    /// Records how long a shard's download or upload took, compared with the time `allowed`. Near that deadline,
     /// fewer stripes run at once; far from it, more.
     pub(crate) fn record_transfer(&mut self, took: Duration, allowed: Duration, now: Instant) {
-        if took > allowed * 2 / 3 {
-            self.small_stripe_slots = MAX_SLOTS;
+        let is_near_deadline = took > allowed * 2 / 3;
+        let is_far_from_deadline = took < allowed / 3;
+        if is_near_deadline {
+            self.concurrency = Concurrency::Normal;
             // Quick fetches must not undo this at once, as they say nothing about this node's own uplink.
             self.backoff_until = now + 2 * allowed;
-        } else if took < allowed / 3 && now >= self.backoff_until {
+        } else if is_far_from_deadline && now >= self.backoff_until {
             // Twice as many stripes take at most twice as long, which is still within the deadline.
-            self.small_stripe_slots = 1;
+            self.concurrency = Concurrency::Doubled;
         }
     }
 
     /// Returns `now` on the estimators' slow clock.
-    fn scaled(&self, now: Instant) -> Duration {
+    fn slow_clock(&self, now: Instant) -> Duration {
         (now - self.began) / TIME_SCALE
     }
 }
@@ -142,22 +168,22 @@ mod tests {
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
         let [fast, slow] = [1, 2].map(|byte| NodeId([byte; 32]));
-        let mut lines = SourceLinks::new(began);
+        let mut links = SourceLinks::new(began);
         for (node, seconds) in [(fast, 2), (slow, 20)] {
-            let fetch = lines.begin_fetch(node, SHARD, began);
-            lines.end_fetch(fetch, SHARD, after(seconds));
+            let fetch = links.begin_fetch(node, SHARD, began);
+            links.end_fetch(fetch, SHARD, after(seconds));
         }
-        lines.begin_fetch(fast, 3 * SHARD, after(80));
-        assert!(lines.delivers_in(&fast, SHARD, after(80)) < lines.delivers_in(&slow, SHARD, after(80)));
+        links.begin_fetch(fast, 3 * SHARD, after(80));
+        assert!(links.delivers_in(&fast, SHARD, after(80)) < links.delivers_in(&slow, SHARD, after(80)));
     }
 
     #[test]
     fn more_stripes_run_at_once_only_while_they_are_small_and_far_from_their_deadline() {
-        let mut lines = SourceLinks::new(Instant::now());
+        let mut links = SourceLinks::new(Instant::now());
         let slots = [30, 5, 30, 50, 5].map(|seconds| {
-            lines.record_transfer(Duration::from_secs(seconds), Duration::from_secs(60), lines.began);
-            assert_eq!(lines.slots(16 << 20), MAX_SLOTS);
-            lines.slots(2 * SHARD)
+            links.record_transfer(Duration::from_secs(seconds), Duration::from_secs(60), links.began);
+            assert_eq!(links.slots(16 << 20), MAX_SLOTS);
+            links.slots(2 * SHARD)
         });
         assert_eq!(slots, [2, 1, 1, 2, 2]);
     }

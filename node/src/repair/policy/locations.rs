@@ -1,21 +1,18 @@
-//! A cache of where each shard was last seen. With it, repair's periodic *pass* over all local stripes need not ask
+//! A cache of where each shard was last seen. With it, repair's periodic pass over all local stripes need not ask
 //! peers about each one, and can tell which shards are on temporarily absent nodes.
 //!
-//! Asking peers about a stripe is called *assessing* it. A cached stripe is assessed again only in these cases:
+//! The cache learns holders in three ways: from asking peers about a stripe (an *assessment*), from the inventory, and
+//! by assuming that a shard which nobody claims is on a home that is down.
+//!
+//! A cached stripe is assessed again only if it may have changed:
 //!
 //! - A holder has found its shard damaged, and has sent an alert.
 //! - A holder reports a new *lineage*, which is an id of its store that changes whenever shards may have been lost.
 //! - A holder has restarted, and may have lost files without noticing.
-//! - A holder has been absent (*away*) for longer than repair's *grace period*, or the stripe has too few reachable
-//!   shards to wait for it.
-//! - The periodic refresh, which finds unreported changes, has reached the stripe.
-//!
-//! If it is known which nodes may have changed, only those are asked.
-//!
-//! A holder is `Up` until it goes down or restarts, and is then `Away`. It is `Up` again when it reports the same
-//! lineage, and `Lost` when it reports another. After a restart, each of its shards also stays *stale* until it has
-//! reported that shard. `lazy_after` is the longest grace period, the setting `repair_lazy_after`.
+//! - A holder has been absent for longer than repair waits (its *grace period*).
+//! - The periodic check for unreported changes has reached the stripe.
 
+mod absence;
 mod from_inventory;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,21 +21,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::shortfall::Reason;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 pub(crate) use self::from_inventory::InventoryHolders;
-use super::grace;
 use super::plan::StripeCondition;
-use super::reason::Deficit;
 
 /// Whether a holder's shards can be counted on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HolderStatus {
-    /// It is up and still has its shards.
+    /// It is up and still has its shards. It is absent once it goes down or restarts.
     Up,
-    /// It has been absent since this time.
+    /// It has been absent since this time. It is `Up` again when it reports the same lineage, and `Lost` otherwise.
     Away(Instant),
     /// Its shards are lost, as after a change of disk.
     Lost,
@@ -76,10 +70,10 @@ pub struct StripeSummary {
     pub(crate) spare: usize,
 }
 
-/// A special holder number: no node that was asked has the shard, and no absent node is known to.
+/// A holder number that no `Holder` has. It means that no node which was asked has the shard, but an absent one may.
 const UNKNOWN: u16 = u16::MAX;
 
-/// A special holder number: the last holder no longer has the shard.
+/// A holder number that no `Holder` has. It means that the last holder no longer has the shard.
 const GONE: u16 = u16::MAX - 1;
 
 /// A shard's index and the number of its last known holder. There are many of these, so it takes only four bytes.
@@ -210,8 +204,8 @@ impl LocationCache {
     /// Records a node's lineage. Returns whether the node's cached shards are void: it has lost them, or the cache has
     /// run out of holder numbers and was cleared.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
-        // The node was known only from the inventory, which may be out of date. Treat it as restarted.
         let existing_number = self.holder_numbers.get(&node).copied();
+        // A node that is known only from the inventory, which may be out of date, is treated as restarted.
         if let Some(number) = existing_number
             && !self.has_reported(&node)
         {
@@ -315,15 +309,14 @@ impl LocationCache {
         let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
         let Some(number) = existing_number.or_else(|| self.add_holder(holder())) else { return };
         self.assumed.insert(node, number);
-        let slots =
-            self.stripes.get_mut(stripe).into_iter().flat_map(|existing_number| existing_number.slots.iter_mut());
+        let slots = self.stripes.get_mut(stripe).into_iter().flat_map(|cached| cached.slots.iter_mut());
         for slot in slots.filter(|slot| usize::from(slot.index) == index) {
             slot.holder = number;
         }
     }
 
-    /// Records that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
-    /// lost, so that repair does not wait for absent nodes.
+    /// Records that a stripe has lost some shard. If the cache cannot tell which, all shards without a known holder
+    /// count as lost, so that repair does not wait for absent nodes.
     pub(crate) fn record_loss(&mut self, stripe: &StripeId) {
         let Some(cached) = self.stripes.get_mut(stripe) else { return };
         if !cached.slots.iter().any(|slot| slot.holder == GONE) {
@@ -386,19 +379,6 @@ impl LocationCache {
         away.map(|(_, holder)| holder.node)
     }
 
-    /// Returns the nodes that have lost their shard of a stripe, or have been absent for `grace_period` or longer.
-    pub(crate) fn holders_to_replace(
-        &self,
-        stripe: &StripeId,
-        grace_period: Duration,
-        now: Instant,
-    ) -> impl Iterator<Item = NodeId> {
-        let loser = self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.last_lost_holder)));
-        let holders = self.holders_of(stripe).map(|(_, holder)| holder);
-        let absent = holders.filter(|holder| matches!(holder.status, HolderStatus::Away(_) | HolderStatus::Lost));
-        absent.filter(move |holder| !holder.is_within_grace(grace_period, now)).chain(loser).map(|holder| holder.node)
-    }
-
     /// Returns how many shards of a stripe are known to be lost.
     #[must_use]
     pub(crate) fn lost_count(&self, stripe: &StripeId) -> usize {
@@ -444,68 +424,6 @@ impl LocationCache {
         reachable.map(|(slot, holder)| (usize::from(slot.index), holder.node))
     }
 
-    /// Returns a stripe's indices on nodes that have been absent for less than `grace_period`, with those nodes.
-    pub(crate) fn within_grace(
-        &self,
-        stripe: &StripeId,
-        grace_period: Duration,
-        now: Instant,
-    ) -> impl Iterator<Item = (usize, NodeId)> {
-        let within_grace = self.holders_of(stripe).filter(move |(_, holder)| holder.is_within_grace(grace_period, now));
-        within_grace.map(|(index, holder)| (index, holder.node))
-    }
-
-    /// Returns how long repair waits for a stripe's absent holders: see `grace::absence_grace`.
-    pub(super) fn absence_grace(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Duration {
-        // A holder that has just restarted counts as up, or each restart could begin a rebuild.
-        let up = self
-            .holders_of(stripe)
-            .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::Unreported));
-        let count_shards = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
-        self.scheme(stripe).map_or(lazy_after, |scheme| grace::absence_grace(scheme, lazy_after, count_shards))
-    }
-
-    /// Returns when repair stops waiting for the first of a stripe's absent holders, if none of them returns.
-    ///
-    /// The grace period can shrink while it runs. It depends on how many holders are *overdue*, which means absent for
-    /// a third of `lazy_after`. For example, with 3 days, A goes down on day 0 and B on day 0.5. If the stripe has no
-    /// spare shard without both, the period shrinks to 1 day when B becomes overdue, so the wait ends on day 1.5.
-    pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
-        let current_grace = self.absence_grace(stripe, lazy_after, now);
-        let mut earliest_end = self.deficit_within_grace(stripe, current_grace, now)?.until?;
-        let current_end = earliest_end;
-        for (_, holder) in self.holders_of(stripe) {
-            if let HolderStatus::Away(since) = holder.status
-                && let Some(overdue_at) = since.checked_add(lazy_after / grace::AT_RISK_DIVISOR)
-                && overdue_at > now
-            {
-                let shortened_by = current_grace.saturating_sub(self.absence_grace(stripe, lazy_after, overdue_at));
-                // The wait cannot end before the moment that shortens it.
-                earliest_end = earliest_end.min(overdue_at.max(current_end - shortened_by));
-            }
-        }
-        Some(earliest_end)
-    }
-
-    /// Returns how much of a stripe is on holders within their grace period, and when the first such period ends.
-    /// `None` if there are none.
-    #[must_use]
-    pub(crate) fn deficit_within_grace(
-        &self,
-        stripe: &StripeId,
-        grace_period: Duration,
-        now: Instant,
-    ) -> Option<Deficit> {
-        let absent = || self.holders_of(stripe).filter(|(_, holder)| holder.is_within_grace(grace_period, now));
-        let since = absent().filter_map(|(_, holder)| match holder.status {
-            HolderStatus::Away(since) => Some(since),
-            HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
-        });
-        let until = since.min()?.checked_add(grace_period);
-        let len = self.stripes.get(stripe).map_or(0, |cached| cached.len);
-        Some(Deficit { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
-    }
-
     /// Returns whether the last holder of some index is unknown, so that an absent node may have it.
     #[must_use]
     pub(crate) fn has_unknown_holder(&self, stripe: &StripeId) -> bool {
@@ -517,12 +435,12 @@ impl LocationCache {
     pub fn summarize(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<StripeSummary> {
         let cached = self.stripes.get(stripe).filter(|_| !self.rechecks.contains_key(stripe))?;
         // Every pass calls this for every stripe, so it does only one lookup.
-        let mut first = None;
+        let mut leader = None;
         let mut reachable = 0;
         let mut within_grace = 0;
         for (slot, holder) in cached.slots.iter().filter_map(|slot| Some((slot, self.holder_at(slot)?))) {
             if holder.status == HolderStatus::Up && !slot.is_stale {
-                first.get_or_insert(holder.node);
+                leader.get_or_insert(holder.node);
                 reachable += 1;
             } else if holder.is_within_grace(grace_period, now) {
                 within_grace += 1;
@@ -535,7 +453,7 @@ impl LocationCache {
             StripeCondition::classify(cached.scheme, reachable, on_separate_nodes, within_grace, is_complete);
         condition.needs_no_repair().then_some(StripeSummary {
             condition,
-            leader: first?,
+            leader: leader?,
             spare: reachable.saturating_sub(cached.scheme.k()),
         })
     }

@@ -45,9 +45,11 @@ pub(crate) enum Handoff {
     DropWithoutReplacement(Vec<(NodeId, usize)>),
 }
 
-/// Returns how many holders a stripe needs in order to do without a leaving node's shard, given the size of the
-/// remaining `ring_size`. The stripe keeps two spare shards, or one if the ring has no more nodes. Returns `None` if
-/// the ring has a node for each shard.
+/// Returns how many other holders a stripe needs in order to do without a leaving node's shard, if `ring_size` nodes
+/// remain. Returns `None` if there is a node for each shard, so that none has to be dropped.
+///
+/// The stripe keeps two spare shards if it can, and at least one. A 3+3 stripe needs 5 holders if 5 nodes remain, and
+/// otherwise 4.
 pub(crate) fn holders_needed_to_drop(scheme: Scheme, ring_size: usize) -> Option<usize> {
     (scheme.n() > ring_size).then(|| ring_size.clamp(scheme.k() + 1, scheme.k() + 2))
 }
@@ -105,56 +107,72 @@ pub(crate) struct Placement<'a> {
 }
 
 impl Placement<'_> {
-    /// Returns a predicate: whether a node would accept a shard of the stripe, and is trusted at least as much as
-    /// `min_trust`.
-    fn would_accept(&self, min_trust: Trust) -> impl Fn(&NodeId) -> bool {
+    /// Returns a predicate: whether a node would accept a shard of the stripe, and is no less trusted than
+    /// `worst_trust`.
+    fn would_accept(&self, worst_trust: Trust) -> impl Fn(&NodeId) -> bool {
         let refusing = self.context.refusals.refusing_nodes(self.census.vault, self.census.len, self.context.now);
         // `Trust` sorts from the most trusted to the least.
-        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= min_trust
+        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= worst_trust
     }
 
     fn local_indices(&self) -> impl Iterator<Item = usize> {
         self.census.live.get(&self.context.view.me).into_iter().flatten().copied()
     }
 
-    /// Returns the local shards that belong elsewhere and can go now. A copy is normally kept until its home has been
-    /// up for `STEADY_AFTER`, but not if this node `is_full`.
-    pub(super) fn rebalance(&self, is_full: bool) -> Vec<(usize, Surplus)> {
+    /// Returns the local shards that belong elsewhere and can go now. A shard is sent if its home lacks it, and
+    /// released (moved to the trash) if its home has it.
+    pub(super) fn rebalance(&self, is_store_full: bool) -> Vec<(usize, Surplus)> {
         let Self { context, up, stripe, census } = self;
-        let steady_after = STEADY_AFTER.min(context.config.lost_after);
-        let is_steady = |home| context.view.up.get(home).is_some_and(|since| context.now - *since >= steady_after);
         let preference_list = context.preference_list(stripe, census.scheme);
-        let surplus = plan::surplus(&census.facts(&preference_list, up), context.view.me);
-
-        // Keep the local copy while any home or holder is unvetted. A thief who can invite would otherwise draw all
-        // shards to new nodes, or to the stolen one.
-        let mut homes_and_holders = preference_list.iter().take(census.scheme.n()).chain(census.live.keys());
-        let has_unvetted_party =
-            homes_and_holders.any(|node| *node != context.view.me && !context.view.is_vetted(node));
-        // If the stripe needs every node that is up, this node keeps its only shard. Repair would just bring another
-        // one here, while the trash still occupies the space for it.
-        let is_needed = up.len() <= census.scheme.n() && self.local_indices().count() == 1;
-        // The founder's first backups have no parity, and will be recoded. Until then they stay here, because on
-        // another member's smaller disk they would use up the founder's share of the space.
-        let awaits_recode = census.scheme.m() == 0
-            && context.view.table.admin_records().are_shares_enforced()
-            && context.view.capacity_model().scheme().m() > 0;
-        let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
-            Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
+        let mut moves = plan::surplus(&census.facts(&preference_list, up), context.view.me);
+        let may_send = !self.is_needed_as_holder() && (is_store_full || !self.awaits_recode());
+        let may_release = !self.involves_unvetted_node(&preference_list);
+        moves.retain(|(index, shard_move)| match shard_move {
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
-            Surplus::Send { home } => !has(&census.trash, home, *index) && self.would_accept(Trust::Full)(home),
-            // To release a shard is to trash the local copy, because the home has one.
-            Surplus::Release { .. } if has_unvetted_party => false,
+            Surplus::Send { home } => {
+                may_send && !has(&census.trash, home, *index) && self.would_accept(Trust::Full)(home)
+            }
             Surplus::Release { home } => {
-                census.homes.contains(home) && (is_full || (is_steady(home) && !self.keeps_copy_for(home)))
+                may_release
+                    && census.homes.contains(home)
+                    && (is_store_full || (self.is_steady(home) && !self.keeps_copy_for(home)))
             }
         });
-        can_go.copied().collect()
+        moves
+    }
+
+    /// Returns whether a home has been up for long enough that other copies of its shards may be dropped.
+    fn is_steady(&self, home: &NodeId) -> bool {
+        let steady_after = STEADY_AFTER.min(self.context.config.lost_after);
+        self.context.view.up.get(home).is_some_and(|since| self.context.now - *since >= steady_after)
+    }
+
+    /// Returns whether another home or holder is not vetted. The local copy stays then, or a thief who can invite nodes
+    /// could draw all shards to them.
+    fn involves_unvetted_node(&self, preference_list: &[NodeId]) -> bool {
+        let view = &self.context.view;
+        let mut homes_and_holders = preference_list.iter().take(self.census.scheme.n()).chain(self.census.live.keys());
+        homes_and_holders.any(|node| *node != view.me && !view.is_vetted(node))
+    }
+
+    /// Returns whether the stripe needs every node that is up, and this node has only one shard. If it sent that shard
+    /// away, repair would just bring another one here.
+    fn is_needed_as_holder(&self) -> bool {
+        self.up.len() <= self.census.scheme.n() && self.local_indices().count() == 1
+    }
+
+    /// Returns whether the stripe has no parity although the cluster has grown enough for it, and limits each member's
+    /// share of the space. Such a stripe will be recoded. On another member's smaller disk it would use up that share.
+    fn awaits_recode(&self) -> bool {
+        let view = &self.context.view;
+        self.census.scheme.m() == 0
+            && view.table.admin_records().are_shares_enforced()
+            && view.capacity_model().scheme().m() > 0
     }
 
     /// Returns whether to keep a copy although its `home` has the shard. A home that was recently absent for long
-    /// enough to have its shards rebuilt may well be again. The copy is kept only if the local disk is half empty, and
-    /// the vault has no quota.
+    /// enough to have its shards rebuilt may well be again. The copy is kept only if it takes space from nobody: the
+    /// local disk is half empty, and the vault has no quota that it would count against.
     fn keeps_copy_for(&self, home: &NodeId) -> bool {
         let Self { context, census, .. } = self;
         let table = &self.context.view.table;
@@ -194,7 +212,8 @@ impl Placement<'_> {
         // An absent node does not count, because it gets its shard from repair.
         let usable_up_count = usable_nodes.iter().filter(|node| self.up.contains(node)).count();
         let needed = holders_needed_to_drop(facts.scheme, usable_nodes.len())?;
-        if other_holders.len() != usable_up_count || other_holders.len() < needed {
+        let could_node_take_shard = other_holders.len() != usable_up_count;
+        if could_node_take_shard || other_holders.len() < needed {
             return None;
         }
         other_holders.truncate(needed);
@@ -231,15 +250,15 @@ impl Placement<'_> {
         }
         // If too few nodes remain for one shard on each, and nobody will recode the stripe, some node must take two.
         if usable_node_count <= facts.scheme.k() && has_no_owner(&self.context.view.table, self.census.vault) {
-            self.hand_to_other_holder(facts.preference_list, index)
+            self.hand_over_as_second_shard(facts.preference_list, index)
         } else {
-            self.hand_to_duplicate_holder(facts, index)
+            self.hand_to_redundant_node(facts, index)
         }
     }
 
     /// Hands a shard to a node whose own shard is only a duplicate of another node's. A node keeps such a duplicate
     /// while the home is full or not vetted.
-    fn hand_to_duplicate_holder(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
+    fn hand_to_redundant_node(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
         let me = self.context.view.me;
         let staying = BTreeSet::from_iter(
             facts.preference_list.iter().copied().filter(|node| *node != me && self.up.contains(node)),
@@ -256,6 +275,7 @@ impl Placement<'_> {
                 };
                 let redundant_nodes = staying.iter().filter(|node| !has(facts.live, node, index) && is_redundant(node));
                 let mut takers = Vec::from_iter(redundant_nodes.copied().filter(self.would_accept(Trust::Suspect)));
+                // Nodes whose own shard does not count at present come first.
                 takers.sort_by_key(|node| holders.contains_key(node));
                 Handoff::Send(takers)
             }
@@ -263,7 +283,7 @@ impl Placement<'_> {
     }
 
     /// Hands a shard to a node that has another of the stripe, so that the stripe stays readable on too few nodes.
-    fn hand_to_other_holder(&self, preference_list: &[NodeId], index: usize) -> Handoff {
+    fn hand_over_as_second_shard(&self, preference_list: &[NodeId], index: usize) -> Handoff {
         let live = &self.census.live;
         let mut others = Vec::from_iter(
             preference_list.iter().copied().filter(|node| *node != self.context.view.me && self.up.contains(node)),
@@ -276,11 +296,11 @@ impl Placement<'_> {
         Handoff::Send(others)
     }
 
-    /// Returns the local shards that may go when this node stores more than its capacity.
+    /// Returns the local shards that may go, and how, when this node stores more than its capacity.
     pub(crate) fn shed_actions(&self) -> Vec<(ShedAction, StripeId, usize)> {
         let Self { context, up, stripe, census } = self;
         let view = &self.context.view;
-        // Leaving this node out of the preference list keeps the zones within their cap.
+        // With this node left out of the preference list, another node of its zone can take its place.
         let present = view.ring.present(|node| *node != view.me && up.contains(node));
         let others = view.ring.stripe_preference_list(stripe, census.scheme).among(&present);
         let takers: Vec<NodeId> = others.iter().filter(self.would_accept(Trust::Full)).collect();

@@ -8,12 +8,15 @@
 //!
 //! The end of the file applies the same facts to rebalancing: it finds the shards that are not on their homes.
 
+mod matching;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::placement::assignment::{ShardAssignment, assign};
 use potluck_proto::stripe::Scheme;
-use smallvec::SmallVec;
+
+use self::matching::maximum_matching;
 
 /// The planner's input for one stripe.
 #[derive(Debug, Clone)]
@@ -27,7 +30,7 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) fallbacks: &'a [NodeId],
     /// The nodes that are up.
     pub(crate) up: &'a BTreeSet<NodeId>,
-    /// The indices that each node holds, as claimed or remembered. Leaving and lost nodes may be included.
+    /// The indices that each node holds, by its answer or by repair's cache. Leaving and lost nodes may be included.
     pub(crate) live: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// The indices that only temporarily absent nodes hold. They count as stored, but not as reachable.
     pub(crate) absent: &'a BTreeMap<NodeId, BTreeSet<usize>>,
@@ -134,16 +137,19 @@ pub(crate) struct RepairPlan {
 /// With this many reachable shards beyond k, or fewer, a stripe is at risk.
 pub(crate) const URGENT_MARGIN: usize = 1;
 
-/// Assigns each index to a home, preferring one that already holds it. That includes absent homes. Otherwise an empty
-/// home might be assigned the index of an absent one, and would get no shard while that node is down.
+/// Assigns each index to a home, preferring one that already holds it.
+///
+/// Suppose that home A is down with shard 0, home B is empty, and shard 1 is lost. If A were ignored, B might be
+/// assigned shard 0, which is not rebuilt while repair waits for A. So absent homes keep their indices too.
 #[must_use]
 pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
     let homes = &facts.preference_list[..facts.preference_list.len().min(facts.scheme.n())];
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
 }
 
-/// Returns a separate holder for as many indices as possible. Unlike `maximum_matching`, it prefers nodes early in the
-/// preference list, and always includes the first leader.
+/// Returns a separate holder for as many indices as possible. Repair caches these holders, and finds the first leader
+/// among them later. So unlike `maximum_matching`, this prefers nodes early in the preference list, and always includes
+/// that leader.
 #[must_use]
 pub(crate) fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
@@ -191,41 +197,26 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     );
 
     let mut wanted = wanted_indices(facts, &coverage, condition);
-    let are_all_missing_absent = wanted.is_empty();
-    // Each further shard needs a further node.
+    let waits_only_for_absent_holders = wanted.is_empty();
     let up_node_count = facts.preference_list.iter().filter(|node| facts.up.contains(node)).count();
-    wanted.truncate(n.min(up_node_count).saturating_sub(matched_count));
+    let free_node_count = n.min(up_node_count).saturating_sub(matched_count);
+    wanted.truncate(free_node_count);
 
-    let mut steps = Vec::new();
-    let mut to_rebuild = Vec::new();
-    let mut occupied_nodes: BTreeSet<NodeId> = coverage.matched.values().copied().collect();
-    // A rebuild needs k sources. Shards on evicted nodes, and those that are about to be revived, can serve too.
-    let mut source_indices = coverage.reachable.clone();
-    source_indices.extend(facts.uncounted.values().flatten());
-    for index in wanted {
-        if let Some(node) = node_to_revive_on(facts, &coverage, &occupied_nodes, index) {
-            occupied_nodes.insert(node);
-            source_indices.insert(index);
-            steps.push(RepairStep::Revive { node, index });
-        } else if !coverage.absent.contains(&index) {
-            to_rebuild.push(index);
-        }
-    }
-
+    let Revivals { mut steps, to_rebuild, occupied_nodes, source_indices } = plan_revivals(facts, &coverage, wanted);
     let has_enough_sources = source_indices.len() >= facts.scheme.k();
     if has_enough_sources {
         let is_free = |node: &NodeId| facts.up.contains(node) && !occupied_nodes.contains(node);
-        let mut free: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_free).collect();
+        let mut target_nodes: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_free).collect();
         // Nodes without any shard come before those with a duplicate.
-        free.sort_by_cached_key(|node| live_up.contains_key(node));
-        add_rebuild_steps(facts, &to_rebuild, &free, &mut steps);
+        target_nodes.sort_by_cached_key(|node| live_up.contains_key(node));
+        add_rebuild_steps(facts, &to_rebuild, &target_nodes, &mut steps);
     }
 
     let obstacle = if !steps.is_empty() || matched_count == n {
         None
     } else if !has_enough_sources {
         Some(RepairObstacle::TooFewShards)
-    } else if are_all_missing_absent {
+    } else if waits_only_for_absent_holders {
         Some(RepairObstacle::AbsentHolders)
     } else if up_node_count <= matched_count {
         Some(RepairObstacle::TooFewNodes)
@@ -234,6 +225,36 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     };
     let leaders = find_leaders(facts, &live_up);
     RepairPlan { condition, reachable: coverage.reachable.len(), missing: n - matched_count, obstacle, steps, leaders }
+}
+
+/// The steps that take shards out of the trash, and the stripe's state after them.
+struct Revivals {
+    steps: Vec<RepairStep>,
+    /// The indices that cannot be revived.
+    to_rebuild: Vec<usize>,
+    /// The nodes that already count for one index.
+    occupied_nodes: BTreeSet<NodeId>,
+    /// The indices that a rebuild can read, including those on evicted nodes.
+    source_indices: BTreeSet<usize>,
+}
+
+/// Revives as many of the `wanted` indices as possible, since that is cheaper than rebuilding them.
+fn plan_revivals(facts: &StripeFacts<'_>, coverage: &Coverage, wanted: Vec<usize>) -> Revivals {
+    let mut steps = Vec::new();
+    let mut to_rebuild = Vec::new();
+    let mut occupied_nodes: BTreeSet<NodeId> = coverage.matched.values().copied().collect();
+    let mut source_indices = coverage.reachable.clone();
+    source_indices.extend(facts.uncounted.values().flatten());
+    for index in wanted {
+        if let Some(node) = node_to_revive_on(facts, coverage, &occupied_nodes, index) {
+            occupied_nodes.insert(node);
+            source_indices.insert(index);
+            steps.push(RepairStep::Revive { node, index });
+        } else if !coverage.absent.contains(&index) {
+            to_rebuild.push(index);
+        }
+    }
+    Revivals { steps, to_rebuild, occupied_nodes, source_indices }
 }
 
 /// Which of a stripe's indices have a holder.
@@ -301,79 +322,44 @@ fn node_to_revive_on(
     candidates.min_by_key(|node| (occupied_nodes.contains(node), preference_position(facts.preference_list, node)))
 }
 
-/// Returns a maximum matching of indices to holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all
-/// planners find the same one.
-fn maximum_matching(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
-    /// Nodes are numbered in their order.
-    struct Matching {
-        /// Usually one holder per index.
-        holders_of: Vec<SmallVec<[usize; 2]>>,
-        index_of: Vec<Option<usize>>,
-        /// The index whose search last visited each node.
-        seen_for: Vec<Option<usize>>,
-    }
-
-    impl Matching {
-        /// Finds a node for `index`, moving other indices to other holders if needed. `wanted` is the index that began
-        /// this search, which visits each node only once.
-        fn augment(&mut self, index: usize, wanted: usize) -> bool {
-            for position in 0..self.holders_of[index].len() {
-                let node = self.holders_of[index][position];
-                if self.seen_for[node].replace(wanted) != Some(wanted)
-                    && self.index_of[node].is_none_or(|other| self.augment(other, wanted))
-                {
-                    self.index_of[node] = Some(index);
-                    return true;
-                }
-            }
-            false
-        }
-    }
-    let mut matching = Matching {
-        holders_of: vec![SmallVec::new(); n],
-        index_of: vec![None; live.len()],
-        seen_for: vec![None; live.len()],
-    };
-    for (node, held) in live.values().enumerate() {
-        for index in held.range(..n) {
-            matching.holders_of[*index].push(node);
-        }
-    }
-    for index in 0..n {
-        matching.augment(index, index);
-    }
-    let found = live.keys().zip(matching.index_of);
-    found.filter_map(|(node, index)| Some((index?, *node))).collect()
-}
-
 /// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
-fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<RepairStep>) {
+fn add_rebuild_steps(
+    facts: &StripeFacts<'_>,
+    to_rebuild: &[usize],
+    target_nodes: &[NodeId],
+    steps: &mut Vec<RepairStep>,
+) {
     let assignment = assignment(facts);
     let mut used_targets: BTreeSet<NodeId> = BTreeSet::new();
     for &index in to_rebuild {
-        let home = assignment.home_of(index).filter(|home| free.contains(home) && !used_targets.contains(home));
+        let home = assignment.home_of(index).filter(|home| target_nodes.contains(home) && !used_targets.contains(home));
         let first = home.or_else(|| {
             // A home that the assignment keeps for another missing index is left to that one.
             let is_reserved = |node: &NodeId| {
                 to_rebuild.iter().any(|other| *other != index && assignment.home_of(*other) == Some(*node))
             };
-            let candidates = || free.iter().copied().filter(|node| !used_targets.contains(node));
+            let candidates = || target_nodes.iter().copied().filter(|node| !used_targets.contains(node));
             candidates().find(|node| !is_reserved(node)).or_else(|| candidates().next())
         });
         let Some(first) = first else { continue };
         used_targets.insert(first);
         let mut targets = vec![first];
-        targets.extend(free.iter().copied().filter(|node| *node != first));
+        targets.extend(target_nodes.iter().copied().filter(|node| *node != first));
         steps.push(RepairStep::Rebuild { index, targets });
     }
 }
 
 /// Returns a sort key for a stripe's holders: by the preference list, and then those off the ring by id. The first that
-/// is up is the first leader. All code that picks a leader must use this key, or two nodes could count the same stripe.
+/// is up is the first leader. All code that picks a leader must use this key, or two nodes could both report the same
+/// stripe in their status.
 pub(super) fn leader_rank(preference_list: &[NodeId], node: &NodeId) -> usize {
-    // The id's first 31 bits, with the top bit set so that the rank exceeds every position in the list.
-    let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
-    preference_list.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
+    /// Exceeds every position in a preference list.
+    const FIRST_RANK_OFF_RING: u32 = 1 << 31;
+    if let Some(position) = preference_list.iter().position(|other| other == node) {
+        return position;
+    }
+    let first_31_bits_of_id = u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1;
+    (FIRST_RANK_OFF_RING + first_31_bits_of_id) as usize
 }
 
 fn in_leader_order(preference_list: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
@@ -395,7 +381,8 @@ pub(crate) enum Surplus {
         /// The home.
         home: NodeId,
     },
-    /// The home claims the shard. This copy goes to the trash once the home has been up long enough and proves its own.
+    /// The home claims the shard. This copy goes to the trash once the home has been up long enough and passes an
+    /// audit.
     Release {
         /// The home.
         home: NodeId,

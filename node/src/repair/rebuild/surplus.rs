@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use potluck_proto::id::{NodeId, StripeId};
 
-use super::{ShardToPlace, SlowNodes, WHOLE_SHARD, place};
+use super::placing::{ShardToPlace, place};
+use super::{SlowNodes, WHOLE_SHARD};
 use crate::membership::View;
 use crate::repair::Repair;
 use crate::repair::challenge::proves_reliably;

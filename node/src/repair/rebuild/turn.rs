@@ -1,10 +1,9 @@
 //! Keeps several holders from rebuilding the same large shard.
 //!
-//! Before it fetches, a node asks the shard's new holder, the *target*, whether it is its turn. The target lets one
-//! node go ahead, unless another expects to be much faster. The rules are in `policy::sharing`.
-//!
-//! A node may *overtake* another that it has waited for too long. `links` estimates how long this node takes for a
-//! repair, and `slow` has the nodes that have failed to answer in time.
+//! Any holder of a stripe with large shards may repair it, so that the fastest link does the work. Before it fetches,
+//! a node asks the shard's new holder, the *target*, to reserve the shard for it. The target lets one node go ahead. A
+//! second node may still *overtake* the first by finishing sooner, if the target lets it start because it expects to be
+//! much faster, or if it has waited for too long. The rules are in `policy::sharing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,14 +33,29 @@ enum Turn {
     Done,
 }
 
-/// The permits that a repair holds once its turn has come.
+/// A missing shard, and the node that is to receive it.
+#[derive(Clone, Copy)]
+pub(super) struct ShardTarget {
+    index: usize,
+    pub(super) target: NodeId,
+}
+
+/// How the wait for this node's turn has ended.
+pub(super) struct AwaitedTurn<'a> {
+    /// How many shards other holders have rebuilt meanwhile.
+    pub(super) rebuilt_by_others: usize,
+    /// `None` if no shard is left for this node.
+    pub(super) permits: Option<RepairPermits<'a>>,
+}
+
+/// The permits that a repair holds once its turn has come. They are only kept to be dropped, so they are not unwrapped.
 pub(super) struct RepairPermits<'a> {
     /// For holding the stripe's shards in memory.
     pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
     /// For fetching them.
     pub(super) fetch: Result<SemaphorePermit<'a>, AcquireError>,
-    /// The index and target of the shard for which this node has got its turn.
-    pub(super) first: (usize, NodeId),
+    /// The shard for which this node has got its turn.
+    pub(super) reserved_shard: ShardTarget,
 }
 
 impl StripeRepair<'_> {
@@ -49,37 +63,42 @@ impl StripeRepair<'_> {
     /// and its possible targets.
     ///
     /// While it waits, two kinds of shard are removed from `missing_shards`: those that no node would take, and those
-    /// that other holders have rebuilt. The nodes that have received the latter are added to `changed`.
-    ///
-    /// Returns how many shards other holders have rebuilt, and the permits if any shard is left for this node.
+    /// that other holders have rebuilt. The nodes that have received the latter are added to `changed_nodes`.
     pub(super) async fn await_turn(
         &self,
         header: &SignedHeader,
         missing_shards: &mut Vec<(usize, Vec<NodeId>)>,
-        changed: &mut BTreeSet<NodeId>,
-    ) -> (usize, Option<RepairPermits<'_>>) {
+        changed_nodes: &mut BTreeSet<NodeId>,
+    ) -> AwaitedTurn<'_> {
         let mut rebuilt_by_others = 0;
         let mut waiting_since = None;
         loop {
             let memory = self.memory_slots.acquire_many(self.slots_needed(header)).await;
             let fetch = self.fetch_slots.acquire_many(self.slots_needed(header)).await;
-            // Targets may have refused shards of other stripes meanwhile, so choose again.
+            // Targets may have refused shards of other stripes meanwhile, so choose again. That removes the shards
+            // which are left without a target.
             let is_slow = |node: &NodeId| self.slow_nodes.contains(node);
             self.batch.placement(&self.repair.repair_context(), &header.id()).choose_targets(missing_shards, is_slow);
-            let Some((index, targets)) = missing_shards.first() else { return (rebuilt_by_others, None) };
-            let first @ (_, target) = (*index, targets[0]);
-            let pause = match self.whose_turn(header, first, waiting_since).await {
-                Turn::Ours => return (rebuilt_by_others, Some(RepairPermits { memory, fetch, first })),
+            let Some((index, targets)) = missing_shards.first() else {
+                return AwaitedTurn { rebuilt_by_others, permits: None };
+            };
+            let target = targets[0];
+            let shard = ShardTarget { index: *index, target };
+            let pause = match self.whose_turn(header, shard, waiting_since).await {
+                Turn::Ours => {
+                    let permits = Some(RepairPermits { memory, fetch, reserved_shard: shard });
+                    return AwaitedTurn { rebuilt_by_others, permits };
+                }
                 Turn::Theirs => POLL_INTERVAL,
                 Turn::Done => {
-                    changed.insert(target);
+                    changed_nodes.insert(target);
                     missing_shards.remove(0);
                     for (_, targets) in missing_shards.iter_mut() {
                         targets.retain(|node| *node != target);
                     }
                     rebuilt_by_others += 1;
                     if missing_shards.is_empty() {
-                        return (rebuilt_by_others, None);
+                        return AwaitedTurn { rebuilt_by_others, permits: None };
                     }
                     // That holder is probably placing the other shards now.
                     waiting_since = None;
@@ -98,10 +117,10 @@ impl StripeRepair<'_> {
     }
 
     /// Returns once a faster holder has brought a shard to its target, so that a slow link is free for other work.
-    pub(super) async fn wait_until_overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
+    pub(super) async fn wait_until_overtaken(&self, header: &SignedHeader, shard: ShardTarget) {
         loop {
             sleep(5 * POLL_INTERVAL).await;
-            if matches!(self.whose_turn(header, (index, target), None).await, Turn::Done) {
+            if matches!(self.whose_turn(header, shard, None).await, Turn::Done) {
                 return;
             }
         }
@@ -113,13 +132,14 @@ impl StripeRepair<'_> {
     async fn whose_turn(
         &self,
         header: &SignedHeader,
-        (index, target): (usize, NodeId),
+        ShardTarget { index, target }: ShardTarget,
         waiting_since: Option<Instant>,
     ) -> Turn {
         let duration = self.links.lock().repair_time(header.shard_len);
         let Some(reply) = self.reserve_at_target(header, index, target, duration).await else { return Turn::Ours };
         let was_being_rebuilt = waiting_since.is_some();
-        if reply.is_held && self.is_proved(header, index, target, was_being_rebuilt).await {
+        let claims_shard = reply.is_held;
+        if claims_shard && self.is_proved(header, index, target, was_being_rebuilt).await {
             return Turn::Done;
         }
         let is_overdue =
@@ -163,7 +183,7 @@ impl StripeRepair<'_> {
         Some(reply)
     }
 
-    /// Returns whether the target proves that it has the shard.
+    /// Returns whether the target proves that it has the shard, normally by passing an audit (a challenge).
     ///
     /// A node that has failed an audit of this stripe could pass the next one by luck. So it must send the whole shard,
     /// which is worth the traffic only if another holder was rebuilding it.
@@ -171,13 +191,14 @@ impl StripeRepair<'_> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let has_clean_record = repair.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
+        let has_no_failed_audit = repair.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
+        // This node does not challenge itself. It believes its own store, unless that has failed an audit.
         if target == view.me {
-            return has_clean_record;
+            return has_no_failed_audit;
         }
         let passes_challenge =
             async || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed;
-        if has_clean_record {
+        if has_no_failed_audit {
             return passes_challenge().await;
         }
         was_being_rebuilt && passes_challenge().await && delivers_intact(repair, view, stripe, target, index).await

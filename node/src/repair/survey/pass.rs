@@ -1,11 +1,15 @@
 //! A *pass* of the repair task (`Survey`): visits every local stripe, and publishes how many are in each condition.
 //!
-//! It checks each stripe against the inventory, without the network. That costs a few microseconds per stripe, so a
-//! large node makes fewer passes, and skips them while nothing changes. Stripes that may need work go to the *ledger*,
-//! repair's state, and are then *assessed* by asking their holders.
+//! A pass needs no network for a healthy stripe, because the inventory has the shards that each node last reported:
+//!
+//! 1. `scan_local_stripes` shows each stripe to the *ledger*, repair's state, which counts the healthy ones.
+//! 2. The ledger selects as many of the others as it has capacity for, and their holders are asked (an *assessment*).
+//!
+//! The scan costs a few microseconds per stripe, so a large node makes fewer passes, and skips them while nothing
+//! changes.
 //!
 //! A pass also recomputes the *uncharged* bytes, which do not count against a vault's quota: copies of shards that
-//! another node has too, and pruned stripes without parity.
+//! another node has too, and stripes without parity that were pruned and only wait out the deletion grace period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +31,7 @@ use crate::repair::{Repair, departure};
 use crate::store::ShardInfo;
 use crate::vaults::shares::UnchargedBytes;
 
-/// The pause between two passes for each local shard, while things change.
+/// Each local shard adds this to the pause between two passes, while things change.
 const PAUSE_PER_SHARD: Duration = Duration::from_micros(200);
 /// The same while nothing changes.
 const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_millis(2);
@@ -61,23 +65,25 @@ struct Versions {
 }
 
 fn versions(repair: &Repair) -> Versions {
-    Versions { inventory: repair.inventory.version(), store: repair.store.with_table(|table| table.changes().next()) }
+    let next_change_number = repair.store.with_table(|table| table.changes().next());
+    Versions { inventory: repair.inventory.version(), store: next_change_number }
 }
 
-fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
+fn scaled_by_shard_count(repair: &Repair, time: Duration) -> Duration {
     time * u32::try_from(repair.store.usage().shards).unwrap_or(u32::MAX)
 }
 
-/// Returns a local stripe as the inventory describes it, corrected by the local shards `held` and by failed audits.
-/// Returns `None` if this node's inventory has no entry for it, or its upload may still be running.
+/// Returns a local stripe as the inventory describes it, corrected by its `local_shards` and by failed
+/// audits. Returns `None` if this node's inventory has no entry for it, or its upload may still be running.
 pub(super) fn describe_from_inventory(
     repair: &Repair,
     view: &View,
     stripe: StripeId,
-    held: &[ShardInfo],
+    local_shards: &[ShardInfo],
 ) -> Option<InventoriedStripe> {
-    let first = *held.first()?;
+    let first = *local_shards.first()?;
     let mut entry = repair.inventory.entry(repair.inventory.local_source.vault_of(&stripe, first.vault), &stripe)?;
+    // The inventory lists a stripe once a head refers to it.
     let may_be_uploading = entry.list_state == ListState::Unlisted && !entry.has_enough_holders;
     if may_be_uploading || entry.scheme != Some(first.scheme) {
         return None;
@@ -88,7 +94,7 @@ pub(super) fn describe_from_inventory(
     let unproved = failed.iter().filter(|shard| entry.shards.contains(shard)).map(|(node, _)| *node).collect();
     // Drop the shards that have failed an audit, and take the local ones from the store, which is more current.
     entry.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
-    entry.shards.extend(live_indices(held).map(|index| (view.me, index)));
+    entry.shards.extend(live_indices(local_shards).map(|index| (view.me, index)));
     let complete = first.complete || entry.list_state == ListState::Listed;
     Some(InventoriedStripe {
         stripe,
@@ -99,25 +105,25 @@ pub(super) fn describe_from_inventory(
     })
 }
 
-/// Passes one local stripe with its shards `held` to the ledger, and adds its uncharged bytes.
+/// Passes one local stripe with its `local_shards` to the ledger, and adds its uncharged bytes.
 fn visit_stripe(
     repair: &Repair,
     context: &RepairContext<'_>,
     ledger: &mut RepairLedger,
     uncharged: &mut UnchargedBytes,
     stripe: StripeId,
-    held: &[ShardInfo],
-    is_full: bool,
+    local_shards: &[ShardInfo],
+    is_store_full: bool,
 ) {
-    ledger.check_for_revived_shard(context, stripe, held);
-    let is_pruned_without_parity =
-        held.iter().any(|shard| shard.scheme.m() == 0) && repair.vaults.live_sets.is_in_grace_period(&stripe, held);
+    ledger.check_for_revived_shard(context, stripe, local_shards);
+    let is_pruned_without_parity = local_shards.iter().any(|shard| shard.scheme.m() == 0)
+        && repair.vaults.live_sets.is_in_grace_period(&stripe, local_shards);
     if is_pruned_without_parity {
-        for shard in held {
+        for shard in local_shards {
             uncharged.add_parityless(shard);
         }
     }
-    let Some(entry) = describe_from_inventory(repair, &context.view, stripe, held) else {
+    let Some(entry) = describe_from_inventory(repair, &context.view, stripe, local_shards) else {
         // Without the inventory, the ledger goes by its own cache of holders, or schedules an assessment.
         return ledger.visit(context, stripe);
     };
@@ -125,13 +131,41 @@ fn visit_stripe(
         uncharged.add(entry.local_shard.vault, entry.copied_bytes(&context.view));
     }
     // The ledger counts a healthy stripe. One that needs work becomes a candidate for an assessment.
-    ledger.triage(context, entry, is_full);
+    ledger.triage(context, entry, is_store_full);
 }
 
+/// Visits all local stripes, and returns their uncharged bytes. It begins after `resume_after`, where the last pass
+/// reached its limit of assessments, and wraps around.
+async fn scan_local_stripes(
+    repair: &Repair,
+    context: &RepairContext<'_>,
+    ledger: &mut RepairLedger,
+    resume_after: Option<StripeId>,
+    is_store_full: bool,
+) -> UnchargedBytes {
+    let mut uncharged = UnchargedBytes::new(&context.view);
+    let up_to_end = (resume_after, None);
+    let from_beginning = resume_after.map(|resume_after| (None, Some(resume_after)));
+    for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
+        loop {
+            let mut page = repair.store.stripe_page(after, ASSESSMENT_BATCH);
+            page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (stripe, local_shards) in &page {
+                if !repair.vaults.live_sets.is_abandoned(stripe, local_shards) {
+                    visit_stripe(repair, context, ledger, &mut uncharged, *stripe, local_shards, is_store_full);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+    uncharged
+}
 impl Survey<'_> {
     /// Returns the shortest pause between a pass and one that a caller requests.
     pub(super) fn min_pause(&self) -> Duration {
-        times_shard_count(self.repair, PAUSE_PER_SHARD).clamp(MIN_PAUSE, MAX_PAUSE)
+        scaled_by_shard_count(self.repair, PAUSE_PER_SHARD).clamp(MIN_PAUSE, MAX_PAUSE)
     }
 
     /// Returns the counts of the last pass, if another would find the same.
@@ -139,7 +173,7 @@ impl Survey<'_> {
         let repair = self.repair;
         let view = self.repair.membership.view();
         let last = self.last_pass.as_ref()?;
-        if last.began_at.elapsed() >= times_shard_count(repair, IDLE_PAUSE_PER_SHARD) {
+        if last.began_at.elapsed() >= scaled_by_shard_count(repair, IDLE_PAUSE_PER_SHARD) {
             return None;
         }
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
@@ -149,7 +183,7 @@ impl Survey<'_> {
         (is_same && is_idle && have_all_reported()).then_some(last.counts)
     }
 
-    /// Runs a pass, and then hands over excess shards and completes a departure.
+    /// Runs a pass. Then hands over the shards that exceed the capacity ("sheds" them), and completes a departure.
     pub(super) async fn pass(&mut self) {
         let repair = self.repair;
         let (counts, up) = match self.counts_if_unchanged() {
@@ -163,56 +197,41 @@ impl Survey<'_> {
         repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
         repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
         self.publish_progress(Figures::Settled);
-        self.shed(Duration::MAX).await;
+        let no_time_limit = Duration::MAX;
+        self.shed(no_time_limit).await;
         departure::finish(repair).await;
     }
 
     /// Visits every local stripe that garbage collection has not given up, and assesses those that may need work.
     async fn visit_all(&mut self) -> CompletedPass {
-        let max_wait = INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD);
+        let max_wait = INVENTORY_WAIT + scaled_by_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD);
+        // Give the inventory time to get a report from every node.
         sync::wait_for_complete_count(&self.repair.inventory_sync, max_wait).await;
         let versions = versions(self.repair);
         let context = self.update_ledger().await;
         let repair = self.repair;
         let ledger = &mut self.ledger;
         let had_unreported = !repair.inventory.unreported_nodes(&context.view).is_empty();
-        let resume = ledger.resume_after();
-        let is_full = repair.store.is_full();
+        let resume_after = ledger.resume_after();
+        let is_store_full = repair.store.is_full();
         let may_unblock_repairs = ledger.begin_pass(&context);
         if may_unblock_repairs {
             self.shedding.retry_now();
         }
-        let mut uncharged = UnchargedBytes::new(&context.view);
-        // Start where the last pass reached its limit of assessments, and wrap around.
-        let up_to_end = (resume, None);
-        let from_beginning = resume.map(|resume| (None, Some(resume)));
-        for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
-            loop {
-                let mut page = repair.store.stripe_page(after, ASSESSMENT_BATCH);
-                page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
-                let Some((last, _)) = page.last() else { break };
-                after = Some(*last);
-                for (stripe, held) in &page {
-                    if !repair.vaults.live_sets.is_abandoned(stripe, held) {
-                        visit_stripe(repair, &context, ledger, &mut uncharged, *stripe, held, is_full);
-                    }
-                }
-                tokio::task::yield_now().await;
-            }
-        }
-        *repair.vaults.shares.uncharged.lock() = uncharged;
+        *repair.vaults.shares.uncharged.lock() =
+            scan_local_stripes(repair, &context, ledger, resume_after, is_store_full).await;
         // The ledger has room for only some of the candidates. Put those on its agenda, and assess them.
         for stripe in ledger.select_candidates() {
             if let Some(entry) =
                 describe_from_inventory(repair, &context.view, stripe, &repair.store.shards_of(&stripe))
             {
-                ledger.admit(&context, entry, is_full);
+                ledger.admit(&context, entry, is_store_full);
             }
         }
         self.work_agenda().await;
         let counts = self.ledger.end_pass(|stripe| {
-            let held = repair.store.shards_of(stripe);
-            !held.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &held)
+            let local_shards = repair.store.shards_of(stripe);
+            !local_shards.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &local_shards)
         });
         CompletedPass { counts, view: context.view, versions, had_unreported, began_at: context.now }
     }

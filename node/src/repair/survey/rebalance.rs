@@ -1,4 +1,4 @@
-//! Rebalancing: sends misplaced shards to their homes, and trashes the local copy once the home has proved its own.
+//! Rebalancing: sends misplaced shards to their homes, and trashes the local copy once the home passes an audit of it.
 //!
 //! The repair task (`Survey`) calls this after each *assessment*, in which it asks peers which shards of a batch of
 //! stripes they hold. A shard is sent after one assessment, and trashed after a later one. A *pass* visits all local
@@ -38,7 +38,7 @@ impl Survey<'_> {
         notify::announce_moves(repair, &mut self.ledger, batch, changed_nodes).await;
     }
 
-    /// Executes `plan_moves`, each a stripe, a shard's index and its move. Returns the nodes whose shards have changed.
+    /// Executes `moves`, each given with its stripe and shard index. Returns the nodes whose shards have changed.
     async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
@@ -48,21 +48,21 @@ impl Survey<'_> {
             .metrics
             .moving_shards
             .set(moves.iter().filter(|(.., shard_move)| shard_move.is_send()).count() as i64);
-        let mut moved = NodesByStripe::new();
+        let mut changed_nodes = NodesByStripe::new();
         // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
         let mut skipped_homes = BTreeSet::new();
         for (stripe, index, shard_move) in moves {
             let home = shard_move.home();
-            // Moves that were chosen for a full disk drop copies sooner, so they no longer apply once it has space.
+            // A full node drops copies without the usual waiting time. Once it has space, such moves must be planned
+            // again.
             let is_outdated = was_full && !repair.store.is_full();
             let has_urgent_work = self.yield_to_repair().await;
+            let must_postpone = has_urgent_work || is_outdated || skipped_homes.contains(&home);
             match shard_move {
                 // The recheck brings the stripe back in the next pass.
-                _ if has_urgent_work || is_outdated || skipped_homes.contains(&home) => {
-                    self.ledger.locations.mark_for_recheck(stripe, [home])
-                }
+                _ if must_postpone => self.ledger.locations.mark_for_recheck(stripe, [home]),
                 Surplus::Send { .. } => match self.send_home(batch, stripe, index, home).await {
-                    SendResult::Stored => _ = moved.entry(stripe).or_default().insert(home),
+                    SendResult::Stored => _ = changed_nodes.entry(stripe).or_default().insert(home),
                     SendResult::NoAnswer => {
                         self.ledger.locations.mark_for_recheck(stripe, [home]);
                         skipped_homes.insert(home);
@@ -73,7 +73,7 @@ impl Survey<'_> {
                     let is_trashed =
                         self.while_watching_alerts(rebuild::trash_after_proof(repair, view, stripe, index, home)).await;
                     if is_trashed {
-                        moved.entry(stripe).or_default().extend([view.me, home]);
+                        changed_nodes.entry(stripe).or_default().extend([view.me, home]);
                     } else {
                         skipped_homes.insert(home);
                     }
@@ -81,16 +81,16 @@ impl Survey<'_> {
             }
             repair.ctx.metrics.moving_shards.sub(shard_move.is_send().into());
         }
-        moved
+        changed_nodes
     }
 
     /// Sends a shard to its home, unless the home proves that it has the shard already.
     async fn send_home(&mut self, batch: &AssessedBatch, stripe: StripeId, index: usize, home: NodeId) -> SendResult {
         let repair = self.repair;
         let view = &batch.view;
-        // The assessment ignores a claim that has failed an audit, so the home may have the shard after all.
-        let has_ignored_claim = has(&batch.stripes[&stripe].uncounted, &home, index);
-        if has_ignored_claim && challenge::proves_reliably(repair, view, stripe, home, index).await {
+        // The home may have reported the shard, but not been believed because of an earlier failed audit.
+        let was_disbelieved = has(&batch.stripes[&stripe].uncounted, &home, index);
+        if was_disbelieved && challenge::proves_reliably(repair, view, stripe, home, index).await {
             return SendResult::Stored;
         }
         self.while_watching_alerts(rebuild::send_local_shard(repair, view, stripe, index, home)).await

@@ -2,8 +2,8 @@
 //!
 //! The repair task (`Survey`) moves some shards after each of its periodic *passes* over the local stripes, as
 //! `policy::excess` decides. Shedding goes through the stripes in batches, and one *lap* covers them all. The new
-//! holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and never
-//! reports itself as a home, so peers neither send shards back nor rely on it.
+//! holder must pass an audit of each shard before the local copy goes to the trash. Meanwhile this node tells its peers
+//! that it is full and not a home, so they neither send shards back nor rely on its copies.
 
 use std::time::Duration;
 
@@ -27,11 +27,11 @@ const MIN_BATCH: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Shedding {
     /// The last stripe of the previous batch.
-    after: Option<StripeId>,
+    resume_after: Option<StripeId>,
     /// Whether any shard has moved in this lap over all stripes.
     has_moved: bool,
     /// The number of consecutive laps that moved nothing.
-    failures: u32,
+    fruitless_laps: u32,
     /// The end of the pause after such a lap.
     retry_at: Option<Instant>,
     /// Whether shedding has run out of time, and should continue when the task is idle.
@@ -46,14 +46,14 @@ impl Shedding {
 
     /// Returns whether no node takes the excess.
     pub(super) fn is_stuck(&self) -> bool {
-        self.failures > 0
+        self.fruitless_laps > 0
     }
 
     /// Ends a lap. If it has moved nothing, starts a pause that begins at `interval` and doubles each time.
     fn end_lap(&mut self, now: Instant, interval: Duration) {
-        self.failures = if self.has_moved { 0 } else { self.failures + 1 };
-        self.retry_at = (self.failures > 0).then(|| now + refusals::backoff(interval, self.failures));
-        self.after = None;
+        self.fruitless_laps = if self.has_moved { 0 } else { self.fruitless_laps + 1 };
+        self.retry_at = (self.fruitless_laps > 0).then(|| now + refusals::backoff(interval, self.fruitless_laps));
+        self.resume_after = None;
         self.has_moved = false;
     }
 }
@@ -61,12 +61,13 @@ impl Shedding {
 impl Survey<'_> {
     /// Hands over excess shards for `time`, but for at most `MAX_SHED_TIME`.
     pub(super) async fn shed(&mut self, time: Duration) {
-        let until = Instant::now() + time.min(MAX_SHED_TIME);
-        self.shed_until(until).await;
-        self.shedding.is_cut_short = !time.is_zero() && Instant::now() >= until;
+        let deadline = Instant::now() + time.min(MAX_SHED_TIME);
+        self.shed_until(deadline).await;
+        // A call without any time has not tried, and must not be repeated at once.
+        self.shedding.is_cut_short = !time.is_zero() && Instant::now() >= deadline;
     }
 
-    async fn shed_until(&mut self, until: Instant) {
+    async fn shed_until(&mut self, deadline: Instant) {
         let repair = self.repair;
         let began = Instant::now();
         if repair.own_record.excess_bytes() == 0 {
@@ -79,45 +80,47 @@ impl Survey<'_> {
         if must_wait || self.shedding.retry_at.is_some_and(|retry_at| began < retry_at) {
             return;
         }
-        while repair.own_record.excess_bytes() > 0 && Instant::now() < until {
+        while repair.own_record.excess_bytes() > 0 && Instant::now() < deadline {
             let usage = repair.store.usage();
             // The excess as a number of shards of average size. A batch has twice as many stripes, to give a choice.
             let excess_shards = repair.own_record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
             let stripes = repair
                 .store
-                .stripes(self.shedding.after, (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
+                .stripes(self.shedding.resume_after, (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
             let Some(last) = stripes.last().copied() else {
                 self.shedding.end_lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;
             };
             let is_live = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
             let live_stripes: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
-            if !self.shed_batch(&live_stripes, until).await {
+            if !self.shed_batch(&live_stripes, deadline).await {
                 return;
             }
-            self.shedding.after = Some(last);
+            self.shedding.resume_after = Some(last);
         }
     }
 
     /// Sheds shards of these stripes, least harmful first. Returns false if it had to yield to other work.
-    async fn shed_batch(&mut self, stripes: &[StripeId], until: Instant) -> bool {
+    async fn shed_batch(&mut self, stripes: &[StripeId], deadline: Instant) -> bool {
+        // Ask all holders what they have, and rank the possible moves. `ShedAction` sorts the least harmful first.
         let batch = self.assess(stripes, AssessmentCause::Verify).await;
         let repair = self.repair;
         let view = &batch.view;
-        let situation = self.repair.repair_context();
+        let context = self.repair.repair_context();
         let mut actions: Vec<_> =
-            batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).shed_actions()).collect();
+            batch.stripes.keys().flat_map(|stripe| batch.placement(&context, stripe).shed_actions()).collect();
         actions.sort_unstable();
-        let mut moved = NodesByStripe::new();
+        let mut changed_nodes = NodesByStripe::new();
         let mut is_finished = true;
         for (action, stripe, index) in actions {
             if repair.own_record.excess_bytes() == 0 {
                 break;
             }
-            if self.yield_to_repair().await || Instant::now() >= until {
+            if self.yield_to_repair().await || Instant::now() >= deadline {
                 is_finished = false;
                 break;
             }
+            // Find a node with another copy: one that has it already, or the first target that accepts it.
             let keeper = match action {
                 ShedAction::Drop { keeper } => Some(keeper),
                 ShedAction::SendFromFallback { targets } | ShedAction::SendFromHome { targets } => {
@@ -125,17 +128,17 @@ impl Survey<'_> {
                 }
             };
             // A node that has just begun to leave would hand the shard back.
-            let stays = |node: &NodeId| repair.membership.view().ring.contains(node);
-            if let Some(keeper) = keeper.filter(stays) {
-                moved.entry(stripe).or_default().insert(keeper);
+            let is_staying = |node: &NodeId| repair.membership.view().ring.contains(node);
+            if let Some(keeper) = keeper.filter(is_staying) {
+                changed_nodes.entry(stripe).or_default().insert(keeper);
                 if rebuild::trash_after_proof(repair, view, stripe, index, keeper).await {
-                    moved.entry(stripe).or_default().insert(view.me);
+                    changed_nodes.entry(stripe).or_default().insert(view.me);
                     self.shedding.has_moved = true;
-                    self.shedding.failures = 0;
+                    self.shedding.fruitless_laps = 0;
                 }
             }
         }
-        notify::announce_moves(repair, &mut self.ledger, &batch, moved).await;
+        notify::announce_moves(repair, &mut self.ledger, &batch, changed_nodes).await;
         is_finished
     }
 }

@@ -1,11 +1,9 @@
 //! Takes stripes from the repair queue, sends orders for them to `rebuild`, and records the results.
 //!
-//! The repair task (`Survey`) does this in *steps* of a few seconds' work. Each step begins with an *assessment*, which
-//! asks the holders whether the stripes still need repair. That overlaps with the last transfers of the previous step,
-//! so the links never wait for an assessment or for one slow stripe. The *ledger* is repair's state, and the *budget*
-//! is the rate limit for background work.
-//!
-//! These steps are slices of time. They are unrelated to the `RepairStep`s of a stripe's plan.
+//! The repair task (`Survey`) does this in *rounds* of a few seconds' work. Each round begins with an *assessment*,
+//! which asks the holders whether the stripes still need repair. That overlaps with the last transfers of the previous
+//! round, so the links never wait for an assessment or for one slow stripe. The *ledger* is repair's state, and the
+//! *budget* is the rate limit for background work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,34 +23,42 @@ use crate::repair::policy::queue::MAX_BATCH;
 use crate::repair::rebuild::{MAX_CONCURRENT_STRIPES, RepairBatch, RepairOrder, RepairResult};
 use crate::repair::{Repair, notify};
 
-/// One step repairs as much as the background budget allows in this time.
-const STEP_DURATION: Duration = Duration::from_secs(4);
+/// One round repairs as much as the background budget allows in this time.
+const ROUND_DURATION: Duration = Duration::from_secs(4);
 
 /// The repairs that have been ordered, and whose results are not recorded yet.
 pub(super) struct RunningRepairs {
     orders: mpsc::Sender<RepairOrder>,
     stripes: BTreeSet<StripeId>,
     results: FuturesUnordered<oneshot::Receiver<RepairResult>>,
-    /// The start of the current speed measurement.
-    measured_since: Instant,
-    /// The user can pause background work. This is the throttle's count of such pauses at that start.
-    pause_count_at_start: u64,
+    measurement: SpeedMeasurement,
+}
+
+/// The start of the period over which repair's speed is measured.
+struct SpeedMeasurement {
+    began_at: Instant,
+    /// How often the user had paused background work by then.
+    pause_count: u64,
 }
 
 impl RunningRepairs {
     /// Returns an empty set, and the receiver of its orders. The channel holds all repairs that can be running.
     pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
         let (orders, order_receiver) = mpsc::channel(MAX_BATCH + MAX_CONCURRENT_STRIPES);
-        let results = FuturesUnordered::new();
-        (
-            Self { orders, stripes: BTreeSet::new(), results, measured_since: Instant::now(), pause_count_at_start: 0 },
-            order_receiver,
-        )
+        let measurement = SpeedMeasurement { began_at: Instant::now(), pause_count: 0 };
+        (Self { orders, stripes: BTreeSet::new(), results: FuturesUnordered::new(), measurement }, order_receiver)
     }
 
     fn measure_from_now(&mut self, repair: &Repair) {
-        self.measured_since = Instant::now();
-        self.pause_count_at_start = repair.throttle.pause_count();
+        self.measurement = SpeedMeasurement { began_at: Instant::now(), pause_count: repair.throttle.pause_count() };
+    }
+
+    /// Records that repairs have moved `bytes` in the current measurement. A failure or a pause by the user says
+    /// nothing about the speed of the links, and is ignored.
+    fn record_speed(&self, repair: &Repair, bytes: u64) {
+        if bytes > 0 && repair.throttle.pause_count() == self.measurement.pause_count {
+            repair.speed.lock().add(bytes, self.measurement.began_at.elapsed());
+        }
     }
 }
 
@@ -67,25 +73,25 @@ impl Survey<'_> {
         for stripe in &self.running.stripes {
             self.ledger.queue.remove(stripe);
         }
-        let budget_bytes = self.repair.ctx.config.background_budget * STEP_DURATION.as_secs();
-        let due = self.ledger.queue.take(budget_bytes);
-        if !due.is_empty() {
-            self.order_repairs(&due).await;
+        let budget_bytes = self.repair.ctx.config.background_budget * ROUND_DURATION.as_secs();
+        let due_stripes = self.ledger.queue.take(budget_bytes);
+        if !due_stripes.is_empty() {
+            self.order_repairs(&due_stripes).await;
         }
-        if !due.is_empty() || self.has_repairs() {
-            self.record_results(self.max_overlapping_repairs(due.len())).await;
+        if !due_stripes.is_empty() || self.has_repairs() {
+            self.record_results(self.max_overlapping_repairs(due_stripes.len())).await;
         }
         self.last_repair_step = Instant::now();
     }
 
-    /// Returns how many repairs may go on running while the next step is assessed, after a step of `step_size` stripes.
-    fn max_overlapping_repairs(&self, step_size: usize) -> usize {
+    /// Returns how many repairs may go on running while the next round is assessed, after one of `round_size` stripes.
+    fn max_overlapping_repairs(&self, round_size: usize) -> usize {
         if self.ledger.queue.is_empty() {
             return 0;
         }
-        // Stay below two steps' worth. On a low budget one stripe takes minutes, and a more urgent one must not wait
-        // behind many.
-        MAX_CONCURRENT_STRIPES.min((2 * step_size).saturating_sub(1))
+        // On a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
+        let just_under_two_rounds = (2 * round_size).saturating_sub(1);
+        MAX_CONCURRENT_STRIPES.min(just_under_two_rounds)
     }
 
     /// Assesses these stripes a last time, and orders the repairs that they still need.
@@ -95,6 +101,7 @@ impl Survey<'_> {
             self.running.measure_from_now(repair);
         }
         let batch = Arc::new(RepairBatch::new(self.assess(stripes, AssessmentCause::Repair).await));
+        // Shards that are not on their homes are left to the next pass over all stripes.
         self.mark_misplaced(&batch.assessed);
         // Restore the queue's order. It differs between nodes, so they seldom want the same stripe at once.
         let mut plans = batch.assessed.plans.clone();
@@ -117,20 +124,22 @@ impl Survey<'_> {
         let repair = self.repair;
         let mut results = std::mem::take(&mut self.running.results);
         let count = results.len().saturating_sub(max_still_running);
-        let ended: Vec<_> = self.while_watching_alerts(results.by_ref().take(count).collect()).await;
+        // Reports of lost shards are still handled during the wait.
+        let finished: Vec<_> = self.while_watching_alerts(results.by_ref().take(count).collect()).await;
         self.running.results = results;
-        let ended = Vec::from_iter(ended.into_iter().flatten());
-        let bytes = ended.iter().map(|result| self.record_result(result)).sum();
+        let finished = Vec::from_iter(finished.into_iter().flatten());
+        let mut bytes = 0;
+        for result in &finished {
+            bytes += self.record_result(result);
+        }
+        // The gauge has the stripes that lack shards and that this node is responsible for.
         repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
         let changes = Vec::from_iter(
-            ended.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed_nodes.clone())),
+            finished.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed_nodes.clone())),
         );
         notify::announce_moves_of_batches(repair, &mut self.ledger, changes).await;
         self.publish_progress_if_due();
-        // A failure or a pause by the user says nothing about the speed of the links.
-        if bytes > 0 && repair.throttle.pause_count() == self.running.pause_count_at_start {
-            repair.speed.lock().add(bytes, self.running.measured_since.elapsed());
-        }
+        self.running.record_speed(repair, bytes);
         if count > 0 {
             self.running.measure_from_now(repair);
         }
@@ -155,10 +164,10 @@ impl Survey<'_> {
         if has_rebuilt { repair_cost(&batch.assessed.stripes[&stripe], plan.steps.len()) } else { 0 }
     }
 
-    /// Runs a repair step now and then. Rebalancing calls this between its moves, which can take hours in total.
+    /// Runs a round of repairs now and then. Rebalancing calls this between its moves, which can take hours in total.
     /// Returns whether it should stop, because a shard was lost or a node has gone down.
     pub(super) async fn yield_to_repair(&mut self) -> bool {
-        if self.last_repair_step.elapsed() >= STEP_DURATION {
+        if self.last_repair_step.elapsed() >= ROUND_DURATION {
             self.repair_step().await;
         }
         self.publish_progress_if_due();

@@ -1,8 +1,9 @@
 //! Simulates the nodes of the cluster (`World`) as they join, go away, come back and die.
 //!
 //! A node that is *away* returns with its shards, while one that *dies* does not. Repair cannot tell them apart, and
-//! waits for a *grace period* in both cases. The times are drawn at random, or follow a *trace* of the *sessions*
-//! during which real machines were up. Times are seconds since the start, and a node is identified by its index.
+//! waits for the time `repair_lazy_after` in both cases. The times are drawn at random, or follow a *trace* of the
+//! *sessions* during which real machines were up. Times are seconds since the start, and a node is identified by its
+//! index.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,7 @@ impl World<'_> {
         let node_index = self.nodes.len();
         let mut id =
             *blake3::hash(&[self.model.seed.to_le_bytes(), (node_index as u64).to_le_bytes()].concat()).as_bytes();
-        // Embed the node's number in its id, for `number_of`.
+        // Embed the node's index in its id, for `number_of`.
         id[24..].copy_from_slice(&(node_index as u64).to_le_bytes());
         let mut node = SimNode {
             id: NodeId(id),
@@ -38,10 +39,9 @@ impl World<'_> {
             finished_session_count: 0,
         };
         match &self.model.churn {
-            Churn::Random { away, lifetime, .. } => {
-                let away = *away;
+            Churn::Random { away: away_fraction, lifetime, .. } => {
                 let lifetime = *lifetime;
-                node.is_up = !self.rng.random_bool(away);
+                node.is_up = !self.rng.random_bool(*away_fraction);
                 if let Some(lifetime) = lifetime {
                     self.schedule_death(node_index, lifetime.as_secs_f64());
                 }
@@ -57,6 +57,7 @@ impl World<'_> {
         }
         self.nodes.push(node);
         self.schedule_toggle(node_index);
+        // The model may also let a node lose its shards without noticing.
         self.schedule_silent_loss(node_index);
     }
 
@@ -68,17 +69,17 @@ impl World<'_> {
 
     /// Schedules when a node next goes away or comes back.
     pub(super) fn schedule_toggle(&mut self, node_index: usize) {
-        let up = self.nodes[node_index].is_up;
+        let is_up = self.nodes[node_index].is_up;
         let sessions = self.nodes[node_index].finished_session_count;
         let next = match &self.model.churn {
             Churn::Random { away, .. } if *away == 0.0 => return,
-            Churn::Random { away, absence, .. } => {
-                let absence = absence.as_secs_f64();
-                let average = if up { absence * (1.0 - away) / away } else { absence };
-                self.now + self.draw_time(average)
+            Churn::Random { away: away_fraction, absence, .. } => {
+                let mean_absence = absence.as_secs_f64();
+                let mean_uptime = mean_absence * (1.0 - away_fraction) / away_fraction;
+                self.now + self.draw_time(if is_up { mean_uptime } else { mean_absence })
             }
             Churn::Trace(trace) => match trace.sessions(node_index).get(sessions) {
-                Some((begin, end)) => *if up { end } else { begin },
+                Some((begin, end)) => *if is_up { end } else { begin },
                 None => return,
             },
         };
@@ -91,10 +92,10 @@ impl World<'_> {
         if node.died_at.is_some() {
             return;
         }
-        if !node.is_up
-            && node.finished_session_count > 0
-            && self.now - node.since >= self.model.repair_lazy_after.as_secs()
-        {
+        // A node that was away for so long that its shards were rebuilt may well do that again. It is "unsteady" for as
+        // long as real nodes remember an absence, and meanwhile other nodes keep their copies of its shards.
+        let is_returning = !node.is_up && node.finished_session_count > 0;
+        if is_returning && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
             node.unsteady_until = self.now + HISTORY_LEN.as_secs();
         }
         node.since = self.now;
@@ -123,7 +124,8 @@ impl World<'_> {
         orphaned_stripes.extend(job.map(|job| job.stripe));
         for stripe in orphaned_stripes {
             self.stripes[stripe].is_repair_queued = false;
-            let wait = grace::takeover_delay(1, Duration::from_secs(SURVEY_INTERVAL));
+            let second_leader = 1;
+            let wait = grace::takeover_delay(second_leader, Duration::from_secs(SURVEY_INTERVAL));
             self.schedule_assessment(stripe, self.now + wait.as_secs());
         }
     }
@@ -136,7 +138,7 @@ impl World<'_> {
         }
         node.died_at = Some(self.now);
         if is_known_to_peers {
-            // Backdate its absence, so that the grace period is already over.
+            // Backdate its absence, so that the wait is already over.
             node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
         } else if node.is_up {
             node.since = self.now;
@@ -146,6 +148,7 @@ impl World<'_> {
         for stripe in self.nodes[node_index].held_stripes.clone() {
             self.update_stripe(stripe);
         }
+        // A small cluster waits until someone replaces the machine. A large one is kept at a constant size.
         match self.model.churn {
             Churn::Random { .. } if self.model.nodes <= SMALL_CLUSTER => {
                 self.schedule(self.now + NODE_REPLACEMENT_TIME.as_secs(), Event::Replace)

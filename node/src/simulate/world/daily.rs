@@ -18,6 +18,12 @@ const RING_POINTS: u64 = 1 << 17;
 const RING_CHANGE_RATIO: usize = 200;
 const RING_DAYS: u64 = 7;
 
+/// A misplaced shard, and what its holder does with it.
+struct PlannedMove {
+    holder: usize,
+    shard_index: usize,
+    shard_move: Surplus,
+}
 impl World<'_> {
     /// Does the daily work: updates the ring, rebalances, and records the day's statistics.
     pub(super) fn end_day(&mut self) {
@@ -43,7 +49,7 @@ impl World<'_> {
         self.schedule(self.now + DAY, Event::Day);
     }
 
-    /// Rebuilds the ring if enough of its nodes have changed. Returns whether it did.
+    /// Updates the ring's members if enough of them have changed. Returns whether it did.
     pub(super) fn renew_ring(&mut self) -> bool {
         let lost_after = self.model.lost_after.as_secs();
         let is_member = |node: &SimNode| {
@@ -64,7 +70,8 @@ impl World<'_> {
             self.on_ring = on_ring;
             return true;
         }
-        // A node's points must not change with the number of nodes, or shards would move for nothing.
+        // This made-up capacity gives each node its share of `RING_POINTS`. It goes by the model's number of nodes,
+        // since shards would move for nothing if a node's points changed with each join.
         let capacity =
             (RING_POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
         let ring = Ring::rebuild_if_changed(
@@ -88,19 +95,19 @@ impl World<'_> {
             return;
         }
         let mut released_indices = BTreeSet::new();
-        for (node, index, shard_move) in self.plan_moves(stripe_index) {
+        for PlannedMove { holder: node, shard_index, shard_move } in self.plan_moves(stripe_index) {
             match shard_move {
                 Surplus::Send { home } => {
                     let bytes = self.shard_bytes();
                     self.bytes_moved_today += bytes;
                     self.report.rebalanced += bytes;
-                    self.add(stripe_index, number_of(&home), index);
+                    self.add(stripe_index, number_of(&home), shard_index);
                 }
                 Surplus::Release { home } => {
                     // Release only one copy of a shard, since each of two is redundant only while the other exists.
-                    let is_first_release = released_indices.insert(index);
+                    let is_first_release = released_indices.insert(shard_index);
                     if is_first_release && self.is_reliable_home(number_of(&home)) {
-                        self.trash_copy(stripe_index, node, index);
+                        self.trash_copy(stripe_index, node, shard_index);
                     }
                 }
             }
@@ -117,22 +124,23 @@ impl World<'_> {
             && stripe.shards.iter().all(|shard| homes.contains(&self.nodes[shard.node].id))
     }
 
-    /// Returns a stripe's misplaced shards, each as its holder, its index and its move.
-    fn plan_moves(&self, stripe_index: usize) -> Vec<(usize, usize, Surplus)> {
+    /// Returns the moves of a stripe's misplaced shards, as the real planner decides them for each holder.
+    fn plan_moves(&self, stripe_index: usize) -> Vec<PlannedMove> {
         let holders: BTreeSet<usize> = self.stripes[stripe_index].shards.iter().map(|shard| shard.node).collect();
         self.with_facts(stripe_index, |facts| {
             let assignment = assignment(facts);
             let mut moves = Vec::new();
             for node in holders {
-                for (index, shard_move) in surplus_by(&assignment, facts, self.nodes[node].id) {
-                    moves.push((node, index, shard_move));
+                for (shard_index, shard_move) in surplus_by(&assignment, facts, self.nodes[node].id) {
+                    moves.push(PlannedMove { holder: node, shard_index, shard_move });
                 }
             }
             moves
         })
     }
 
-    /// Returns whether a home can prove its copy, and has been up for long enough that others may drop theirs.
+    /// Returns whether others may drop their copies of a home's shards: it has not silently lost its own, has been up
+    /// for long enough, and has not recently had a long absence.
     fn is_reliable_home(&self, node_index: usize) -> bool {
         let home = &self.nodes[node_index];
         let steady_from = home.unsteady_until.max(home.since + self.model.steady_after.as_secs());
@@ -140,10 +148,10 @@ impl World<'_> {
     }
 
     /// Moves a node's copy of a shard to its trash.
-    fn trash_copy(&mut self, stripe_index: usize, node: usize, index: usize) {
+    fn trash_copy(&mut self, stripe_index: usize, node: usize, shard_index: usize) {
         let deleted_at = self.now + self.model.trash_time.as_secs();
         for shard in &mut self.stripes[stripe_index].shards {
-            if shard.node == node && shard.index == index {
+            if shard.node == node && shard.index == shard_index {
                 shard.deleted_at = Some(deleted_at);
             }
         }

@@ -1,5 +1,5 @@
-//! Isolates one stripe of a simulated cluster (`World`), so that the estimate of rare losses can cheaply simulate many
-//! random futures for it. The isolated world keeps the nodes and the ring, but none of the other stripes.
+//! Isolates one stripe of a simulated cluster (`World`), so that `simulate::rare` can cheaply simulate many random
+//! futures for it. The isolated world keeps the nodes and the ring, but none of the other stripes.
 
 use std::collections::{BTreeSet, BinaryHeap};
 
@@ -50,7 +50,8 @@ impl World<'_> {
             on_ring: if is_small { self.on_ring.clone() } else { Vec::new() },
             stripes: Vec::new(),
             files: vec![File::default()],
-            // A smaller budget is modelled as more bytes per shard.
+            // Each simulated stripe stands for this many real ones. Raising that slows its repair as a smaller budget
+            // would.
             scale: self.scale / (1.0 - budget_used_fraction).max(MIN_BUDGET_FRACTION),
             report: SimulationReport::default(),
             first_losses: Vec::new(),
@@ -69,11 +70,14 @@ impl World<'_> {
     }
 
     /// Returns a copy of an isolated stripe's world with new random times at which nodes go away, come back and die.
-    /// This adds no bias, since their distributions are memoryless. The `holders` die `speedup` times as fast as the
-    /// other nodes.
+    /// Drawing these times afresh does not change their distributions, which are memoryless.
+    ///
+    /// The `holders` die `speedup` times as fast as the other nodes. That is a deliberate bias (importance sampling),
+    /// which the caller corrects by weighting the outcome.
     pub(crate) fn redraw(&self, seed: u64, holders: &BTreeSet<usize>, speedup: f64) -> Self {
         let mut world = self.clone();
         world.rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        // `Toggle` is the event in which a node goes away or comes back.
         world.events.retain(|Reverse((_, _, event))| !matches!(event, Event::Toggle(_) | Event::Death(_)));
         let Churn::Random { lifetime, .. } = &self.model.churn else { return world };
         // Only nearby nodes matter to the stripe.

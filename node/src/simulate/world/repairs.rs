@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 
-use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, SimNode, World, number_of};
+use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, World, number_of};
 use crate::repair::policy::grace;
 use crate::repair::policy::plan::{RepairPlan, RepairStep, StripeFacts, plan};
 
@@ -25,10 +25,7 @@ impl World<'_> {
         }
         stripe.next_assessment = None;
         self.update_stripe(stripe_index);
-        let stripe = &self.stripes[stripe_index];
-        // `update_stripe` has scheduled a later assessment if the grace period is still running.
-        let is_in_grace_period = stripe.next_assessment.is_some_and(|scheduled| scheduled > self.now + SURVEY_INTERVAL);
-        if stripe.lacking_since.is_none() || stripe.is_lost || stripe.is_repair_queued || is_in_grace_period {
+        if !is_repair_due(self, stripe_index) {
             return;
         }
         let plan = self.plan(stripe_index);
@@ -39,10 +36,10 @@ impl World<'_> {
             return;
         };
         self.stripes[stripe_index].is_repair_queued = true;
+        // The queue is sorted, so the stripe with the fewest reachable shards is repaired first.
         self.nodes[leader].queue.insert((plan.reachable, stripe_index));
         self.start_next_job(leader, Some((stripe_index, plan.steps)));
     }
-
     /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
     fn start_next_job(&mut self, leader: usize, mut planned: Option<(usize, Vec<RepairStep>)>) {
         while self.nodes[leader].job.is_none()
@@ -53,7 +50,8 @@ impl World<'_> {
                 _ => self.plan(stripe).steps,
             };
             let rebuilt_count = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
-            // A rebuild fails if the stripe is really unreadable, because claimed shards were silently lost.
+            // A rebuild fails if the stripe is really unreadable, because holders report shards that they have silently
+            // lost.
             if steps.is_empty() || (rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some()) {
                 self.stripes[stripe].is_repair_queued = false;
                 self.update_stripe(stripe);
@@ -120,13 +118,13 @@ impl World<'_> {
         shards.push(Shard { node, index, deleted_at: None });
     }
 
-    /// Deletes a stripe's expired trash, and its shards on dead nodes whose grace period is over.
+    /// Deletes a stripe's expired trash, and its shards on dead nodes that repair can no longer be waiting for.
     pub(super) fn empty_trash(&mut self, stripe: usize) {
         let now = self.now;
         let shards = &mut self.stripes[stripe].shards;
         let previous_holders: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
-        let grace_period = self.model.repair_lazy_after.as_secs();
-        let is_given_up = |node: usize| self.nodes[node].died_at.is_some_and(|died_at| died_at + grace_period <= now);
+        let longest_wait = self.model.repair_lazy_after.as_secs();
+        let is_given_up = |node: usize| self.nodes[node].died_at.is_some_and(|died_at| died_at + longest_wait <= now);
         shards.retain(|shard| shard.deleted_at.is_none_or(|until| until > now) && !is_given_up(shard.node));
         for node in previous_holders {
             if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
@@ -154,8 +152,8 @@ impl World<'_> {
         let [preference_list, fallbacks] = self.preference_lists(stripe_index);
         let preferred_up = preference_list.iter().filter(|node| self.nodes[number_of(node)].is_up);
         let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
-        let (mut live, mut trash): (BTreeMap<NodeId, BTreeSet<usize>>, BTreeMap<NodeId, BTreeSet<usize>>) =
-            Default::default();
+        let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
+        let mut trash: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         let mut reachable_indices = 0_u128;
         for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].is_up) {
             let node = self.nodes[shard.node].id;
@@ -164,18 +162,9 @@ impl World<'_> {
             let held = if shard.deleted_at.is_none() { &mut live } else { &mut trash };
             held.entry(node).or_default().insert(shard.index);
         }
+        let absent = self.shards_on_absent_nodes(stripe_index, reachable_indices);
+        // The simulation has no evicted nodes and no unfinished uploads.
         let evicted = BTreeMap::new();
-        // A dead node looks temporarily absent until its grace period is over.
-        let grace_period = self.absence_grace(stripe_index);
-        let is_within_grace = |node: &SimNode| !node.is_up && self.now < node.since + grace_period;
-        let mut absent: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
-        for shard in
-            stripe.shards.iter().filter(|shard| shard.deleted_at.is_none() && is_within_grace(&self.nodes[shard.node]))
-        {
-            if reachable_indices >> shard.index & 1 == 0 {
-                absent.entry(self.nodes[shard.node].id).or_default().insert(shard.index);
-            }
-        }
         use_facts(&StripeFacts {
             scheme,
             preference_list: &preference_list,
@@ -188,4 +177,33 @@ impl World<'_> {
             complete: true,
         })
     }
+
+    /// Returns the shards on nodes that are down and that repair still waits for, except those in the bit set
+    /// `reachable_indices`. A dead node looks temporarily absent too.
+    fn shards_on_absent_nodes(
+        &self,
+        stripe_index: usize,
+        reachable_indices: u128,
+    ) -> BTreeMap<NodeId, BTreeSet<usize>> {
+        let wait_seconds = self.absence_grace(stripe_index);
+        let mut absent: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
+        for shard in &self.stripes[stripe_index].shards {
+            let node = &self.nodes[shard.node];
+            let is_awaited = !node.is_up && self.now < node.since + wait_seconds;
+            let is_reachable_elsewhere = reachable_indices >> shard.index & 1 == 1;
+            if !shard.is_in_trash() && is_awaited && !is_reachable_elsewhere {
+                absent.entry(node.id).or_default().insert(shard.index);
+            }
+        }
+        absent
+    }
+}
+
+/// Returns whether a stripe that was just updated lacks shards, and repair has waited long enough for them.
+fn is_repair_due(world: &World<'_>, stripe_index: usize) -> bool {
+    let stripe = &world.stripes[stripe_index];
+    // `update_stripe` schedules a stripe that is due for the next pass, in `SURVEY_INTERVAL`. Any later time means
+    // that repair is still waiting.
+    let is_waiting = stripe.next_assessment.is_some_and(|scheduled| scheduled > world.now + SURVEY_INTERVAL);
+    stripe.lacking_since.is_some() && !stripe.is_lost && !stripe.is_repair_queued && !is_waiting
 }

@@ -10,6 +10,12 @@ use super::{Event, SURVEY_INTERVAL, SimNode, World};
 use crate::repair::policy::grace::{self, GraceInputs};
 use crate::repair::policy::plan::StripeCondition;
 
+impl super::Shard {
+    /// Returns whether the shard is in its node's trash. It still exists then, but repair does not count it.
+    pub(super) fn is_in_trash(&self) -> bool {
+        self.deleted_at.is_some()
+    }
+}
 /// The state of one stripe's shards, as numbers of distinct shards.
 struct ShardCounts {
     /// Intact shards on nodes that are up.
@@ -35,6 +41,7 @@ impl World<'_> {
         let stripe = &mut self.stripes[stripe_index];
         let lost_shards = scheme.n() - counts.surviving;
         if stripe.lost_shards == 0 && lost_shards > 0 {
+            // The estimate of rare losses starts from these moments.
             self.first_losses.push(stripe_index);
         }
         stripe.lost_shards = lost_shards;
@@ -59,12 +66,12 @@ impl World<'_> {
         let mut grace_end = None;
         for shard in &self.stripes[stripe_index].shards {
             let node = &self.nodes[shard.node];
-            let is_claimed = node.is_up && shard.deleted_at.is_none();
+            let is_claimed = node.is_up && !shard.is_in_trash();
             let is_intact = node.silently_lost_at.is_none();
             surviving |= u128::from(node.died_at.is_none() && is_intact) << shard.index;
             claimed |= u128::from(is_claimed) << shard.index;
             readable |= u128::from(is_claimed && is_intact) << shard.index;
-            if !node.is_up && shard.deleted_at.is_none() && self.now < node.since + grace_period {
+            if !node.is_up && !shard.is_in_trash() && self.now < node.since + grace_period {
                 within_grace |= 1 << shard.index;
                 grace_end = Some(grace_end.unwrap_or(u64::MAX).min(node.since + grace_period));
             }
@@ -106,6 +113,7 @@ impl World<'_> {
         let since = self.stripes[stripe_index].unreadable_since.take().unwrap_or(now);
         self.report.stripe_unreadable += (now - since) as f64;
         self.report.lost_stripes += 1;
+        // The sum of all stripes' lifetimes, to which the losses are related.
         self.report.stripe_seconds += now as f64;
         let file = &mut self.files[stripe_index / self.model.stripes];
         if !file.is_lost {
@@ -114,7 +122,8 @@ impl World<'_> {
         }
     }
 
-    /// Schedules a stripe's assessment for when its grace period ends.
+    /// Schedules a stripe's next assessment, depending on whether it is healthy, only waits for absent nodes, or needs
+    /// a rebuild.
     fn schedule_next_assessment(&mut self, stripe_index: usize, counts: &ShardCounts) {
         let scheme = self.model.scheme;
         let now = self.now;
@@ -125,8 +134,8 @@ impl World<'_> {
         let condition =
             StripeCondition::classify(scheme, counts.claimed, on_separate_nodes, counts.within_grace, is_complete);
         // With nothing to rebuild or revive, a plan would be empty.
-        let are_all_missing_absent = counts.claimed + counts.within_grace == scheme.n()
-            && stripe.shards.iter().all(|shard| shard.deleted_at.is_none());
+        let only_waits_for_absent_nodes = counts.claimed + counts.within_grace == scheme.n()
+            && !stripe.shards.iter().any(|shard| shard.is_in_trash());
         if condition.needs_no_repair() {
             stripe.lacking_since = None;
             // Assess it when the grace period would end, even if the holder returns before. That is cheaper than
@@ -134,12 +143,14 @@ impl World<'_> {
             if let Some(grace_end) = counts.grace_end {
                 self.schedule_assessment(stripe_index, grace_end);
             }
-        } else if are_all_missing_absent {
+        } else if only_waits_for_absent_nodes {
             stripe.lacking_since = None;
             self.schedule_assessment(stripe_index, now + grace::MAX_RECHECK_INTERVAL.as_secs());
         } else {
             let lacking_since = *stripe.lacking_since.get_or_insert(now);
             if counts.readable >= scheme.k() {
+                // The absent holders' grace period is over. This further wait is short, and avoids a rebuild after a
+                // restart.
                 let inputs = GraceInputs::new(scheme, condition, counts.claimed, counts.within_grace);
                 let wait = grace::grace_period(inputs, self.model.repair_lazy_after).as_secs();
                 self.schedule_assessment(stripe_index, (lacking_since + wait).max(now + SURVEY_INTERVAL));
@@ -149,12 +160,13 @@ impl World<'_> {
 
     /// Returns the seconds for which repair waits for a stripe's absent holders.
     pub(super) fn absence_grace(&self, stripe_index: usize) -> u64 {
+        // The wait depends on how many shards remain if holders are given up after a certain time.
         let count_shards = |grace_period: Duration| {
-            let counts = |node: &SimNode| node.is_up || self.now < node.since + grace_period.as_secs();
+            let is_counted = |node: &SimNode| node.is_up || self.now < node.since + grace_period.as_secs();
             let shards = self.stripes[stripe_index]
                 .shards
                 .iter()
-                .filter(|shard| shard.deleted_at.is_none() && counts(&self.nodes[shard.node]));
+                .filter(|shard| !shard.is_in_trash() && is_counted(&self.nodes[shard.node]));
             shards.fold(0_u128, |all, shard| all | 1 << shard.index).count_ones() as usize
         };
         grace::absence_grace(self.model.scheme, self.model.repair_lazy_after, count_shards).as_secs()

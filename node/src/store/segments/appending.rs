@@ -30,7 +30,7 @@ pub(super) fn handle_append_error(store: &SegmentStore, error: AppendError) -> S
         AppendError::Full => StoreError::Full,
         AppendError::Disk(..) if store.log.is_out_of_files() => {
             store.reader.files.close_some();
-            StoreError::Io(crate::os::out_of_files())
+            StoreError::Io(crate::os::out_of_files_error())
         }
         other => StoreError::Io(io::Error::other(other)),
     }

@@ -1,8 +1,9 @@
 //! Keeps the checkpoint up to date, and verifies it against the segments after startup.
 //!
 //! The store's log consists of numbered files called *segments*. For each older one, the *checkpoint* has a *list* of
-//! its records (encoded as *rows*) and a *fingerprint* of the file, so that recovery need not open it at startup. Each
-//! checkpoint file covers a fixed range of segment numbers.
+//! its records, so that recovery need not open the segment at startup. With the list goes a *fingerprint* (the
+//! segment's length, record count and hash), by which a later check detects that the list is wrong. Each checkpoint
+//! file covers a fixed range of segment numbers.
 //!
 //! One background task calls `verify_lists` and `write_step`; they must not run concurrently. Both return how many
 //! files they have accessed, so that the task can pace itself. `checkpoint` has the file format.
@@ -11,14 +12,14 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::checkpoint::{Checkpoint, CheckpointFile, ROWS_LIMIT, RecordLists};
+use super::rows::{SegmentFingerprint, encode_rows};
 use super::log::{lock, segment_name};
 use super::reading::is_transient;
-use super::rows::{SegmentFingerprint, encode_rows};
 use super::table::RecordKey;
 use super::{SegmentStore, recovery};
 
 /// How many of the newest segments stay out of the checkpoint, so that recovery opens them. They hold the newest
-/// heads. A store of up to 16 GB has hardly any other segments.
+/// heads. A store of up to 16 GB therefore needs no checkpoint.
 const UNLISTED_SEGMENTS: usize = 64;
 
 /// How many segments are added to a file at a time.
@@ -34,7 +35,8 @@ fn segments_of(file: CheckpointFile, segments: &[u64]) -> &[u64] {
 /// Returns the next file to write, and up to `batch_size` segments to add to it. `finished` has all finished segments
 /// in order, and `eligible` those that are old enough for the checkpoint.
 ///
-/// A file is due if it has enough new segments, if half of its lists are of removed segments, or if a list is outdated.
+/// A file is due if it has enough new segments, if half of its lists are of removed segments, or if it has a list that
+/// was found not to match its segment.
 fn next_file_to_write(
     checkpoint: &Checkpoint,
     finished: &[u64],
@@ -51,10 +53,10 @@ fn next_file_to_write(
         let is_range_closed = eligible.last().is_some_and(|last| CheckpointFile::of(*last) > file);
         let should_grow = new_segments.len() == batch_size || (is_range_closed && !new_segments.is_empty());
 
-        let useful_list_count =
+        let existing_segment_count =
             segments_of(file, finished).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
         let should_shrink =
-            checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * useful_list_count <= *list_count);
+            checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * existing_segment_count <= *list_count);
 
         if should_grow || should_shrink || checkpoint.outdated_files.contains(&file) {
             return Some((file, new_segments));
@@ -136,13 +138,14 @@ impl<'a> Checkpointer<'a> {
         let mut lists =
             if update.exists { update.file.read(&*self.store.disk, self.store.id) } else { RecordLists::new() };
         lists.retain(|segment, _| update.retained_segments.contains(segment));
-        let mut bytes_left = ROWS_LIMIT.saturating_sub(lists.values().map(|(_, rows)| rows.len()).sum());
+        let mut bytes_left =
+            ROWS_LIMIT.saturating_sub(lists.values().map(|(_, encoded_list)| encoded_list.len()).sum());
         for segment in &update.new_segments {
-            if let Some((fingerprint, rows)) = self.read_list(*segment)?
-                && rows.len() <= bytes_left
+            if let Some((fingerprint, encoded_list)) = self.read_list(*segment)?
+                && encoded_list.len() <= bytes_left
             {
-                bytes_left -= rows.len();
-                lists.insert(*segment, (fingerprint, rows.into()));
+                bytes_left -= encoded_list.len();
+                lists.insert(*segment, (fingerprint, encoded_list.into()));
             }
         }
         Ok(lists)
@@ -175,14 +178,15 @@ impl<'a> Checkpointer<'a> {
         }
     }
 
-    /// Returns a segment's fingerprint and rows, if it is sealed (finished with a footer that lists its records) and
-    /// that footer is intact.
+    /// Returns a segment's fingerprint and encoded list, if it is sealed (finished with a footer that lists its
+    /// records) and that footer is intact.
     fn read_list(&self, segment: u64) -> io::Result<Option<(SegmentFingerprint, Vec<u8>)>> {
-        let file = match self.store.disk.open(&segment_name(segment)) {
+        let segment_file = match self.store.disk.open(&segment_name(segment)) {
             Err(error) if is_transient(&error) => return Err(error),
-            file => file.ok(),
+            segment_file => segment_file.ok(),
         };
-        let footer = file.and_then(|file| recovery::read_footer(&*file, self.store.id, segment));
+        let footer =
+            segment_file.and_then(|segment_file| recovery::read_footer(&*segment_file, self.store.id, segment));
         Ok(footer.map(|(fingerprint, records)| (fingerprint, encode_rows(&records))))
     }
 
@@ -190,7 +194,7 @@ impl<'a> Checkpointer<'a> {
     /// compared. Fails if some remain, and none of them can be opened at the moment.
     pub(crate) fn verify_lists(&self, limit: usize) -> io::Result<usize> {
         let segments = Vec::from_iter(lock(&self.store.checkpoint).unverified.keys().take(limit).copied());
-        let mut compared = 0;
+        let mut compared_count = 0;
         let mut failure = None;
         for segment in segments {
             match self.verify_list(segment) {
@@ -202,27 +206,27 @@ impl<'a> Checkpointer<'a> {
                 }
             }
             lock(&self.store.checkpoint).unverified.remove(&segment);
-            compared += 1;
+            compared_count += 1;
         }
         match failure {
-            Some(error) if compared == 0 => Err(error),
-            _ => Ok(compared),
+            Some(error) if compared_count == 0 => Err(error),
+            _ => Ok(compared_count),
         }
     }
 
-    /// Returns whether the segment matches the list that recovery has trusted, or true if there is no such list. A
-    /// segment that differs is set aside.
+    /// Returns false if a segment has changed since its list in the checkpoint was made, and sets it aside then. A
+    /// segment without an unverified list, or without a file, passes.
     ///
     /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards call this
-    /// first.
+    /// first. Only `verify_lists` marks a list as verified, because it also checks the shards after a mismatch.
     pub(super) fn verify_list(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.store.checkpoint) {
             checkpoint if checkpoint.mismatched_segments.contains(&segment) => return Ok(false),
             checkpoint => checkpoint.unverified.get(&segment).copied(),
         };
         let Some(fingerprint) = fingerprint else { return Ok(true) };
-        let file = self.store.disk.open(&segment_name(segment));
-        match file.and_then(|file| recovery::read_fingerprint(&*file, self.store.id, segment)) {
+        let segment_file = self.store.disk.open(&segment_name(segment));
+        match segment_file.and_then(|segment_file| recovery::read_fingerprint(&*segment_file, self.store.id, segment)) {
             Ok(actual) if actual == fingerprint => return Ok(true),
             // The periodic check for vanished segments handles this.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
@@ -233,8 +237,8 @@ impl<'a> Checkpointer<'a> {
         Ok(false)
     }
 
-    /// Leaves a segment that differs from its list untouched until the next startup has read it, and has the list
-    /// dropped.
+    /// Handles a segment that differs from its list. The segment is not compacted until the next startup has read it,
+    /// and the next write of the checkpoint drops the wrong list.
     fn set_aside(&self, segment: u64) {
         lock(&self.store.table).exclude_from_compaction(segment);
         let mut checkpoint = lock(&self.store.checkpoint);

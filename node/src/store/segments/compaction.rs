@@ -1,7 +1,8 @@
 //! Reclaims space: copies the live records of a mostly dead segment, verifies the copies and removes the segment.
 //!
 //! A *segment* is one file of the store's log. The in-memory *table* says which record is current (*live*) for each
-//! key; all others are *dead*. A *tombstone* is a record that deletes a shard's earlier records.
+//! key; all others are *dead*. A *tombstone* is a record that deletes a shard's earlier records. The table remembers
+//! which segments have dead records of a shard, because the tombstone must stay until all of those are removed.
 //!
 //! This file chooses the segment and removes it, and `copying` moves its records. A crash at any point leaves at least
 //! one copy of every live record. The table switches to a copy once it is verified, recovery prefers the copy because
@@ -54,7 +55,8 @@ pub(super) struct Compaction {
     pub(super) segment: u64,
     /// The keys whose records may still have to be copied.
     pending_keys: VecDeque<RecordKey>,
-    /// All shards that may have a record in the segment. The table forgets those records once the segment is removed.
+    /// All shards that may have a record in the segment. The table forgets these dead records when the segment is
+    /// removed.
     shards_to_forget: Vec<ShardKey>,
     copied_bytes: u64,
     /// Whether the table was searched for live records that the segment no longer lists.
@@ -87,6 +89,7 @@ impl SegmentStore {
 
     /// Copies about a megabyte, or removes the emptied segment. After an error the segment is chosen afresh.
     pub fn compact_step(&self) -> Result<CompactionStep, CompactError> {
+        // If the disk has refused to create segments, find out whether it works again.
         self.log.probe_disk();
         let compactor = Compactor::new(self);
         let mut in_progress = lock(&self.compaction);
@@ -133,10 +136,11 @@ impl<'a> Compactor<'a> {
             chosen = self.next_segment_to_move()?;
         }
         let Some(segment) = chosen else { return Ok(None) };
-        // At startup the table may have taken this segment's records from a cache, the checkpoint. If the cache was
-        // wrong, the table does not know what is in the segment.
-        let is_table_right = Checkpointer::new(store).verify_list(segment)?;
-        Ok(is_table_right.then_some(segment))
+        // At startup the table may have taken this segment's records from a cache, the checkpoint. If that was wrong,
+        // the table does not know what is in the segment. The check then excludes it, and the next step chooses
+        // another.
+        let does_table_know_contents = Checkpointer::new(store).verify_list(segment)?;
+        Ok(does_table_know_contents.then_some(segment))
     }
 
     /// Returns a segment that occupies much more of the disk than its records need.
@@ -183,6 +187,7 @@ impl<'a> Compactor<'a> {
         for header in contents.iter().flat_map(|contents| &contents.records) {
             match header.kind {
                 RecordKind::Padding | RecordKind::Footer => {}
+                // Heads, member records and live sets are "facts". All other records are about a shard.
                 kind if kind.is_fact() => _ = record_keys.insert(RecordKey::fact(kind, header.key)),
                 _ => _ = record_keys.insert(RecordKey::shard(header.shard_key())),
             }
@@ -214,7 +219,7 @@ impl<'a> Compactor<'a> {
         if stats.live > 0 && !lock(&self.store.table).keys_in(segment).is_empty() {
             return Err(CompactError::Unreadable(segment, "it still has live records".into()));
         }
-        // On some file systems of Windows, a name stays until its last handle is closed.
+        // Close the file first: on some file systems of Windows, a name stays until its last handle is closed.
         self.store.reader.files.forget(segment);
         match self.store.disk.unlink(&segment_name(segment)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -228,6 +233,7 @@ impl<'a> Compactor<'a> {
     pub(super) fn forget_segment(&self, compaction: &Compaction) -> io::Result<()> {
         let segment = compaction.segment;
         self.store.reader.files.forget(segment);
+        // The index is a second cache of segments' record lists, for those that are not in the checkpoint.
         if let Some(index) = self.store.index.as_ref().filter(|index| index.covers(segment)) {
             index.remove(segment);
         }

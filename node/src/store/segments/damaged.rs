@@ -6,7 +6,10 @@
 //! One bad sector corrupts one block of 64 KiB. The shard counts as missing, but its other blocks may be the only way
 //! to decode those offsets of the stripe. No payload is verified here: the reader checks each block against the
 //! stripe's header. A shard's record in the log has a *front* (record header, stripe header, and the *tree* of its
-//! blocks' hashes) before its payload. A *tombstone* is a deletion record.
+//! blocks' hashes) before its payload.
+//!
+//! A damaged shard's state is stored in a *tombstone* with the flag `damaged`. Such a tombstone makes the shard count
+//! as missing but keeps its bytes, while an ordinary tombstone deletes it.
 
 use std::io;
 use std::ops::Range;
@@ -33,10 +36,11 @@ pub(super) struct RecordRanges {
 
 impl RecordRanges {
     pub(super) fn of(entry: &ShardEntry) -> Self {
-        let stripe = entry.location.offset + RECORD_HEADER_LEN as u64;
+        let stripe_header_offset = entry.location.offset + RECORD_HEADER_LEN as u64;
         let payload = entry.location.offset + entry.payload_at();
         Self {
-            stripe_and_tree: stripe..stripe + u64::from(entry.stripe_header_len + entry.tree_len),
+            stripe_and_tree: stripe_header_offset
+                ..stripe_header_offset + u64::from(entry.stripe_header_len + entry.tree_len),
             payload: payload..payload + u64::from(entry.info.len),
         }
     }
@@ -153,17 +157,18 @@ impl<'a> ImpairedShard<'a> {
         // The front is damaged, so the payload is probably intact. Recompute the hash tree from it.
         let whole = self.read_padded(payload)?;
         let data = whole.slice(range.start as usize..range.end as usize);
-        Ok(ShardRead { header, tree: block_tree::chaining_values(&whole), offset, data })
+        let recomputed_tree = block_tree::chaining_values(&whole);
+        Ok(ShardRead { header, tree: recomputed_tree, offset, data })
     }
 
     fn intact_front(&self) -> IntactFront {
         let Self { key, entry, .. } = self;
-        let Ok(mut stripe) = self.read_padded(RecordRanges::of(entry).stripe_and_tree) else {
+        let Ok(mut header_bytes) = self.read_padded(RecordRanges::of(entry).stripe_and_tree) else {
             return IntactFront::default();
         };
-        let tree = stripe.split_off(entry.stripe_header_len as usize);
+        let tree = header_bytes.split_off(entry.stripe_header_len as usize);
         // A copy, so that a cached header does not pin the disk's buffer.
-        let header = SignedHeader::decode_known(Bytes::copy_from_slice(&stripe), &key.stripe).ok();
+        let header = SignedHeader::decode_known(Bytes::copy_from_slice(&header_bytes), &key.stripe).ok();
         let root = header.as_ref().and_then(|header| header.shards.get(key.index));
         let tree = BlockTree::from_bytes(&tree, entry.info.len.into()).ok().filter(|tree| Some(&tree.root()) == root);
         IntactFront { header, tree }
@@ -182,6 +187,7 @@ impl<'a> ImpairedShard<'a> {
         })
     }
 
+    /// Reads a range of the shard's segment, with zeros beyond the end of a truncated file. Fails on any disk error.
     fn read_padded(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.reader.read_padded(self.entry.location.segment, range)
     }

@@ -27,7 +27,7 @@ pub(crate) struct Losses {
     shard_count: AtomicU64,
     /// The stripes of those shards, until `take_stripes` collects them.
     stripes: Mutex<BTreeSet<StripeId>>,
-    /// The sum of the nonces that were passed to `SegmentStore::renew_lineage`.
+    /// The sum of the nonces that were passed to `SegmentStore::renew_lineage`, so that each call changes it.
     nonce_sum: AtomicU64,
 }
 
@@ -49,13 +49,17 @@ impl Losses {
 }
 
 impl SegmentStore {
-    /// Returns the store's lineage. All of it changes with a new or damaged disk and after many losses. Only its second
-    /// half changes with each `renew_lineage`.
+    /// Returns the store's lineage.
+    ///
+    /// The first half identifies the disk, and peers lower a node's score when it changes. That happens with a new
+    /// disk, when recovery finds records missing, and after many losses. `renew_lineage` changes only the second half.
     #[must_use]
     pub fn lineage(&self) -> Bytes {
+        let losses_found_at_startup = self.recovery_report.loss_fingerprint();
+        let queue_overflow_count = self.lost_count() / MAX_LOST_STRIPES as u64;
         let mut hasher = blake3::Hasher::new();
-        hasher.update(&self.id.0).update(&self.recovery_report.loss_fingerprint().to_le_bytes());
-        hasher.update(&(self.lost_count() / MAX_LOST_STRIPES as u64).to_le_bytes());
+        hasher.update(&self.id.0).update(&losses_found_at_startup.to_le_bytes());
+        hasher.update(&queue_overflow_count.to_le_bytes());
         let mut lineage = hasher.finalize().as_bytes()[..LINEAGE_LEN].to_vec();
         let nonce_bytes = self.losses.nonce_sum.load(Ordering::Relaxed).to_le_bytes();
         for (byte, nonce_byte) in lineage[LINEAGE_LEN / 2..].iter_mut().zip(nonce_bytes) {
@@ -64,8 +68,8 @@ impl SegmentStore {
         lineage.into()
     }
 
-    /// Changes the lineage, because shards may be gone. `nonce` is any number but 0. It should differ from the numbers
-    /// used before a restart, or an earlier lineage could recur.
+    /// Changes the lineage, for example after a file of the log was deleted. `nonce` is any number but 0. It should
+    /// differ from the numbers used before a restart, or an earlier lineage could recur.
     pub(crate) fn renew_lineage(&self, nonce: u64) {
         self.losses.nonce_sum.fetch_add(nonce, Ordering::Relaxed);
     }

@@ -1,10 +1,12 @@
 //! Rebuilds the in-memory *table* of current records at startup, by replaying every *segment* (file) of the log. It
 //! keeps intact records and reports gaps.
 //!
-//! A finished segment is *sealed*: it ends with a footer that lists its records. Two caches spare reading those
-//! footers. The *checkpoint* has the lists of older segments, which then are not even opened. The *index* has the
-//! others, and each of its lists is checked against the segment first. An unsealed segment is scanned and fully
-//! verified, because a crash may have torn its last write. No existing segment is appended to.
+//! A finished segment is *sealed*: it ends with a footer that lists its records. Two caches of these lists (`Rows`)
+//! spare reading the footers. The *checkpoint* covers older segments, which then are not even opened. The *index*
+//! covers the newer ones, which are opened to check that the cached list still matches.
+//!
+//! An unsealed segment is scanned and fully verified, because a crash may have torn its last write. Its file is then
+//! truncated after its records. No existing segment is appended to.
 //!
 //! If part of the log is lost, recovery errs on the side of keeping data that is wanted:
 //!
@@ -191,21 +193,25 @@ pub struct RecoveredLog {
     pub(crate) index: Option<SegmentIndex>,
 }
 
-/// Returns the numbers that stand for *dropped* disks, which the operator has given up with their segments.
+/// Returns a segment number for each *dropped* disk, which the operator has given up with its segments.
 ///
-/// Recovery treats such a disk as one lost segment with this number. The disk may have held a newer version of any
-/// record, so one that was just dropped gets the number after `last_segment`. Its marker file is renamed to record that
-/// number for later starts.
-fn number_dropped_disks(disk: &dyn Disk, names: &[String], last_segment: Option<&u64>) -> io::Result<BTreeSet<u64>> {
-    let mut numbers: BTreeSet<u64> =
+/// Recovery treats such a disk as one lost segment. The disk may have held a newer version of any record, so one that
+/// was just dropped gets the number after `last_segment`. To remember that number, its marker file `.dropped` is
+/// renamed to the segment's name followed by `.dropped`.
+fn assign_segment_numbers_to_dropped_disks(
+    disk: &dyn Disk,
+    names: &[String],
+    last_segment: Option<&u64>,
+) -> io::Result<BTreeSet<u64>> {
+    let mut segment_numbers: BTreeSet<u64> =
         names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED_MARKER)?)).collect();
     if names.iter().any(|name| name == DROPPED_MARKER) {
-        let next = last_segment.max(numbers.last()).map_or(1, |last| last + 1);
+        let next = last_segment.max(segment_numbers.last()).map_or(1, |last| last + 1);
         disk.rename(DROPPED_MARKER, &(segment_name(next) + DROPPED_MARKER))?;
         disk.sync_folder()?;
-        numbers.insert(next);
+        segment_numbers.insert(next);
     }
-    Ok(numbers)
+    Ok(segment_numbers)
 }
 
 /// Replays all segments into the empty `table`, using the index if `index_folder` is given. A new store gets the id
@@ -231,37 +237,37 @@ pub(super) fn open_with_checkpoint(
     // Make the listing durable, or a crash could bring back an unlinked file.
     disk.sync_folder()?;
     let names = disk.list()?;
-    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
-    numbers.sort_unstable();
-    let store_id = recover_store_id(&**disk, &numbers, new_store_id)?;
-    let dropped_disks = number_dropped_disks(&**disk, &names, numbers.last())?;
-    let next_segment = numbers.last().max(dropped_disks.last()).map_or(1, |last| last + 1);
+    let mut segment_numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+    segment_numbers.sort_unstable();
+    let store_id = recover_store_id(&**disk, &segment_numbers, new_store_id)?;
+    let dropped_disks = assign_segment_numbers_to_dropped_disks(&**disk, &names, segment_numbers.last())?;
+    let next_segment = segment_numbers.last().max(dropped_disks.last()).map_or(1, |last| last + 1);
 
     let mut loader = CheckpointLoader::new(&**disk, store_id, &names, next_segment)?;
-    progress.begin(numbers.len() as u64);
+    progress.begin(segment_numbers.len() as u64);
     let mut replay = Replay {
         table,
         report: RecoveryReport { incomplete_segments: dropped_disks, ..RecoveryReport::default() },
         progress,
-        segment_count: numbers.len(),
+        segment_count: segment_numbers.len(),
         empty_segments: Vec::new(),
         out_of_files_error: None,
     };
-    let index = read_in_order(&**disk, store_id, &numbers, &mut loader, index_folder, |segment, read| {
+    let index = read_in_order(&**disk, store_id, &segment_numbers, &mut loader, index_folder, |segment, read| {
         replay.add_segment(segment, read)
     })?;
     replay.finish(&**disk)?;
     Ok((RecoveredLog { store_id, table: replay.table, next_segment, report: replay.report, index }, loader.checkpoint))
 }
 
-/// Reads the segments with these `numbers` in order, passes each to `on_segment`, and returns the opened index.
+/// Reads the segments with these `segment_numbers` in order, passes each to `on_segment`, and returns the opened index.
 ///
 /// With an `index_folder`, a separate thread reads one segment ahead. That overlaps reading with replaying, and keeps
 /// the index's allocations from fragmenting the table's memory.
 fn read_in_order(
     disk: &dyn Disk,
     store: StoreId,
-    numbers: &[u64],
+    segment_numbers: &[u64],
     loader: &mut CheckpointLoader<'_>,
     index_folder: Option<&Path>,
     mut on_segment: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
@@ -273,7 +279,7 @@ fn read_in_order(
         None => read_and_truncate(disk, store, segment, index),
     };
     let Some(folder) = index_folder else {
-        for segment in numbers {
+        for segment in segment_numbers {
             on_segment(*segment, contents_of(loader, *segment, None));
         }
         return Ok(None);
@@ -282,14 +288,18 @@ fn read_in_order(
         let (sender, receiver) = mpsc::sync_channel(1);
         let reader = move || {
             let index = SegmentIndex::open(folder, store);
-            for segment in numbers {
+            for segment in segment_numbers {
                 if sender.send((*segment, contents_of(loader, *segment, Some(&index)))).is_err() {
                     break;
                 }
             }
             // The index keeps only the existing segments that the checkpoint lacks.
             index.retain(
-                &numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment)).collect(),
+                &segment_numbers
+                    .iter()
+                    .copied()
+                    .filter(|segment| !loader.checkpoint.listed.contains(segment))
+                    .collect(),
             );
             index.close_until_needed();
             index
@@ -368,6 +378,7 @@ impl Replay<'_> {
     fn add_findings(&mut self, segment: u64, contents: SegmentContents) {
         let Self { table, report, .. } = self;
         if !contents.gaps.is_empty() {
+            // A gap may hide records, just like a segment that could not be read at all.
             table.tombstones.add_unread_segment(segment);
             if contents.unreadable {
                 table.exclude_from_compaction(segment);

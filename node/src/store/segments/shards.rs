@@ -46,17 +46,8 @@ impl SegmentStore {
             return Err(StoreError::Io(io::Error::other("a shard that its stripe's header does not name")));
         };
         let _key_lock = self.locks.lock(RecordKey::shard(key));
-        if let Some(entry) = readable_entry(self, &key) {
-            let revived = ShardInfo {
-                state: ShardState::Live,
-                protected_through_live_set: entry.info.protected_through_live_set.max(seen_live_set),
-                ..entry.info
-            };
-            match StateWriter::new(self, key).write_if_needed(RecordKind::Restore, &entry, revived) {
-                // The old copy is lost after all, so store the new one.
-                Err(StoreError::Corrupt(_) | StoreError::Unreadable(_)) => {}
-                result => return result.map(|()| false),
-            }
+        if revive_existing(self, key, seen_live_set)? {
+            return Ok(false);
         }
 
         let record_header = RecordHeader {
@@ -79,7 +70,8 @@ impl SegmentStore {
         }
     }
 
-    /// Reads a range, widened to whole blocks; an empty range is the whole shard. A trashed one is revived.
+    /// Reads a range, widened to whole blocks; an empty range is the whole shard. A trashed shard is revived.
+    /// `verify_by` says whether the store checks the bytes against their hashes, or leaves that to the caller.
     pub fn read(&self, key: ShardKey, range: Range<u64>, verify_by: VerifyBy) -> Result<ShardRead, StoreError> {
         let read = self.peek(key, range, verify_by)?;
         let (is_trashed, needs_rewrite) = {
@@ -89,8 +81,8 @@ impl SegmentStore {
         if is_trashed {
             self.revive(key)?;
         } else if needs_rewrite && let Err(error) = self.revive(key) {
-            // The table has the shard as live, but the log may disagree, so `revive` tried to record that state. Serve
-            // the shard anyway, like any live shard on a disk that refuses writes.
+            // The table has the shard as live, but the log may disagree, for example after a failed write. So `revive`
+            // tried to record that state. Serve the shard anyway, like any live shard on a disk that refuses writes.
             tracing::warn!(stripe = %key.stripe, index = key.index, %error, "cannot record that a shard is live");
         }
         Ok(read)
@@ -112,6 +104,7 @@ impl SegmentStore {
         let mut last_error = StoreError::NotFound;
         for info in self.shards_of(stripe) {
             let key = ShardKey { stripe: *stripe, index: info.index };
+            // Unlike `read_range`, the segment reader takes an empty range literally.
             let no_payload = 0..0;
             let shard = ShardReader::new(self, key);
             match shard.with_entry(|entry| self.reader.read_shard_cached(&key, entry, no_payload.clone())) {
@@ -150,13 +143,30 @@ impl SegmentStore {
         lock(&self.table).usage()
     }
 
-    /// Returns the bytes of a vault's live shards, without headers and overhead. Untagged shards count for no vault.
+    /// Returns the bytes of a vault's live shards, without headers and overhead. Shards in an old format that does not
+    /// name their vault are not counted.
     #[must_use]
     pub fn vault_bytes(&self, vault: &VaultId) -> u64 {
         lock(&self.table).vault_bytes(VaultTag::from(vault))
     }
 }
 
+/// Revives and protects a shard that is put again. Returns false if the store has no usable copy, so that the shard
+/// must be written. The caller holds the shard's lock.
+fn revive_existing(store: &SegmentStore, key: ShardKey, seen_live_set: u64) -> Result<bool, StoreError> {
+    let Some(entry) = readable_entry(store, &key) else { return Ok(false) };
+    let revived = ShardInfo {
+        state: ShardState::Live,
+        protected_through_live_set: entry.info.protected_through_live_set.max(seen_live_set),
+        ..entry.info
+    };
+    // `Restore` is the stored name of the record that revives a shard.
+    match StateWriter::new(store, key).write_if_needed(RecordKind::Restore, &entry, revived) {
+        Ok(()) => Ok(true),
+        Err(StoreError::Corrupt(_) | StoreError::Unreadable(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
 /// Where a read takes a record's front from.
 #[derive(Clone, Copy)]
 enum FrontSource {

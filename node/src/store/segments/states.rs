@@ -1,11 +1,12 @@
 //! Changes the state of stored shards: trashes, revives and deletes them, and marks their stripes as complete.
 //!
 //! Nothing is overwritten. A change appends a small *state record* to the log, and a deletion appends a *tombstone*.
-//! The in-memory *table* then shows the new state.
+//! The in-memory *table* then shows the new state. The record that revives a shard is called `Restore`.
 //!
-//! A shard is *protected* from the live sets that existed when it was last written or reused, since those cannot list
-//! it yet. `ShardInfo::protected_through_live_set` is the number of the newest of them. Times are the node's running
-//! time.
+//! A *live set* is a prune's numbered list of the stripes that a vault still needs. A shard is *protected* from the
+//! live sets that existed when it was last written or reused, since those cannot list it yet.
+//!
+//! Times count the milliseconds for which the node has run, and do not depend on the wall clock.
 
 use std::cell::Cell;
 
@@ -33,24 +34,25 @@ impl SegmentStore {
         StateWriter::new(self, key).update(RecordKind::Restore, |info| info.state = ShardState::Live)
     }
 
-    /// Revives a shard, and protects it from all live sets up to number `live_set`.
-    pub(crate) fn revive_and_protect(&self, key: ShardKey, live_set: u64) -> Result<(), StoreError> {
+    /// Revives a shard, and protects it from all live sets up to `live_set_number`.
+    pub(crate) fn revive_and_protect(&self, key: ShardKey, live_set_number: u64) -> Result<(), StoreError> {
         StateWriter::new(self, key).update(RecordKind::Restore, |info| {
             info.state = ShardState::Live;
-            info.protected_through_live_set = info.protected_through_live_set.max(live_set);
+            info.protected_through_live_set = info.protected_through_live_set.max(live_set_number);
         })
     }
 
-    /// Trashes a live shard that `live_set` omits, unless it is protected from that live set. Returns whether it did.
+    /// Trashes a live shard that the live set with this number omits, unless it is protected from it. Returns whether
+    /// it did.
     pub(crate) fn trash_unless_protected(
         &self,
         key: ShardKey,
-        live_set: u64,
+        live_set_number: u64,
         since_ms: u64,
     ) -> Result<bool, StoreError> {
         let was_trashed = Cell::new(false);
         StateWriter::new(self, key).update(RecordKind::Trash, |info| {
-            was_trashed.set(info.state == ShardState::Live && info.protected_through_live_set < live_set);
+            was_trashed.set(info.state == ShardState::Live && info.protected_through_live_set < live_set_number);
             if was_trashed.get() {
                 info.state = ShardState::Trash { since_ms };
             }
@@ -114,9 +116,11 @@ impl<'a> StateWriter<'a> {
         new_info: ShardInfo,
     ) -> Result<(), StoreError> {
         let Self { store, key } = *self;
+        // The log may differ from the table after a failed write, or if recovery has found records missing.
         if new_info == entry.info && !lock(&store.table).needs_rewrite(&key) {
             return Ok(());
         }
+        // A state record could not override what a failed write may have left.
         if lock(&store.table).is_uncertain(&key) {
             return self.rewrite_shard(new_info);
         }
@@ -129,7 +133,7 @@ impl<'a> StateWriter<'a> {
     fn rewrite_shard(&self, new_info: ShardInfo) -> Result<(), StoreError> {
         let Self { store, key } = *self;
         let entry = readable_entry(store, &key).ok_or(StoreError::NotFound)?;
-        let (front, data) = match store.reader.read_verified_shard(&key, &entry) {
+        let (metadata, data) = match store.reader.read_verified_shard(&key, &entry) {
             Ok(shard) => shard,
             Err(ReadError::Disk(error)) => return Err(StoreError::Unreadable(error.to_string())),
             Err(ReadError::Damaged(why)) => {
@@ -137,8 +141,9 @@ impl<'a> StateWriter<'a> {
                 return Err(StoreError::Corrupt(corruption_reason(&why)));
             }
         };
-        let header = RecordHeader { generation: NEW_GENERATION, ..with_state(front.header, &new_info) };
-        let stripe_header = front.stripe_header.bytes();
-        append(store, PendingRecord::new(&*store.disk, header, stripe_header, front.tree.as_bytes(), &data))
+        // The log assigns a new generation, the number by which later records refer to this put.
+        let header = RecordHeader { generation: NEW_GENERATION, ..with_state(metadata.header, &new_info) };
+        let stripe_header = metadata.stripe_header.bytes();
+        append(store, PendingRecord::new(&*store.disk, header, stripe_header, metadata.tree.as_bytes(), &data))
     }
 }

@@ -3,20 +3,13 @@
 //! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
 //! code, so it rebuilds an equal table.
 //!
-//! - A record is *live* while it is needed, and *dead* once it is superseded or deleted. A live *shard* is one that is
-//!   not in the trash.
-//! - A shard's *generation* is the sequence number of the put that stored it.
-//! - A *state record* changes the flags of one generation, such as whether it is in the trash.
-//! - A *tombstone* deletes (*covers*) all generations up to its own. It stays live as long as any segment may hold a
-//!   record that it covers.
-//! - A *fact* is a head, member record or live set. Only the newest for each key counts.
+//! A record is *live* while it is needed, and *dead* once it is superseded or deleted. The kinds of record are:
 //!
-//! A shard may be in one of these special conditions:
-//!
-//! - An *unreadable* shard causes disk errors. It counts as missing until a retry succeeds.
-//! - A *damaged* shard has failed verification. It counts as missing, but its record is kept (`damaged`).
-//! - An *uncertain* shard may have a conflicting record on disk, from a write that failed.
-//! - A shard is *presumed live* if it was in the trash, but a record that took it out may have been lost.
+//! - A shard. Its *generation* is the sequence number of the put that stored it.
+//! - A *state record*, which changes the flags of one generation, such as whether it is in the trash.
+//! - A *tombstone*, which deletes (*covers*) all generations up to its own. With the flag `damaged`, it makes the shard
+//!   count as missing but keeps its bytes.
+//! - A *fact*: a head, member record or live set. Only the newest for each key counts.
 //!
 //! This file changes the table, and `queries` reads it.
 
@@ -62,15 +55,19 @@ pub struct LogTable {
     /// How long shards stay in the trash. Old records store only when a shard expires, and this gives when it was
     /// trashed.
     trash_retention_ms: u64,
+    /// The tombstones, and the dead shard records. A tombstone stays live as long as a record that it covers is on
+    /// disk.
     pub(super) tombstones: Tombstones,
     facts: BTreeMap<(RecordKind, [u8; 32]), FactEntry>,
-    /// The uncertain shards. Their next state change is written as a full copy with a new generation, which overrides
-    /// the conflicting record.
+    /// The shards that may have a conflicting record on disk, from a write that failed. Their next state change is
+    /// written as a full copy with a new generation, which overrides that record.
     uncertain: BTreeSet<ShardKey>,
-    /// The shards that are presumed live. Their next state change is written even if it looks redundant.
+    /// The shards that recovery has taken out of the trash, because a record that did so may have been lost. Their next
+    /// state change is written even if it looks redundant.
     presumed_live: BTreeSet<ShardKey>,
     pub(super) sizes: LogSizes,
     usage: ShardUsage,
+    /// Tells the inventory which stripes have gained or lost a shard here. A move to the trash counts as a loss.
     pub(super) changes: ChangeFeed,
 }
 
@@ -204,6 +201,8 @@ impl LogTable {
             self.trash.insert(key, since_ms);
         }
         let shard = PackedShard::pack(key, &entry);
+        // The inventory also tracks the newest live set that cannot trash a shard, its "protection". That is `None` in
+        // the trash.
         let previous = self.shards.insert(shard).and_then(|replaced| replaced.protection_if_live());
         let current = shard.protection_if_live();
         if previous != current {

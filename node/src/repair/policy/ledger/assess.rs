@@ -1,16 +1,13 @@
-//! Evaluates the peers' answers about a batch of stripes: what condition each is in, and when this node repairs it.
+//! Evaluates an *assessment*: the peers' answers on which shards of a batch of stripes they hold.
 //!
-//! One such round of questions and answers is an *assessment*. Each stripe gets a repair plan. One that lacks shards is
-//! *short*, and gets a `Shortage`. That tracks its *grace period*, in which repair waits for absent nodes and uploads.
+//! For each stripe, `RepairLedger::assess` takes these steps:
 //!
-//! A stripe's *leaders* are its reachable holders in preference order, and a leader's *turn* is its position among
-//! them. Turn 0 repairs, and the others take over after a delay. A stripe is *complete* if k of its shards are known to
-//! have existed, and *whole* if all n are reachable. An *absent* node is down, while an *unresponsive* one is believed
-//! to be up but did not answer. An *excluded* node has failed too many audits.
+//! 1. It makes a repair plan from the stripe's `Census`, the list of who holds which shard.
+//! 2. It caches the holders in `locations`, so that the next pass over the local stripes need not ask again.
+//! 3. If the stripe lacks shards (is *short*), the module `shortage` decides when this node repairs it.
 //!
-//! An assessment's *cause* matters here in three ways. A search has asked more nodes than the likely holders. `Loss`
-//! means that a shard is known to be gone, so there is no grace period. `Repair` is the last check before the rebuild,
-//! so its plans are carried out, while those of all other causes are only scheduled.
+//! A stripe's *leaders* are its reachable holders in preference order. The first one repairs, and the others take over
+//! after a delay. An *absent* node is down, while an *unresponsive* one is believed to be up but did not answer.
 
 mod shortage;
 
@@ -95,7 +92,7 @@ struct Assessment<'a> {
     answers: &'a CensusBatch,
     answered: BTreeSet<NodeId>,
     unanswered: BTreeSet<NodeId>,
-    /// The nodes that are up, are not excluded, and have not failed to answer.
+    /// The nodes that are up, are not excluded for failing audits, and have not failed to answer.
     up: BTreeSet<NodeId>,
     /// The same nodes, in the form that filters a preference list.
     present: PresentNodes,
@@ -112,8 +109,8 @@ struct Assessment<'a> {
 impl<'a> Assessment<'a> {
     fn new(context: &'a RepairContext<'a>, cause: AssessmentCause, answers: &'a CensusBatch) -> Self {
         let view = &context.view;
-        let lineages = &answers.lineages;
-        let (answered, unanswered) = lineages.keys().partition(|node| lineages[node].is_some());
+        // A node that has answered has also sent the id of its store, its lineage.
+        let (answered, unanswered) = answers.lineages.keys().partition(|node| answers.lineages[node].is_some());
         let responsive = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
         let up = &responsive - &context.scores.excluded();
         let members = || view.table.members().map(|record| record.node());
@@ -158,8 +155,15 @@ impl ShortStripe<'_> {
     }
 }
 
+/// Whether the plan of a short stripe is carried out right after this assessment.
+#[derive(PartialEq, Eq)]
+enum RepairTiming {
+    Now,
+    Later,
+}
 impl RepairLedger {
-    /// Evaluates answers that `fill_in_remembered` has completed, and queues the stripes that this node is to repair.
+    /// Evaluates the answers, and queues the stripes that this node is to repair. The caller must first have added the
+    /// cached shards of the nodes that were not asked, with `fill_in_remembered`.
     pub(crate) fn assess(
         &mut self,
         context: &RepairContext<'_>,
@@ -182,7 +186,7 @@ impl RepairLedger {
         let mut plans = Vec::new();
         for (stripe, census) in &answers.stripes {
             if let Some(short) = self.plan_stripe(&assessment, *stripe, census)
-                && record_shortage(self, &assessment, &short)
+                && record_shortage(self, &assessment, &short) == RepairTiming::Now
             {
                 plans.push((*stripe, short.plan));
             }
@@ -205,6 +209,7 @@ impl RepairLedger {
         let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
         let mut fallbacks: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
         fallbacks.sort_by_key(|node| assessment.distrusted.contains_key(node));
+        // Whether k shards are known to have existed, which shows that the upload got far enough.
         let complete = census.complete || self.locations.was_whole(&stripe);
         let facts = StripeFacts { fallbacks: &fallbacks, complete, ..census.facts(&preference_list, &assessment.up) };
         let mut plan = plan(&facts);
@@ -220,22 +225,18 @@ impl RepairLedger {
         }
 
         self.cache_holders(assessment, stripe, census.len, &facts);
-        let is_abandoned_upload = !complete && self.is_abandoned_upload(context, &stripe, census, plan.reachable);
-        if is_abandoned_upload {
+        let may_be_uploading = !complete;
+        if lacks_only_unplaceable_extra(context, scheme, &plan) {
+            plan.condition = StripeCondition::Whole;
+        } else if may_be_uploading && self.is_abandoned_upload(context, &stripe, census, plan.reachable) {
             // Repair may still complete it, but nothing is at risk.
             plan.condition = StripeCondition::Unconfirmed;
         }
-        // A stripe counts as whole if all that it lacks is an optional copy for which there is no node.
-        let has_no_target = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
-        if has_no_target && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing) {
-            plan.condition = StripeCondition::Whole;
-        }
 
         let turn = plan.leaders.iter().position(|node| *node == context.view.me);
-        let leader = plan.leaders.first().copied().unwrap_or(context.view.me);
-        let summary =
-            StripeSummary { condition: plan.condition, leader, spare: plan.reachable.saturating_sub(scheme.k()) };
-        if self.pass.pending.remove(&stripe) && turn == Some(0) {
+        let summary = summarize(&plan, scheme, context.view.me);
+        let is_awaited_by_pass = self.pass.pending.remove(&stripe);
+        if is_awaited_by_pass && turn == Some(0) {
             self.add_to_counts(context, &stripe, summary);
         }
         if plan.condition.needs_no_repair() {
@@ -243,15 +244,7 @@ impl RepairLedger {
             self.end_shortage(&stripe);
             return None;
         }
-        Some(ShortStripe {
-            stripe,
-            census,
-            plan,
-            summary,
-            turn,
-            may_be_uploading: !complete,
-            is_over_quota: refusing.over_quota,
-        })
+        Some(ShortStripe { stripe, census, plan, summary, turn, may_be_uploading, is_over_quota: refusing.over_quota })
     }
 
     /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted upload: no head
@@ -267,7 +260,7 @@ impl RepairLedger {
         match census.head_reference {
             HeadReference::NotListed => reachable < min_acknowledged_shards,
             HeadReference::NotSeen => {
-                reachable + self.possibly_placed(context, stripe, census.scheme) < min_acknowledged_shards
+                reachable + self.possibly_unreachable_shards(context, stripe, census.scheme) < min_acknowledged_shards
             }
             HeadReference::Unknown => false,
         }
@@ -275,17 +268,20 @@ impl RepairLedger {
 
     /// Returns how many shards an upload may have placed besides the reachable ones: on unresponsive or absent nodes,
     /// or lost since.
-    fn possibly_placed(&self, context: &RepairContext<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
+    fn possibly_unreachable_shards(&self, context: &RepairContext<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
         let view = &context.view;
         let unresponsive =
             self.locations.nodes_to_recheck(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
 
-        // An upload may have used the homes and the first few fallback nodes.
+        // An upload may have used the n homes, and fallback nodes for up to half of the parity shards.
+        let upload_target_count = scheme.n() + scheme.m() / 2;
         let preference_list = view.ring.stripe_preference_list(stripe, scheme);
         let candidates = preference_list.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
-        let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();
+        let absent_targets = candidates.take(upload_target_count).filter(|node| !view.is_up(node)).count();
+        // The cached absent holders are usually among those targets, so the two counts are not added.
+        let absent = absent_targets.max(self.locations.absent_holders(stripe).count());
 
-        unresponsive + absent.max(self.locations.absent_holders(stripe).count()) + self.locations.lost_count(stripe)
+        unresponsive + absent + self.locations.lost_count(stripe)
     }
 
     /// Stores a stripe's holders in `locations`.
@@ -306,8 +302,19 @@ impl RepairLedger {
         if assessment.cause == AssessmentCause::Loss {
             locations.record_loss(&stripe);
         }
+        self.assume_absent_homes_hold_shards(context, stripe, facts);
+    }
 
-        // Assume that shards which nobody claims are on the homes that have been absent since this node started.
+    /// Assumes that the shards which nobody claims are on the homes that have been absent since this node started, and
+    /// so could never be asked.
+    fn assume_absent_homes_hold_shards(
+        &mut self,
+        context: &RepairContext<'_>,
+        stripe: StripeId,
+        facts: &StripeFacts<'_>,
+    ) {
+        let locations = &mut self.locations;
+        let n = facts.scheme.n();
         let mut unclaimed_indices: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
         for (position_in_list, home) in facts.preference_list.iter().take(n).enumerate() {
             if !context.view.is_up(home)
@@ -361,6 +368,7 @@ impl RepairLedger {
         match outcome {
             RepairOutcome::Repaired => self.end_shortage(&stripe),
             RepairOutcome::Incomplete => {
+                // A repair that made progress starts the backoff afresh.
                 shortage.failures = if has_placed_shard { 1 } else { shortage.failures + 1 };
                 shortage.retry_at =
                     Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
@@ -370,6 +378,17 @@ impl RepairLedger {
     }
 }
 
+/// Returns whether a stripe lacks only a shard that its scheme can do without, and no node could take that shard.
+fn lacks_only_unplaceable_extra(context: &RepairContext<'_>, scheme: Scheme, plan: &RepairPlan) -> bool {
+    let has_no_target = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
+    has_no_target && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing)
+}
+
+/// Returns what the ledger remembers of a plan. Without a reachable holder, `me` is the leader.
+fn summarize(plan: &RepairPlan, scheme: Scheme, me: NodeId) -> StripeSummary {
+    let leader = plan.leaders.first().copied().unwrap_or(me);
+    StripeSummary { condition: plan.condition, leader, spare: plan.reachable.saturating_sub(scheme.k()) }
+}
 /// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is a complete
 /// stripe's first assessment, and its likely holders do not account for all shards.
 fn needs_wider_search(

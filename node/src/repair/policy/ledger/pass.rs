@@ -1,12 +1,13 @@
-//! The part that the *ledger*, repair's state, plays in a *pass* over all local stripes.
+//! Repair's bookkeeping for one *pass* over all local stripes. The caller runs `begin_pass`, `visit` for each stripe,
+//! and `end_pass`, which returns how many stripes are in each state of health.
 //!
-//! A pass counts each stripe from the ledger's cache of holders if that is current. Otherwise it puts the stripe on the
-//! *agenda* for an *assessment*, which asks peers for their shards. The assessment's *cause* decides whom it asks:
-//! `Change` only the nodes whose shards may have changed, `Verify` all holders, and `Search` further nearby nodes too.
+//! If the cached `locations` of a stripe's shards are current, `visit` tallies the stripe from them. Otherwise it puts
+//! the stripe on the `agenda` for an *assessment*, which asks peers for their shards. The assessment's cause decides
+//! whom it asks: `Change` only the nodes whose shards may have changed, `Verify` all holders, and `Search` other nodes
+//! too.
 //!
-//! Only a stripe's *leader*, its first reachable holder, counts it. A stripe that lacks shards has a *shortage*, whose
-//! *deficit* says how many bytes are missing and why. The *window* is the bounded set of stripes that need work and are
-//! tracked individually. An *excluded* node has failed so many audits that its shards do not count.
+//! Only a stripe's *leader*, its first reachable holder, tallies it, so that it counts once in the cluster. A stripe
+//! that lacks shards has a `Shortage`, whose `deficit` says how many bytes are missing and why.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,16 +29,12 @@ impl RepairLedger {
     /// Begins a pass. Returns whether a node has arrived, gained space or left the ring, any of which may unblock
     /// repairs that were stuck.
     pub(crate) fn begin_pass(&mut self, context: &RepairContext<'_>) -> bool {
-        // A node whose exclusion ends counts as an arrival, since its shards were ignored.
+        // A node that was excluded for failing audits arrives when the exclusion ends, since its shards were ignored.
         let up = &context.view.up.keys().copied().collect::<BTreeSet<_>>() - &context.scores.excluded();
         let arrived = if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up };
         let departed = &self.up - &up;
 
-        let has_gained_space =
-            up.iter().any(|node| context.view.table.takes_shards(node) && !self.pass_view.table.takes_shards(node));
-        let has_shrunk = self.pass_view.ring.nodes().iter().any(|node| !context.view.ring.contains(node));
-        let has_refusal_ended = context.refusals.forget_improved(&context.view.table, context.now);
-        let may_unblock_repairs = has_refusal_ended || has_gained_space || has_shrunk || !arrived.is_empty();
+        let may_unblock_repairs = has_new_repair_targets(context, &self.pass_view, &up) || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
             if may_unblock_repairs {
                 shortage.retry_at = None;
@@ -59,8 +56,8 @@ impl RepairLedger {
         may_unblock_repairs
     }
 
-    /// Visits one stripe in a pass: counts it from the cached locations, or puts it on the agenda if they are out of
-    /// date.
+    /// Visits one stripe in a pass: tallies it from the cached locations, or puts it on the agenda if they are out of
+    /// date. A pass assesses a limited number of stripes, and the next pass resumes where this one reached the limit.
     pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
         self.pass.visited_count += 1;
         let has_new_home = recheck_new_homes(self, &context.view, &stripe);
@@ -90,6 +87,7 @@ impl RepairLedger {
     /// Adds a stripe that this node leads to the pass's counts.
     pub(super) fn add_to_counts(&mut self, context: &RepairContext<'_>, stripe: &StripeId, summary: StripeSummary) {
         self.pass.counts.count(summary.condition, summary.spare);
+        // A `Waiting` stripe lacks only shards on absent nodes that repair still waits for.
         if summary.condition == StripeCondition::Waiting
             && let Some(deficit) =
                 self.locations.deficit_within_grace(stripe, context.config.repair_lazy_after, context.now)
@@ -98,23 +96,20 @@ impl RepairLedger {
         }
     }
 
-    /// Ends the pass, forgets the stripes that are no longer `held`, and returns the counts of the others.
-    pub(crate) fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> StripeCounts {
-        // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
+    /// Ends the pass, forgets the stripes that are no longer stored here, and returns the tallies of the others.
+    pub(crate) fn end_pass(&mut self, is_stored: impl Fn(&StripeId) -> bool) -> StripeCounts {
+        // Without a majority no shard was moved to its home, so the next pass must treat the same homes as new.
         if self.pass_view.has_majority() {
-            let unassessed =
-                if self.has_seen_ring(&self.pass_view) { self.unassessed_count } else { self.pass.visited_count };
-            self.unassessed_count =
-                self.pass.resume_after.map_or(0, |_| unassessed.saturating_sub(MAX_ASSESSED_PER_PASS));
+            self.unassessed_count = stripes_left_to_assess(self);
             self.balanced_ring = Some(self.pass_view.ring.clone());
             self.arrivals.clear();
         }
 
-        self.shortages.retain(|stripe, _| held(stripe));
-        self.malformed.retain(&held);
+        self.shortages.retain(|stripe, _| is_stored(stripe));
+        self.malformed.retain(&is_stored);
         // Purge the cache only once it has grown well beyond the number of local stripes.
         if self.locations.len() > self.pass.visited_count + self.pass.visited_count / 8 + ASSESSMENT_BATCH {
-            self.locations.retain(held);
+            self.locations.retain(is_stored);
         }
         if self.shortages.keys().all(|stripe| self.locations.lost_count(stripe) == 0) {
             self.locations.nodes_with_recent_loss.clear();
@@ -129,6 +124,28 @@ impl RepairLedger {
     }
 }
 
+/// Returns whether shards may now go to nodes that could not take them in `previous_view`: one of the `up` nodes has
+/// gained space, the ring has shrunk, or a node's refusal of shards has ended. Forgets such refusals.
+fn has_new_repair_targets(context: &RepairContext<'_>, previous_view: &View, up: &BTreeSet<NodeId>) -> bool {
+    let view = &context.view;
+    let has_gained_space =
+        up.iter().any(|node| view.table.takes_shards(node) && !previous_view.table.takes_shards(node));
+    let has_ring_shrunk = previous_view.ring.nodes().iter().any(|node| !view.ring.contains(node));
+    let has_refusal_ended = context.refusals.forget_improved(&view.table, context.now);
+    has_gained_space || has_ring_shrunk || has_refusal_ended
+}
+
+/// Returns an upper bound on the stripes that have not been assessed with the ring of the pass that is ending.
+fn stripes_left_to_assess(ledger: &RepairLedger) -> usize {
+    let has_reached_limit = ledger.pass.resume_after.is_some();
+    if !has_reached_limit {
+        return 0;
+    }
+    // A new ring may affect every stripe.
+    let is_new_ring = !ledger.has_seen_ring(&ledger.pass_view);
+    let count_before_pass = if is_new_ring { ledger.pass.visited_count } else { ledger.unassessed_count };
+    count_before_pass.saturating_sub(MAX_ASSESSED_PER_PASS)
+}
 /// Returns a stripe's cached summary, if that can still be trusted.
 fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> Option<StripeSummary> {
     match ledger.shortages.get(stripe) {
@@ -152,16 +169,16 @@ fn cause_to_assess(
     let is_responsible = || {
         summary.is_some_and(|summary| summary.leader == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)
     };
-    let is_refresh_due = context.leaving || ledger.refresh.is_due(stripe, is_responsible);
+    let is_periodic_check_due = context.leaving || ledger.refresh.is_due(stripe, is_responsible);
 
     if let Some(shortage) = ledger.shortages.get(stripe) {
-        let was_unreadable = shortage.summary.condition >= StripeCondition::Unreadable;
-        if is_refresh_due || (summary.is_none() && was_unreadable) {
+        let was_unreadable_or_worse = shortage.summary.condition >= StripeCondition::Unreadable;
+        if is_periodic_check_due || (summary.is_none() && was_unreadable_or_worse) {
             return Some(AssessmentCause::Search);
         }
     }
     // Only a stripe that seems healthy is verified. Verifications are slow, because shards are moved after each.
-    if is_refresh_due && (summary.is_some() || context.leaving) {
+    if is_periodic_check_due && (summary.is_some() || context.leaving) {
         return Some(AssessmentCause::Verify);
     }
     summary.is_none().then_some(AssessmentCause::Change)
@@ -185,8 +202,8 @@ fn recheck_new_homes(ledger: &mut RepairLedger, view: &View, stripe: &StripeId) 
     !new_homes.is_empty()
 }
 
-/// Returns the commonest of the reasons for a deficit that only an assessment can find. The stripes outside the
-/// window are not assessed, so they are assumed to have that reason too.
+/// Returns the commonest of the reasons for a deficit that only an assessment can find. If more stripes need work than
+/// the ledger's `window` can track, the rest are assumed to have that reason too.
 fn commonest_assessed_reason(ledger: &RepairLedger) -> Option<Reason> {
     let mut counts = StripeCounts::default();
     for deficit in ledger.shortages.values().flat_map(|shortage| &shortage.deficit) {

@@ -1,15 +1,20 @@
-//! Classifies the local stripes by the inventory, and admits only a bounded *window* of them to repair's ledger.
+//! Limits how many stripes repair tracks individually. When a node dies, millions may need work, so only a bounded
+//! *window* of them is admitted to the ledger, where their holders are asked for their shards (an *assessment*).
 //!
-//! The *ledger* tracks stripes individually, and *assesses* them by asking their holders. When a node dies, millions
-//! may need work, which is too many to track. So each *pass* over the local stripes counts and forgets the healthy
-//! ones, and lets the others compete for a place.
+//! Each pass over the local stripes makes these calls:
 //!
-//! Each kind of work has a *lane* of limited size. Half of it goes to the stripes with the fewest spare shards, and
-//! half to a random sample. Stripes that are left out are only counted, by their *first holder*: the reachable holder
-//! that is first in the preference list. A *short* stripe is one that lacks shards.
+//! 1. `Window::begin` resets the *lanes*, one queue of limited size for each kind of `Work`.
+//! 2. `triage` judges each stripe by the inventory alone. If it needs work, it competes for a place in its lane.
+//! 3. `select_candidates` returns the winners, and `admit` puts each in the ledger.
 //!
-//! A lane that has left stripes out is *refilled* from time to time: its stripes give up their places, and all compete
-//! again.
+//! Half of a lane goes to the stripes with the fewest spare shards. The other half is a random sample, so that stripes
+//! that cannot be repaired do not keep all others out. For the same reason an overflowing lane is *refilled* from time
+//! to time: its stripes give up their places, and all compete again.
+//!
+//! Stripes outside the window still appear in the node's status. Each is tallied by its *leader*, the first reachable
+//! holder in its preference list, so that it counts once in the cluster.
+
+mod classify;
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
@@ -20,16 +25,12 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::RepairLedger;
-use crate::membership::View;
 use crate::repair::policy::agenda::AssessmentCause;
-use crate::repair::policy::census::Census;
 use crate::repair::policy::context::RepairContext;
 use crate::repair::policy::locations::InventoryHolders;
-use crate::repair::policy::plan::{StripeCondition, leader_rank, preference_position};
+use crate::repair::policy::plan::StripeCondition;
 use crate::repair::policy::reason::Deficit;
-use crate::repair::policy::{grace, moves};
 use crate::store::ShardInfo;
-use crate::throttle::cost::shard_cost;
 
 /// The most stripes in the ledger for each kind of work.
 pub(crate) const LANE_SIZE: usize = 8192;
@@ -72,9 +73,9 @@ struct Candidate {
     /// A pseudo-random number that breaks ties.
     tiebreak: u64,
     stripe: StripeId,
-    /// Whether admitting it later could help it. That is not so if it only waits for absent holders.
+    /// Whether an assessment could help: the stripe needs a repair or a move, or is unreadable and needs a search.
     can_be_helped: bool,
-    /// What is added to the counts if it stays out. `None` unless this node is its first holder.
+    /// What is added to the status if it stays out. `None` unless this node is its leader.
     tally: Option<Tally>,
 }
 
@@ -136,19 +137,19 @@ pub(super) struct Window {
     refill_interval_began: Option<Instant>,
     /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
     assumed_reason: Option<Reason>,
-    /// The number of short stripes outside the window whose first holder is this node.
+    /// The number of stripes outside the window that lack shards, and that this node leads.
     pub(super) untracked_short_count: usize,
     /// The cost of their repair.
     pub(super) untracked_repair_cost: u64,
 }
 
 /// A stripe's condition according to the inventory.
-struct Triage {
+struct InventoryFindings {
     /// The start of its preference list.
     preference_list: SmallVec<[NodeId; 16]>,
     /// Its holders, at most one for each shard.
     picked_holders: InventoryHolders,
-    /// Its first holder, if one is up.
+    /// Its leader, if a holder is up.
     leader: Option<NodeId>,
     /// What it contributes to the counts.
     tally: Tally,
@@ -224,12 +225,12 @@ impl RepairLedger {
         self.window.unreported = nodes;
     }
 
-    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window. `is_full` says whether
-    /// the local store is full.
-    pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
+    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window. `is_store_full` says
+    /// whether the local store is full.
+    pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
-        let triage = self.classify(context, inventoried, is_full);
-        let is_first_holder = triage.leader.is_none_or(|first| first == context.view.me);
+        let triage = self.classify(context, inventoried, is_store_full);
+        let is_leader = triage.leader.is_none_or(|leader| leader == context.view.me);
         let is_tracked = self.locations.scheme(&stripe).is_some();
         let is_short = self.is_short(&stripe);
         let Some(work) = triage.work else {
@@ -241,37 +242,46 @@ impl RepairLedger {
             if is_tracked {
                 self.locations.remove(&stripe);
             }
-            if is_first_holder {
+            if is_leader {
                 self.count_untracked(triage.tally);
             }
             return;
         };
+
         let lane = &mut self.window.lanes[work as usize];
-        // A stripe that is already in the ledger stays there, and the ledger's own rules pace its assessments.
-        let only_needs_move = work == Work::Move && triage.tally.cost == 0;
-        if is_tracked && !lane.is_refilling && (is_short || only_needs_move) {
+        let needs_rebuild = triage.tally.cost > 0;
+        let only_needs_move = work == Work::Move && !needs_rebuild;
+        let keeps_its_place = is_tracked && !lane.is_refilling && (is_short || only_needs_move);
+        if keeps_its_place {
             lane.carried_over_count += 1;
             return self.visit(context, stripe);
         }
 
-        let id_bits = u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default());
-        let candidate = Candidate {
-            rank: Rank { spare_shards: triage.tally.spare, is_led_by_peer: !is_first_holder },
-            tiebreak: (id_bits ^ self.window.salt).wrapping_mul(HASH_MULTIPLIER),
-            stripe,
-            can_be_helped: work != Work::Wait || triage.tally.condition >= StripeCondition::Unreadable,
-            tally: is_first_holder.then_some(triage.tally),
-        };
-        if let Some(left_out) = lane.offer(candidate) {
-            lane.has_overflowed = true;
-            lane.would_refill_help |= left_out.can_be_helped;
-            if let Some(tally) = left_out.tally {
-                self.count_untracked(tally);
-            }
-        }
+        self.compete_for_place(stripe, work, triage.tally, is_leader);
+        // The stripe has given up its old place. If it wins a new one, `admit` tracks it again.
         if is_tracked {
             self.end_shortage(&stripe);
             self.locations.remove(&stripe);
+        }
+    }
+
+    /// Offers a stripe to the lane for its `work`, and tallies the stripe that this pushes out.
+    fn compete_for_place(&mut self, stripe: StripeId, work: Work, tally: Tally, is_leader: bool) {
+        let id_bits = u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default());
+        let is_unreadable_or_worse = tally.condition >= StripeCondition::Unreadable;
+        let candidate = Candidate {
+            rank: Rank { spare_shards: tally.spare, is_led_by_peer: !is_leader },
+            tiebreak: (id_bits ^ self.window.salt).wrapping_mul(HASH_MULTIPLIER),
+            stripe,
+            can_be_helped: work != Work::Wait || is_unreadable_or_worse,
+            tally: is_leader.then_some(tally),
+        };
+        let lane = &mut self.window.lanes[work as usize];
+        let Some(left_out) = lane.offer(candidate) else { return };
+        lane.has_overflowed = true;
+        lane.would_refill_help |= left_out.can_be_helped;
+        if let Some(tally) = left_out.tally {
+            self.count_untracked(tally);
         }
     }
 
@@ -295,9 +305,9 @@ impl RepairLedger {
     }
 
     /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
-    pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
+    pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
-        let is_inventory_enough = self.cache_from_inventory(context, inventoried, is_full);
+        let is_inventory_enough = self.cache_from_inventory(context, inventoried, is_store_full);
         // `Change` asks only the nodes whose shards may have changed, while `Verify` asks all holders.
         let cause = if is_inventory_enough { AssessmentCause::Change } else { AssessmentCause::Verify };
         self.agenda.add(stripe, context.now, cause);
@@ -311,13 +321,15 @@ impl RepairLedger {
         &mut self,
         context: &RepairContext<'_>,
         inventoried: InventoriedStripe,
-        is_full: bool,
+        is_store_full: bool,
     ) -> bool {
         let InventoriedStripe { stripe, local_shard: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
-        let Triage { preference_list, picked_holders, work, is_one_to_one, .. } =
-            self.classify(context, inventoried, is_full);
-        // An absent home may have received its shard since its last report, unless a fallback node has that shard.
+        let InventoryFindings { preference_list, picked_holders, work, is_one_to_one, .. } =
+            self.classify(context, inventoried, is_store_full);
+        // An absent home may have received its shard since its last report, unless a fallback node has that shard. For
+        // example, with two absent homes that report no shard, and one fallback holder, one shard may be on an absent
+        // home.
         let homes = &preference_list[..scheme.n().min(preference_list.len())];
         let absent_home_count =
             homes.iter().filter(|home| !has_lost && !context.view.is_up(home) && !holders.contains(home)).count();
@@ -342,6 +354,7 @@ impl RepairLedger {
         let reason = match condition {
             StripeCondition::Whole | StripeCondition::Unconfirmed => return,
             StripeCondition::Unreadable if until.is_none() => Reason::TooFewShards,
+            // There is nothing to rebuild yet, so the missing shards are on absent nodes.
             _ if cost == 0 => Reason::Away,
             _ => stuck_reason.or(self.window.assumed_reason).unwrap_or(Reason::Repairing),
         };
@@ -352,154 +365,5 @@ impl RepairLedger {
             bytes: missing_bytes,
             until: until.filter(|_| reason == Reason::Away),
         });
-    }
-
-    /// Computes a stripe's condition, and the work that it needs, from the inventory alone.
-    fn classify(&self, context: &RepairContext<'_>, mut inventoried: InventoriedStripe, is_full: bool) -> Triage {
-        let ShardInfo { scheme, len, complete, .. } = inventoried.local_shard;
-        let lazy_after = context.config.repair_lazy_after;
-        let preference_list: SmallVec<[NodeId; 16]> =
-            context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
-        let is_unresponsive = |node: &NodeId| self.window.unreported.get(node) == Some(&true);
-        inventoried.shards.retain(|(node, _)| *node == context.view.me || !is_unresponsive(node));
-        let is_one_to_one = inventoried.sort_and_check_one_to_one(&preference_list);
-
-        let picked_holders = self.locations.pick_holders(&inventoried.shards);
-        let reachable = picked_holders.reachable;
-        let absent_for_less_than = |duration| picked_holders.within_grace(duration, context.now).count();
-        let absence_grace =
-            grace::absence_grace(scheme, lazy_after, |duration| reachable + absent_for_less_than(duration));
-        // Each picked holder has one shard, so all reachable shards are on separate nodes.
-        let on_separate_nodes = reachable;
-        let mut condition =
-            StripeCondition::classify(scheme, reachable, on_separate_nodes, absent_for_less_than(lazy_after), complete);
-        let rebuild_count =
-            if reachable < scheme.k() { 0 } else { scheme.n() - reachable - absent_for_less_than(absence_grace) };
-        let stuck_reason = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
-        // A stripe counts as whole if all that it lacks is an optional copy for which there is no node.
-        if stuck_reason.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
-            condition = StripeCondition::Whole;
-        }
-        let leader = self.first_holder(&inventoried, condition, &preference_list);
-
-        let is_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
-
-        let work = if context.leaving && is_here {
-            Some(Work::Move)
-        } else if rebuild_count > 0 && stuck_reason.is_none() {
-            Some(Work::Repair)
-        } else if is_here && self.may_move(context, &inventoried, &preference_list, is_one_to_one, is_full) {
-            Some(Work::Move)
-        } else if condition.needs_no_repair() {
-            None
-        } else {
-            Some(Work::Wait)
-        };
-        let tally = Tally {
-            condition,
-            spare: reachable.saturating_sub(scheme.k()),
-            missing_bytes: (scheme.n() - reachable) as u64 * u64::from(len),
-            cost: if rebuild_count > 0 { (shard_cost(len as usize) * (scheme.k() + rebuild_count)) as u64 } else { 0 },
-            stuck_reason,
-            until: picked_holders
-                .within_grace(absence_grace, context.now)
-                .min()
-                .and_then(|since| since.checked_add(absence_grace)),
-        };
-        Triage { preference_list, picked_holders, leader, tally, work, is_one_to_one }
-    }
-
-    /// Returns why no node can take a further shard of a stripe, or `None` if one can.
-    fn reason_for_no_target(&self, inventoried: &InventoriedStripe) -> Option<Reason> {
-        let has_no_shard = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
-        if self.window.nodes_with_space.iter().any(has_no_shard) {
-            None
-        } else if self.up.iter().any(has_no_shard) {
-            Some(Reason::Full)
-        } else {
-            Some(Reason::TooFewNodes)
-        }
-    }
-
-    /// Returns a stripe's first holder, which counts it.
-    fn first_holder(
-        &self,
-        inventoried: &InventoriedStripe,
-        condition: StripeCondition,
-        preference_list: &[NodeId],
-    ) -> Option<NodeId> {
-        // A holder that has failed an audit is unaware of that, and still counts the stripe. So this node leaves the
-        // counting to that holder, but only while the stripe is whole without it.
-        let unproved: &[NodeId] = if condition == StripeCondition::Whole { &inventoried.unproved } else { &[] };
-        let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
-        holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(preference_list, node))
-    }
-
-    /// Returns whether an assessment would send a local shard home, or drop it.
-    fn may_move(
-        &self,
-        context: &RepairContext<'_>,
-        inventoried: &InventoriedStripe,
-        preference_list: &[NodeId],
-        is_one_to_one: bool,
-        is_full: bool,
-    ) -> bool {
-        let homes = &preference_list[..inventoried.local_shard.scheme.n().min(preference_list.len())];
-        let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
-        let has_space = |home: &NodeId| self.window.nodes_with_space.contains(home);
-        if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
-            return false;
-        }
-        // Simulate the census that an assessment would take.
-        let Some(mut census) = Census::new(context.view.me, &[inventoried.local_shard], false) else { return false };
-        census.live.clear();
-        census.trash.clear();
-        census.homes = homes.iter().copied().collect();
-        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
-            let holdings = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
-            holdings.entry(*node).or_default().insert(*index);
-        }
-        moves::would_move(context, &self.up, &inventoried.stripe, &census, is_full)
-    }
-}
-
-impl InventoriedStripe {
-    /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too. These
-    /// copies do not count against the vault's quota.
-    pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
-        let is_copy = |index: usize| {
-            let is_shared = self.shards.iter().any(|(node, other)| *node != view.me && *other == index);
-            // Ignore a node that claims several shards. It could claim every shard of its owner's stripes, and so
-            // exempt them from the quota.
-            let holds_only_one =
-                |node| node == view.me || self.shards.iter().filter(|other| other.0 == node).count() == 1;
-            let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && holds_only_one(*node);
-            let first = || view.ring.stripe_preference_list(&self.stripe, self.local_shard.scheme).iter().find(holds);
-            is_shared && first().is_some_and(|node| node != view.me)
-        };
-        let copies = self.shards.iter().filter(|(node, index)| *node == view.me && is_copy(*index));
-        copies.count() as u64 * u64::from(self.local_shard.len)
-    }
-
-    /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns
-    /// whether no shard has two holders, and no holder two shards.
-    fn sort_and_check_one_to_one(&mut self, preference_list: &[NodeId]) -> bool {
-        // Bit i is set once shard i has been seen.
-        let mut seen_indices = 0_u128;
-        let mut is_one_to_one = true;
-        let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
-        for shards_of_node in self.shards.chunk_by(|one, other| one.0 == other.0) {
-            let position = preference_position(preference_list, &shards_of_node[0].0);
-            for shard in shards_of_node {
-                is_one_to_one &= shards_of_node.len() == 1 && seen_indices >> shard.1 & 1 == 0;
-                seen_indices |= 1 << shard.1;
-                keyed.push(((shards_of_node.len() > 1, position), *shard));
-            }
-        }
-        keyed.sort_unstable_by_key(|(key, _)| *key);
-        for (shard, (_, sorted)) in self.shards.iter_mut().zip(keyed) {
-            *shard = sorted;
-        }
-        is_one_to_one
     }
 }

@@ -1,7 +1,7 @@
 //! Fills repair's cache of shard locations from the inventory, so that no node has to be asked for them.
 //!
 //! The cache refers to each holder by a number. A `ShardSlot` pairs a shard's index with such a number, or with
-//! `UNKNOWN` (an absent node may have the shard) or `GONE` (it is lost).
+//! `UNKNOWN` or `GONE` if it has no holder. Repair counts on the holders that are `Up`, and waits for the absent ones.
 
 use std::time::Duration;
 
@@ -41,17 +41,25 @@ impl InventoryHolders {
 }
 
 impl LocationCache {
-    /// Gives a number to a node that the inventory may name. It counts as absent `since` then, until it reports its
-    /// *lineage*, the id of its store.
-    pub(crate) fn register(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
-        if !self.holder_numbers.contains_key(&node) {
-            let since = since();
-            // An empty lineage marks a node that has not reported yet. It counts as away, so that repair waits for it.
-            let holder =
-                Holder { node, lineage: Some(Bytes::new()), up_since: since, status: HolderStatus::Away(since) };
-            if let Some(number) = self.add_holder(holder) {
-                self.holder_numbers.insert(node, number);
-            }
+    /// Gives a number to a node that the inventory may name, unless it has one.
+    ///
+    /// The node counts as absent until it answers and reports the id of its store, its `lineage`. So repair neither
+    /// counts on its shards nor rebuilds them at once. `absent_since` gives the time from which repair waits.
+    pub(crate) fn register(&mut self, node: NodeId, absent_since: impl FnOnce() -> Instant) {
+        if self.holder_numbers.contains_key(&node) {
+            return;
+        }
+        let absent_since = absent_since();
+        let not_yet_reported = Some(Bytes::new());
+        // `up_since` is only a placeholder until the node reports.
+        let holder = Holder {
+            node,
+            lineage: not_yet_reported,
+            up_since: absent_since,
+            status: HolderStatus::Away(absent_since),
+        };
+        if let Some(number) = self.add_holder(holder) {
+            self.holder_numbers.insert(node, number);
         }
     }
 
@@ -87,14 +95,15 @@ impl LocationCache {
     }
 
     /// Caches a stripe with shards of `len` bytes, and with the holders that `pick_holders` has chosen.
-    /// `possibly_absent` of its missing shards may be on absent nodes that have not reported them; the others are lost.
+    /// `possibly_absent_count` of its missing shards may be on absent nodes that have not reported them; the others are
+    /// lost.
     pub(crate) fn insert_from_inventory(
         &mut self,
         stripe: StripeId,
         scheme: Scheme,
         len: u32,
         picked: InventoryHolders,
-        possibly_absent: usize,
+        possibly_absent_count: usize,
         preference_list: &[NodeId],
     ) {
         let mut slots = picked.slots;
@@ -102,11 +111,13 @@ impl LocationCache {
         slots.sort_by_key(|slot| self.holder_at(slot).map(|holder| leader_rank(preference_list, &holder.node)));
         let missing_indices: Vec<_> =
             (0..scheme.n()).filter(|index| slots.iter().all(|slot| usize::from(slot.index) != *index)).collect();
+        // Only the number of shards that may be on absent nodes is known, so the first indices stand for them.
         for (position, index) in missing_indices.into_iter().enumerate() {
-            let holder = if position < possibly_absent { UNKNOWN } else { GONE };
+            let holder = if position < possibly_absent_count { UNKNOWN } else { GONE };
             slots.push(ShardSlot::new(holder, index));
         }
-        // The new entry replaces all history of the stripe, including the nodes that were to be asked again.
+        // The new entry has no history: it was never seen whole, no holder has lost a shard, and no node must be asked
+        // again.
         self.rechecks.remove(&stripe);
         self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, last_lost_holder: UNKNOWN, slots });
     }

@@ -1,12 +1,13 @@
-//! Model-checks the nodes' rules for sending shards home, trashing displaced copies and emptying the trash. It tries
-//! every order, within small bounds, while the ring changes, power fails and a disk silently loses a shard.
+//! Model-checks the rules by which nodes move shards to their homes, trash the old copies and empty the trash. It tries
+//! every order of events, within small bounds, while the ring changes, power fails and a disk silently loses a shard.
 //!
-//! The invariant: a shard is gone only if a disk lost its last copy. The decisions of [`super::surplus`] and
-//! [`shed_action`] are carried out as in `repair::rebuild` and `trash`: on stale answers, and only after a proof.
+//! There are three nodes and one stripe with two shards, whose homes are the first two nodes of its preference list.
+//! The invariant: a shard is gone only if a disk lost its last copy.
 //!
-//! A node decides its moves from its peers' last *answers*: the shards that each claims, and whether it considers
-//! itself a home. A move either sends a shard to its home, or *releases* it: trashes the local copy because the home
-//! has one. A node that stores more than its capacity *sheds* shards in the same two ways.
+//! As in the real node, the moves come from [`super::surplus`] and [`shed_action`], and rest on the peers' last
+//! `Answers`, which may be stale. A move either sends a shard to its home, or *releases* it: trashes the local copy
+//! once the home has *proved*, by reading it, that it has one too. An overfull node *sheds* shards in the same two
+//! ways.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,7 +21,7 @@ use crate::repair::policy::excess::{ShedAction, shed_action};
 
 const NODES: usize = 3;
 
-/// A stripe of 1+1.
+/// The stripe has one data shard and one parity shard.
 const SHARDS: usize = 2;
 
 /// The node that stores more than its capacity, in the variant that has one. It never considers itself a home.
@@ -30,7 +31,7 @@ const OVERFULL_NODE: usize = 0;
 const PREFERENCE_LISTS: [[usize; NODES]; 3] = [[0, 1, 2], [2, 0, 1], [0, 1, 2]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Copy {
+enum ShardCopy {
     None,
     Live,
     Trash,
@@ -50,7 +51,7 @@ struct Answers {
 struct Knowledge {
     node: usize,
     variant: Variant,
-    view: usize,
+    ring_version: usize,
     answers: Option<Answers>,
     own_claims: [bool; SHARDS],
 }
@@ -67,13 +68,13 @@ enum Variant {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
-    copies: [[Copy; SHARDS]; NODES],
+    copies: [[ShardCopy; SHARDS]; NODES],
     /// Which preference list each node knows.
-    views: [usize; NODES],
+    ring_versions: [usize; NODES],
     answers: [Option<Answers>; NODES],
     /// For each node, the shard that a peer has proved to it, and that it will trash.
     proved: [Option<usize>; NODES],
-    losses: u8,
+    loss_count: u8,
     /// Shards whose last copy a disk lost.
     is_lost_by_disk: [bool; SHARDS],
 }
@@ -85,14 +86,14 @@ enum Action {
     /// A node polls all peers.
     Ask(usize),
     /// A node sends a shard home, or has its home prove it.
-    Move(usize, usize, Surplus),
+    Move { node: usize, index: usize, shard_move: Surplus },
     /// A node trashes a proved shard, however old the proof.
     Trash(usize),
     /// A node deletes an expired copy after a peer proves its own. This is one step: the deletion follows the proof
     /// within moments, while any copy trashed meanwhile stays for days.
-    Delete(usize, usize),
+    Delete { node: usize, index: usize },
     /// A disk silently loses a shard.
-    Lose(usize, usize),
+    Lose { node: usize, index: usize },
     /// A node loses power. It forgets its answers, and any move to the trash that was not yet on disk.
     PowerLoss(usize),
 }
@@ -103,48 +104,57 @@ fn id(node: usize) -> NodeId {
 
 impl State {
     fn claims(&self, node: usize, index: usize) -> bool {
-        matches!(self.copies[node][index], Copy::Live | Copy::Lost)
+        matches!(self.copies[node][index], ShardCopy::Live | ShardCopy::Lost)
     }
 
     /// Answers a challenge. The read revives a trashed shard and detects a lost one.
-    fn proves(&mut self, node: usize, index: usize) -> bool {
+    fn read_shard(&mut self, node: usize, index: usize) -> bool {
         let copy = &mut self.copies[node][index];
         *copy = match *copy {
-            Copy::Live | Copy::Trash => Copy::Live,
-            Copy::None | Copy::Lost => Copy::None,
+            ShardCopy::Live | ShardCopy::Trash => ShardCopy::Live,
+            ShardCopy::None | ShardCopy::Lost => ShardCopy::None,
         };
-        *copy == Copy::Live
+        *copy == ShardCopy::Live
     }
 
     fn trash_proved(&mut self, node: usize) {
         let copy = self.proved[node].take().map(|index| &mut self.copies[node][index]);
-        if let Some(copy) = copy.filter(|copy| **copy == Copy::Live) {
-            *copy = Copy::Trash;
+        if let Some(copy) = copy.filter(|copy| **copy == ShardCopy::Live) {
+            *copy = ShardCopy::Trash;
         }
     }
 
     fn exists(&self, index: usize) -> bool {
-        self.copies.iter().any(|copies| matches!(copies[index], Copy::Live | Copy::Trash))
+        self.copies.iter().any(|copies| matches!(copies[index], ShardCopy::Live | ShardCopy::Trash))
     }
 
-    /// A node's possible moves, given answers from all peers, or from all but an absent one with any remembered shard.
+    /// Returns a node's possible moves, from a cache.
     fn moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
         thread_local!(static MOVE_CACHE: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
         let own_claims = [0, 1].map(|index| self.claims(me, index));
-        let knowledge = Knowledge { node: me, variant, view: self.views[me], answers: self.answers[me], own_claims };
+        let knowledge = Knowledge {
+            node: me,
+            variant,
+            ring_version: self.ring_versions[me],
+            answers: self.answers[me],
+            own_claims,
+        };
         MOVE_CACHE
             .with_borrow_mut(|found| found.entry(knowledge).or_insert_with(|| self.find_moves(me, variant)).clone())
     }
 
+    /// Returns the moves of `me` if all peers are up. If nodes can go down, adds the moves for each peer that may be
+    /// down and each shard that it may be believed to have.
     fn find_moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
-        let remembered = (0..NODES)
-            .filter(|node| variant == Variant::NodesGoDown && *node != me)
-            .flat_map(|node| (0..SHARDS).map(move |index| (node, index)));
-        let absent = remembered.map(|(node, index)| BTreeMap::from([(id(node), BTreeSet::from([index]))]));
         let is_overfull = variant == Variant::OverfullNode && me == OVERFULL_NODE;
         let mut moves = self.moves_given_absent(me, &BTreeMap::new(), is_overfull);
-        for absent in absent {
-            moves.extend(self.moves_given_absent(me, &absent, false));
+        if variant == Variant::NodesGoDown {
+            for peer in (0..NODES).filter(|node| *node != me) {
+                for index in 0..SHARDS {
+                    let absent = BTreeMap::from([(id(peer), BTreeSet::from([index]))]);
+                    moves.extend(self.moves_given_absent(me, &absent, is_overfull));
+                }
+            }
         }
         moves.sort_unstable();
         moves.dedup();
@@ -159,7 +169,7 @@ impl State {
         is_overfull: bool,
     ) -> Vec<(usize, Surplus)> {
         let Some(Answers { claims, is_home: homes }) = &self.answers[me] else { return Vec::new() };
-        let preference_list = PREFERENCE_LISTS[self.views[me]].map(id);
+        let preference_list = PREFERENCE_LISTS[self.ring_versions[me]].map(id);
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         for (node, claims) in claims.iter().enumerate() {
             let held = |index: &usize| if node == me { self.claims(me, *index) } else { claims[*index] };
@@ -204,15 +214,15 @@ const INVARIANT: &str = "a shard is gone only if a disk lost its last copy";
 struct RebalanceModel {
     /// Drops copies without a proof, which must break the invariant.
     skips_proofs: bool,
-    /// Total number of silent losses.
-    losses: u8,
+    /// The most shards that disks lose silently.
+    max_losses: u8,
     variant: Variant,
 }
 
 impl RebalanceModel {
     /// Whether `node`'s claim is accepted.
-    fn trusts(&self, state: &mut State, node: usize, index: usize) -> bool {
-        if self.skips_proofs { state.claims(node, index) } else { state.proves(node, index) }
+    fn verify_claim(&self, state: &mut State, node: usize, index: usize) -> bool {
+        if self.skips_proofs { state.claims(node, index) } else { state.read_shard(node, index) }
     }
 }
 
@@ -221,36 +231,35 @@ impl Model for RebalanceModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut copies = [[Copy::None; SHARDS]; NODES];
-        (copies[0][0], copies[1][1]) = (Copy::Live, Copy::Live);
+        let mut copies = [[ShardCopy::None; SHARDS]; NODES];
+        (copies[0][0], copies[1][1]) = (ShardCopy::Live, ShardCopy::Live);
         vec![State {
             copies,
-            views: [0; NODES],
+            ring_versions: [0; NODES],
             answers: [None; NODES],
             proved: [None; NODES],
-            losses: 0,
+            loss_count: 0,
             is_lost_by_disk: [false; SHARDS],
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for node in 0..NODES {
-            if self.variant != Variant::OverfullNode && state.views[node] + 1 < PREFERENCE_LISTS.len() {
+            if self.variant != Variant::OverfullNode && state.ring_versions[node] + 1 < PREFERENCE_LISTS.len() {
                 actions.push(Action::Learn(node));
             }
             actions.extend([Action::Ask(node), Action::PowerLoss(node)]);
-            actions.extend(
-                state
-                    .moves(node, self.variant)
-                    .into_iter()
-                    .map(|(index, shard_move)| Action::Move(node, index, shard_move)),
-            );
+            actions.extend(state.moves(node, self.variant).into_iter().map(|(index, shard_move)| Action::Move {
+                node,
+                index,
+                shard_move,
+            }));
             actions.extend(state.proved[node].map(|_| Action::Trash(node)));
             for index in 0..SHARDS {
                 match state.copies[node][index] {
-                    Copy::Trash => actions.push(Action::Delete(node, index)),
-                    Copy::Live if state.losses < self.losses => actions.push(Action::Lose(node, index)),
-                    Copy::None | Copy::Live | Copy::Lost => {}
+                    ShardCopy::Trash => actions.push(Action::Delete { node, index }),
+                    ShardCopy::Live if state.loss_count < self.max_losses => actions.push(Action::Lose { node, index }),
+                    ShardCopy::None | ShardCopy::Live | ShardCopy::Lost => {}
                 }
             }
         }
@@ -259,27 +268,28 @@ impl Model for RebalanceModel {
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
         match action {
-            Action::Learn(node) => next.views[node] += 1,
+            Action::Learn(node) => next.ring_versions[node] += 1,
             Action::PowerLoss(node) => {
                 (next.answers[node], next.proved[node]) = (None, None);
-                next.copies[node] = next.copies[node].map(|copy| if copy == Copy::Trash { Copy::Live } else { copy });
+                next.copies[node] =
+                    next.copies[node].map(|copy| if copy == ShardCopy::Trash { ShardCopy::Live } else { copy });
             }
             Action::Ask(node) => {
                 let claims = [0, 1, 2].map(|other| [0, 1].map(|index| state.claims(other, index)));
                 let is_overfull = |other| self.variant == Variant::OverfullNode && other == OVERFULL_NODE;
                 let homes = [0, 1, 2].map(|other| {
-                    !is_overfull(other) && PREFERENCE_LISTS[state.views[other]][..SHARDS].contains(&other)
+                    !is_overfull(other) && PREFERENCE_LISTS[state.ring_versions[other]][..SHARDS].contains(&other)
                 });
                 next.answers[node] = Some(Answers { claims, is_home: homes });
             }
-            Action::Move(node, index, Surplus::Send { home }) => {
+            Action::Move { node, index, shard_move: Surplus::Send { home } } => {
                 // A shard is verified before it is sent.
-                if next.proves(node, index) {
-                    next.copies[usize::from(home.0[0])][index] = Copy::Live;
+                if next.read_shard(node, index) {
+                    next.copies[usize::from(home.0[0])][index] = ShardCopy::Live;
                 }
             }
-            Action::Move(node, index, Surplus::Release { home }) => {
-                if self.trusts(&mut next, usize::from(home.0[0]), index) {
+            Action::Move { node, index, shard_move: Surplus::Release { home } } => {
+                if self.verify_claim(&mut next, usize::from(home.0[0]), index) {
                     next.proved[node] = Some(index);
                     if self.variant == Variant::NodesGoDown {
                         next.trash_proved(node);
@@ -289,15 +299,15 @@ impl Model for RebalanceModel {
             Action::Trash(node) => {
                 next.trash_proved(node);
             }
-            Action::Delete(node, index) => {
+            Action::Delete { node, index } => {
                 let other = (0..NODES).find(|other| *other != node && state.claims(*other, index))?;
-                if self.trusts(&mut next, other, index) {
-                    next.copies[node][index] = Copy::None;
+                if self.verify_claim(&mut next, other, index) {
+                    next.copies[node][index] = ShardCopy::None;
                 }
             }
-            Action::Lose(node, index) => {
-                next.copies[node][index] = Copy::Lost;
-                next.losses += 1;
+            Action::Lose { node, index } => {
+                next.copies[node][index] = ShardCopy::Lost;
+                next.loss_count += 1;
                 next.is_lost_by_disk[index] |= !next.exists(index);
             }
         }
@@ -310,8 +320,14 @@ impl Model for RebalanceModel {
                 (0..SHARDS).all(|index| state.is_lost_by_disk[index] || state.exists(index))
             }),
             Property::sometimes("a displaced copy is deleted", |model: &Self, state: &State| {
-                let (from, index) = if model.variant == Variant::OverfullNode { (OVERFULL_NODE, 0) } else { (1, 1) };
-                state.copies[from][index] == Copy::None && state.copies[2][index] == Copy::Live && state.losses == 0
+                // Node 2 joins the ring and displaces node 1, or it takes the overfull node's shard.
+                let new_holder = 2;
+                let old_holder = if model.variant == Variant::OverfullNode { OVERFULL_NODE } else { 1 };
+                // Each node starts with the shard of its own number.
+                let index = old_holder;
+                state.copies[old_holder][index] == ShardCopy::None
+                    && state.copies[new_holder][index] == ShardCopy::Live
+                    && state.loss_count == 0
             }),
         ]
     }
@@ -320,14 +336,14 @@ impl Model for RebalanceModel {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_events_deletes_the_last_copy() {
-    // The last variant is too large to check completely. This many events let two nodes each drop and delete its copy
-    // in favour of the other's. A depth of 0 is unlimited. Combining absent nodes with a loss passes too, but takes ten
-    // to twenty times as long.
+    // The last variant is too large to check completely. This many events suffice for two nodes to delete their copies
+    // while each relies on the other's. A depth of 0 is unlimited. Combining absent nodes with a loss passes too, but
+    // takes ten to twenty times as long.
     const EVENTS: usize = 11;
-    for (losses, variant, events) in
+    for (loss_count, variant, events) in
         [(1, Variant::Basic, 0), (0, Variant::NodesGoDown, 0), (0, Variant::OverfullNode, EVENTS)]
     {
-        let model = RebalanceModel { skips_proofs: false, losses, variant };
+        let model = RebalanceModel { skips_proofs: false, max_losses: loss_count, variant };
         let checker = model.checker().threads(2).target_max_depth(events).spawn_bfs().join();
         println!("{} states", checker.unique_state_count());
         checker.assert_properties();
@@ -336,7 +352,7 @@ fn no_order_of_events_deletes_the_last_copy() {
 
 #[test]
 fn the_model_finds_the_loss_if_proofs_are_skipped() {
-    let checker = RebalanceModel { skips_proofs: true, losses: 1, variant: Variant::Basic }
+    let checker = RebalanceModel { skips_proofs: true, max_losses: 1, variant: Variant::Basic }
         .checker()
         .threads(2)
         .spawn_bfs()

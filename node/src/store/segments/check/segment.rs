@@ -1,10 +1,12 @@
-//! Checks one *segment*, a file of the store's log, for fsck. It applies the records to the in-memory log table as a
-//! start would, and identifies the damaged parts.
+//! Checks one *segment*, a file of the store's log, for fsck. It replays the records into an in-memory table as the
+//! node does at startup, and identifies the damaged parts.
 //!
-//! A *sealed* segment ends with a *footer* that repeats its records' headers. Any other segment is scanned, and `gaps`
-//! examines the regions in which no valid record was found. A *state record* changes a shard's flags, such as whether
-//! it is in the trash, and a *tombstone* deletes the shard. A record's *sequence* number gives its order in the log,
-//! and a shard's *generation* identifies the put that stored it.
+//! A *sealed* segment ends with a footer that repeats its records' headers. Any other segment is scanned, and the
+//! module `gaps` examines the regions in which no valid record was found.
+//!
+//! Damage does no harm if a newer record has the same *subject*: the shard, head, member record or live set that it is
+//! about. A shard's records are the shard itself, *state records* that change its flags, and *tombstones* that delete
+//! it.
 
 mod gaps;
 
@@ -41,7 +43,9 @@ pub(super) struct Checker {
 struct DamagedRecord {
     location: RecordLocation,
     kind: RecordKind,
+    /// Identifies the put that stored the shard.
     generation: u64,
+    /// The record's position in the log's order.
     sequence: u64,
 }
 
@@ -134,6 +138,7 @@ impl Checker {
                 let shard = ShardKey { stripe: StripeId(key), index: index.into() };
                 self.table.entry(&shard).map(|entry| entry.location)
             }
+            // The table calls heads, member records and live sets "facts".
             _ => self.table.fact(kind, key).map(|fact| fact.location),
         };
         let location = RecordLocation { segment, offset: part.offset };
@@ -178,7 +183,8 @@ fn find_damage(checker: &Checker, file: &dyn DiskFile, contents: &SegmentContent
         GapScanner { store: checker.store, segment: report.segment, file_len: report.bytes, buffer }
             .classify_gaps(contents, report);
     } else if checker.depth == CheckDepth::Full {
-        let damaged = contents.records.iter().filter_map(|header| check_listed(&mut buffer, checker.store, header));
+        let damaged =
+            contents.records.iter().filter_map(|header| check_against_footer(&mut buffer, checker.store, header));
         report.parts.extend(damaged);
     }
 }
@@ -195,7 +201,11 @@ fn check_segment_header(buffer: &mut ReadAheadBuffer<'_>) -> Option<DamagedPart>
 }
 
 /// Verifies a record against `header`, its entry in the footer. Returns `None` if it is intact.
-fn check_listed(buffer: &mut ReadAheadBuffer<'_>, store: StoreId, header: &RecordHeader) -> Option<DamagedPart> {
+fn check_against_footer(
+    buffer: &mut ReadAheadBuffer<'_>,
+    store: StoreId,
+    header: &RecordHeader,
+) -> Option<DamagedPart> {
     let damage = match verify_record(buffer, store, header) {
         Ok(actual) if actual == *header => return None,
         Ok(_) => Damage::corrupt("another record than the footer lists"),
@@ -220,7 +230,7 @@ fn verify_record(
     Ok(record.header)
 }
 
-/// Applies the records in recovery order, and notes the damaged parts between them.
+/// Applies the records in log order, and notes the damaged parts between them.
 fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut SegmentReport) {
     let segment = report.segment;
     report.records = contents.records.len() as u64;
@@ -235,6 +245,12 @@ fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut
     for part in parts {
         checker.note_damage(segment, part);
     }
+    note_missing_records(checker, segment, contents);
+}
+
+/// Tells the table that a segment may hold records which it does not know. Recovery does the same, so the check reports
+/// the state that the node would have.
+fn note_missing_records(checker: &mut Checker, segment: u64, contents: &SegmentContents) {
     if !contents.gaps.is_empty() {
         checker.table.tombstones.add_unread_segment(segment);
         if contents.unreadable {

@@ -5,7 +5,8 @@
 //!
 //! - For a *fact* (a head, member record or live set), it is the newest record.
 //! - For a shard, it is the shard itself or its *state record*, which changes flags such as whether it is in the trash.
-//! - A damaged shard is copied byte for byte, for the sake of its intact blocks.
+//! - A damaged shard has a tombstone and counts as missing. But the table keeps it in a separate list, and it is copied
+//!   byte for byte, for the sake of its intact blocks.
 //! - A *tombstone* (deletion record) is copied as long as another segment may hold a record that it deletes.
 //!
 //! A shard's *generation* identifies the put that stored it. Copies normally keep it.
@@ -116,11 +117,13 @@ impl<'a> RecordCopier<'a> {
         if let Some(entry) = damaged_entry.filter(|entry| entry.location.segment == self.segment) {
             copies.push(self.copy_of_damaged_shard(key, &entry).map_err(|error| self.give_up_compaction(&error))?);
         }
-        // Look the tombstone up again: if the shard was just found damaged, a newer one in another segment has replaced
-        // it.
+        // If the shard was just found damaged, a newer tombstone in another segment has replaced the one in this
+        // segment.
+        let is_tombstone_still_here = || lock(&self.store.table).tombstones.needed_in(&key, self.segment).is_some();
         if let Some(original) = needed_tombstone
-            && lock(&self.store.table).tombstones.needed_in(&key, self.segment).is_some()
+            && is_tombstone_still_here()
         {
+            // A damaged shard's tombstone also carries the shard's state.
             let header = match damaged_entry {
                 Some(entry) => damaged_tombstone(key, &entry.info),
                 None => tombstone(key),
@@ -153,6 +156,8 @@ impl<'a> RecordCopier<'a> {
         if !is_state_here {
             return Ok(None);
         }
+        // `Complete` records that k shards of the stripe were confirmed. `Restore` only says that the shard is not in
+        // the trash.
         let kind = match entry.info.state {
             ShardState::Trash { .. } => RecordKind::Trash,
             ShardState::Live if entry.info.complete => RecordKind::Complete,
@@ -168,12 +173,12 @@ impl<'a> RecordCopier<'a> {
             return Err(self.give_up_compaction(&"a shard in it cannot be read"));
         }
         match self.store.reader.read_verified_shard(&key, &entry) {
-            Ok((front, payload)) => {
+            Ok((metadata, payload)) => {
                 let generation = if is_uncertain { NEW_GENERATION } else { entry.generation };
                 Ok(Some(RecordCopy {
-                    header: RecordHeader { generation, ..with_state(front.header, &entry.info) },
-                    stripe_header: front.stripe_header.bytes().clone(),
-                    hash_tree: Bytes::copy_from_slice(front.tree.as_bytes()),
+                    header: RecordHeader { generation, ..with_state(metadata.header, &entry.info) },
+                    stripe_header: metadata.stripe_header.bytes().clone(),
+                    hash_tree: Bytes::copy_from_slice(metadata.tree.as_bytes()),
                     payload,
                 }))
             }
@@ -193,6 +198,7 @@ impl<'a> RecordCopier<'a> {
     /// Copies a damaged shard byte for byte. A failed read fails the copy, because the bytes may be readable later.
     fn copy_of_damaged_shard(&self, key: ShardKey, entry: &ShardEntry) -> io::Result<RecordCopy> {
         let ranges = RecordRanges::of(entry);
+        // If the file was truncated, its missing end is read as zeros.
         let mut stripe_and_tree = self.store.reader.read_padded(entry.location.segment, ranges.stripe_and_tree)?;
         let payload = self.store.reader.read_padded(entry.location.segment, ranges.payload)?;
         let header = RecordHeader {
@@ -203,6 +209,7 @@ impl<'a> RecordCopier<'a> {
             stripe_header_len: entry.stripe_header_len,
             tree_len: entry.tree_len,
             payload_len: entry.info.len,
+            // The hash covers the bytes as they were found, so that a torn copy is still detected.
             payload_hash: damaged_digest(&stripe_and_tree, &payload),
             ..with_state(RecordHeader::about_shard(RecordKind::Shard, key), &entry.info)
         };
@@ -226,6 +233,7 @@ impl<'a> RecordCopier<'a> {
                     Ok(header) => {
                         tracing::error!(segment = header.segment, offset = header.offset, "a copy failed verification");
                         lock(&self.store.table).record_bad_copy(&header);
+                        // Crash recovery would prefer the bad copy because it is newer, so a good one must follow it.
                         retries.push(copy);
                     }
                     Err(error) => append_error = Some(error),
@@ -234,7 +242,6 @@ impl<'a> RecordCopier<'a> {
             if let Some(error) = append_error {
                 return Err(error.into());
             }
-            // Recovery would prefer the bad copy because it is newer, so a good one must follow it.
             copies = retries;
             if copies.is_empty() {
                 return Ok(());

@@ -356,7 +356,7 @@ impl State {
     fn check_handle_limit(&self, name: &str) -> io::Result<()> {
         let is_reached = |limit| self.files.values().map(|contents| contents.open_handles).sum::<u32>() >= limit;
         let is_refused = name.ends_with(".segment") && self.max_handles.is_some_and(is_reached);
-        if is_refused { Err(crate::os::out_of_files()) } else { Ok(()) }
+        if is_refused { Err(crate::os::out_of_files_error()) } else { Ok(()) }
     }
 
     /// Returns the bytes of all files that have a name or are open.

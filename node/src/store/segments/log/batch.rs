@@ -1,10 +1,11 @@
 //! A batch: the records that the log writes with one sync.
 //!
-//! *Short* records are copied back to back into one buffer, which is padded to a block boundary. *Long* records are
+//! A record is *long* if its payload is large enough for `RecordHeader::is_aligned`, and otherwise *short*. Short
+//! records are copied back to back into one buffer, which is padded to a block boundary. Long records are
 //! block-aligned, so that their payload can be written from the caller's buffer without a copy.
 //!
-//! A record is a header, followed for a shard by the `stripe` header and the hash `tree`, and then the payload. Once it
-//! is durable, it is *applied* to the store's in-memory table of current records.
+//! A record is a header, followed for a shard by the stripe header and the hash tree, and then the payload. Once it is
+//! durable, it is *applied* to the store's in-memory table of current records.
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
@@ -37,8 +38,8 @@ pub(crate) struct PendingRecord<'a> {
 enum Body<'a> {
     /// Borrowed, so that it is copied only once, straight into the batch.
     Short {
-        stripe: &'a [u8],
-        tree: &'a [u8],
+        stripe_header: &'a [u8],
+        hash_tree: &'a [u8],
         payload: &'a [u8],
     },
     Long(Long),
@@ -66,16 +67,16 @@ impl Long {
 }
 
 impl<'a> PendingRecord<'a> {
-    /// Creates a record from its header, stripe header, chaining values and payload.
+    /// Creates a record from its header, stripe header, hash tree and payload.
     #[must_use]
     pub(crate) fn new(
         disk: &dyn Disk,
         header: RecordHeader,
-        stripe: &'a [u8],
-        tree: &'a [u8],
+        stripe_header: &'a [u8],
+        hash_tree: &'a [u8],
         payload: &'a [u8],
     ) -> Self {
-        Self::from_parts(disk, header, stripe, tree, Bytes::new(), payload)
+        Self::from_parts(disk, header, stripe_header, hash_tree, Bytes::new(), payload)
     }
 
     /// Creates a record that consists only of its header.
@@ -89,33 +90,34 @@ impl<'a> PendingRecord<'a> {
     pub(crate) fn sharing(
         disk: &dyn Disk,
         header: RecordHeader,
-        stripe: &'a [u8],
-        tree: &'a [u8],
+        stripe_header: &'a [u8],
+        hash_tree: &'a [u8],
         payload: &'a Bytes,
     ) -> Self {
         let is_aligned = header.is_aligned() && payload.as_ptr().align_offset(BLOCK) == 0;
         let shared = payload.slice(..if is_aligned { payload.len() / BLOCK * BLOCK } else { 0 });
         let rest = &payload[shared.len()..];
-        Self::from_parts(disk, header, stripe, tree, shared, rest)
+        Self::from_parts(disk, header, stripe_header, hash_tree, shared, rest)
     }
 
     /// Creates a record whose payload is `shared`, which is not copied, followed by `rest`.
     fn from_parts(
         disk: &dyn Disk,
         header: RecordHeader,
-        stripe: &'a [u8],
-        tree: &'a [u8],
+        stripe_header: &'a [u8],
+        hash_tree: &'a [u8],
         shared: Bytes,
         rest: &'a [u8],
     ) -> Self {
         if !header.is_aligned() {
-            return Self { header, body: Body::Short { stripe, tree, payload: rest }, updates_table: true };
+            return Self { header, body: Body::Short { stripe_header, hash_tree, payload: rest }, updates_table: true };
         }
         let mut buffer = disk.pool().take(header.record_len() as usize - shared.len());
-        let front = concat_into(&mut buffer[RECORD_HEADER_LEN..], &[stripe, tree]) + RECORD_HEADER_LEN;
+        let hash_tree_end =
+            concat_into(&mut buffer[RECORD_HEADER_LEN..], &[stripe_header, hash_tree]) + RECORD_HEADER_LEN;
         let payload_at = header.payload_at() as usize;
         let end = payload_at + rest.len();
-        buffer[front..payload_at].fill(0);
+        buffer[hash_tree_end..payload_at].fill(0);
         buffer[payload_at..end].copy_from_slice(rest);
         buffer[end..].fill(0);
         Self { header, body: Body::Long(Long { buffer, payload_at, shared }), updates_table: true }
@@ -133,14 +135,14 @@ impl<'a> PendingRecord<'a> {
     }
 }
 
-/// Concatenates `parts` at the start of `to`. Returns their total length.
-fn concat_into(to: &mut [u8], parts: &[&[u8]]) -> usize {
-    let mut at = 0;
+/// Concatenates `parts` at the start of `target`. Returns their total length.
+fn concat_into(target: &mut [u8], parts: &[&[u8]]) -> usize {
+    let mut offset = 0;
     for part in parts {
-        to[at..at + part.len()].copy_from_slice(part);
-        at += part.len();
+        target[offset..offset + part.len()].copy_from_slice(part);
+        offset += part.len();
     }
-    at
+    offset
 }
 
 /// A record's position in its batch.
@@ -167,6 +169,12 @@ impl WrittenBatch {
     }
 }
 
+/// What a batch remembers of a record besides its bytes.
+struct BatchedRecord {
+    header: RecordHeader,
+    /// Whether the writer applies the record to the table.
+    updates_table: bool,
+}
 /// Records that share one sync. Short ones are packed together and long ones are block-aligned, so a batch does not
 /// preserve their order.
 #[derive(Default)]
@@ -174,11 +182,10 @@ pub(super) struct Batch {
     /// The packed short records, with their headers still blank.
     short_buffer: Option<PooledBuffer>,
     /// The bytes used in `short_buffer`.
-    filled: usize,
-    /// Each record's header, and whether the writer applies it to the table.
-    shorts: Vec<(RecordHeader, bool)>,
-    /// The same for long records, with their bytes.
-    longs: Vec<(RecordHeader, bool, Long)>,
+    short_len: usize,
+    shorts: Vec<BatchedRecord>,
+    /// The long records, with their bytes.
+    longs: Vec<(BatchedRecord, Long)>,
     long_bytes: usize,
 }
 
@@ -189,7 +196,7 @@ impl Batch {
     }
 
     pub(super) fn short_bytes(&self) -> u64 {
-        self.filled as u64
+        self.short_len as u64
     }
 
     pub(super) fn long_bytes(&self) -> u64 {
@@ -198,7 +205,7 @@ impl Batch {
 
     /// Returns the bytes of all records, without padding.
     pub(super) fn len(&self) -> usize {
-        self.filled + self.long_bytes
+        self.short_len + self.long_bytes
     }
 
     /// Returns whether the record can be added within the limits.
@@ -206,23 +213,24 @@ impl Batch {
         let is_short = matches!(record.body, Body::Short { .. });
         self.count() < limits.records
             && self.len() + record.len() <= limits.bytes
-            && (!is_short || self.filled + record.len() <= limits.short_bytes)
+            && (!is_short || self.short_len + record.len() <= limits.short_bytes)
     }
 
     /// Adds a record. A short one is copied now, leaving space for its header.
     pub(super) fn add(&mut self, record: PendingRecord<'_>, pool: &BufferPool, limits: &BatchLimits) -> BatchSlot {
+        let batched = BatchedRecord { header: record.header, updates_table: record.updates_table };
         match record.body {
-            Body::Short { stripe, tree, payload } => {
-                // Leave space for the padding.
+            Body::Short { stripe_header, hash_tree, payload } => {
+                // The padding is a record with a header, so it can extend beyond the next block boundary.
                 let short_buffer = self.short_buffer.get_or_insert_with(|| pool.take(limits.short_bytes + 2 * BLOCK));
-                let to = &mut short_buffer[self.filled + RECORD_HEADER_LEN..];
-                self.filled += RECORD_HEADER_LEN + concat_into(to, &[stripe, tree, payload]);
-                self.shorts.push((record.header, record.updates_table));
+                let target = &mut short_buffer[self.short_len + RECORD_HEADER_LEN..];
+                self.short_len += RECORD_HEADER_LEN + concat_into(target, &[stripe_header, hash_tree, payload]);
+                self.shorts.push(batched);
                 BatchSlot::Short(self.shorts.len() - 1)
             }
             Body::Long(long) => {
                 self.long_bytes += long.len();
-                self.longs.push((record.header, record.updates_table, long));
+                self.longs.push((batched, long));
                 BatchSlot::Long(self.longs.len() - 1)
             }
         }
@@ -232,29 +240,29 @@ impl Batch {
     /// short records comes a record of `padding` bytes, unless that is 0.
     pub(super) fn lay_out(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> WrittenBatch {
         let mut headers = Vec::with_capacity(self.count());
-        let mut at = 0;
+        let mut offset = 0;
         if let Some(short_buffer) = &mut self.short_buffer {
-            for (header, _) in &self.shorts {
-                let mut header = *header;
-                fill(&mut header, &mut short_buffer[at..at + RECORD_HEADER_LEN]);
-                at += header.record_len() as usize;
+            for record in &self.shorts {
+                let mut header = record.header;
+                fill(&mut header, &mut short_buffer[offset..offset + RECORD_HEADER_LEN]);
+                offset += header.record_len() as usize;
                 headers.push(header);
             }
             if padding > 0 {
-                let zeros = &mut short_buffer[at + RECORD_HEADER_LEN..at + padding as usize];
+                let zeros = &mut short_buffer[offset + RECORD_HEADER_LEN..offset + padding as usize];
                 zeros.fill(0);
                 let mut header = RecordHeader {
                     payload_len: zeros.len() as u32,
                     payload_hash: Digest::of(zeros),
                     ..RecordHeader::bare(RecordKind::Padding, [0; 32], 0)
                 };
-                fill(&mut header, &mut short_buffer[at..at + RECORD_HEADER_LEN]);
+                fill(&mut header, &mut short_buffer[offset..offset + RECORD_HEADER_LEN]);
                 headers.push(header);
             }
         }
         let longs_from = headers.len();
-        for (header, _, long) in &mut self.longs {
-            let mut header = *header;
+        for (record, long) in &mut self.longs {
+            let mut header = record.header;
             fill(&mut header, &mut long.buffer[..RECORD_HEADER_LEN]);
             headers.push(header);
         }
@@ -263,8 +271,9 @@ impl Batch {
 
     /// Returns the buffers to write, in order.
     pub(super) fn parts(&self, padding: u64) -> Vec<&[u8]> {
-        let short_buffer = self.short_buffer.iter().map(|short_buffer| &short_buffer[..self.filled + padding as usize]);
-        short_buffer.chain(self.longs.iter().flat_map(|(_, _, long)| long.parts())).collect()
+        let short_buffer =
+            self.short_buffer.iter().map(|short_buffer| &short_buffer[..self.short_len + padding as usize]);
+        short_buffer.chain(self.longs.iter().flat_map(|(_, long)| long.parts())).collect()
     }
 
     /// Returns the headers that the writer applies to the table, including padding.
@@ -274,10 +283,10 @@ impl Batch {
         let applied_shorts = shorts
             .iter()
             .enumerate()
-            .filter(|(index, _)| self.shorts.get(*index).is_none_or(|(_, updates_table)| *updates_table))
+            .filter(|(index, _)| self.shorts.get(*index).is_none_or(|record| record.updates_table))
             .map(|(_, header)| header);
         let applied_longs =
-            longs.iter().zip(&self.longs).filter(|(_, (_, updates_table, _))| *updates_table).map(|(header, _)| header);
+            longs.iter().zip(&self.longs).filter(|(_, (record, _))| record.updates_table).map(|(header, _)| header);
         applied_shorts.chain(applied_longs)
     }
 }

@@ -1,16 +1,16 @@
 //! The damaged shards, whose records the store keeps for their intact blocks. This is part of `LogTable`, the in-memory
 //! view of the log.
 //!
-//! A shard that fails verification gets a *tombstone* (a deletion record) with the flag `damaged`, and counts as
-//! missing. A new put of the shard ends this state, and so does an ordinary tombstone. Until then, its record is listed
-//! twice:
+//! A damaged shard goes through these steps:
 //!
-//! - Its bytes count as *live*, or still needed, so that compaction copies them before it removes their *segment* (log
-//!   file).
-//! - It is also among the *dead*, or deleted, records. A tombstone is kept while a dead record of its shard is on disk,
-//!   so the next start finds the shard damaged too.
+//! 1. It fails verification, and gets a *tombstone* (a deletion record) with the flag `damaged`. It now counts as
+//!    missing. The tombstone also holds its *state*, such as whether it is in the trash.
+//! 2. Its bytes still count as needed (*live*), so compaction copies them before it removes their *segment* (log file).
+//! 3. Its record also counts as deleted (*dead*). That keeps the tombstone on disk, so that after a restart the shard
+//!    is known to be damaged too.
+//! 4. A new put of the shard, or an ordinary tombstone, ends this.
 //!
-//! A *generation* identifies one put of a shard.
+//! To *apply* a record is to update the table with it. A *generation* identifies one put of a shard.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -56,8 +56,8 @@ impl DamagedShards {
         if !header.damaged {
             return self.remove(&key, sizes);
         }
-        // The tombstones of version 0.6 say neither whether the stripe was written completely, nor which live sets
-        // cannot trash the shard. Both values only increase, so keep the greater of the old and the new.
+        // The tombstones of version 0.6 lack two values: whether the stripe was written completely, and the number of
+        // the last prune that must not trash the shard. Both only increase, so keep the greater of the old and the new.
         let complete = header.complete || entry.info.complete;
         let protected_through_live_set = header.protected_through_live_set.max(entry.info.protected_through_live_set);
         entry.set_state(&RecordHeader { complete, protected_through_live_set, ..*header }, trash_retention_ms);

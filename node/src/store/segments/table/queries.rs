@@ -39,7 +39,8 @@ impl LogTable {
         self.unpack(self.shards.get(key)?)
     }
 
-    /// Expands a packed shard, and adds the time at which it was trashed.
+    /// Expands a packed shard, and adds the time at which it was trashed. Returns `None` if the packed bytes are
+    /// invalid.
     pub(super) fn unpack(&self, shard: PackedShard) -> Option<ShardEntry> {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
@@ -50,7 +51,9 @@ impl LogTable {
         self.uncertain.contains(key)
     }
 
-    /// Returns whether the shard's next state change must be written even if it looks redundant.
+    /// Returns whether the log may have another state for the shard than the table, so that its next state change must
+    /// be written even if it looks redundant. That is so after a failed write, and if recovery has presumed a trashed
+    /// shard to be live because records were lost.
     #[must_use]
     pub fn needs_rewrite(&self, key: &ShardKey) -> bool {
         self.is_uncertain(key) || self.presumed_live.contains(key)
@@ -65,8 +68,9 @@ impl LogTable {
     /// Returns the shards that cannot be read, in order.
     #[must_use]
     pub(crate) fn unreadable_keys(&self) -> Vec<ShardKey> {
-        // The full scan below is rare: a healthy store skips it.
-        if self.usage.totals.damaged == 0 {
+        // Despite its name, this counter has only the unreadable shards. A healthy store skips the full scan.
+        let unreadable_bytes = self.usage.totals.damaged;
+        if unreadable_bytes == 0 {
             return Vec::new();
         }
         self.shards.iter().filter(|shard| !shard.is_readable()).map(|shard| shard.key()).collect()
@@ -110,12 +114,13 @@ impl LogTable {
         page
     }
 
-    /// Returns the stripes whose records are too old to name their vault.
+    /// Returns the stripes whose records are in an old format that does not name their vault.
     pub(crate) fn stripes_without_vault(&self) -> Vec<StripeId> {
-        if !self.shards.has_had(VaultTag::default()) {
+        let no_vault = VaultTag::default();
+        if !self.shards.has_had(no_vault) {
             return Vec::new();
         }
-        self.shards.iter().filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
+        self.shards.iter().filter(|shard| shard.vault == no_vault).map(|shard| shard.stripe).collect()
     }
 
     /// Returns up to `limit` shards after `after` that were trashed at `cutoff_ms` or before.
@@ -140,7 +145,8 @@ impl LogTable {
         Some(TrashedShard { since_ms, record_bytes: self.entry(key)?.record_len() })
     }
 
-    /// Returns whether a state record, tombstone or fact is current.
+    /// Returns whether a state record, tombstone or fact is the newest for its key, and so is still needed. The scrub
+    /// asks this. It checks shards separately, so the answer for any other kind of record is false.
     #[must_use]
     pub(crate) fn is_current(&self, header: &RecordHeader) -> bool {
         let location = RecordLocation::of(header);
@@ -216,6 +222,8 @@ impl LogTable {
     /// Returns the bytes in use.
     #[must_use]
     pub fn usage(&self) -> StoreUsage {
-        StoreUsage { damaged: self.usage.totals.damaged + self.damaged.bytes, ..self.usage.totals }
+        let unreadable_bytes = self.usage.totals.damaged;
+        let corrupt_bytes = self.damaged.bytes;
+        StoreUsage { damaged: unreadable_bytes + corrupt_bytes, ..self.usage.totals }
     }
 }

@@ -1,12 +1,15 @@
-//! Records that a stripe is *short*, which means that it lacks shards, and decides when this node repairs it.
+//! Records that a stripe lacks shards (is *short*), and decides when this node repairs it. This runs after each
+//! *assessment*, in which peers are asked for their shards. The stripe's `Shortage` goes through these times:
 //!
-//! The *ledger* is repair's state, and has a `Shortage` for each short stripe. Each *assessment*, in which the holders
-//! are asked for their shards, updates it. The stripe first waits out a *grace period*, for absent nodes and running
-//! uploads. Then its *leaders*, the reachable holders in preference order, get their *turns*: the first queues the
-//! repair at once, and each further one after a delay.
+//! 1. `short_since`: an assessment first finds a shard missing. Repair waits for a *grace period*, in case the shard is
+//!    on an absent node or is still being uploaded. A shard that is known to be lost gets no grace period.
+//! 2. `grace_ended_at`: the first of the stripe's *leaders*, its reachable holders in preference order, puts it in the
+//!    repair queue. Each further leader does so after a longer delay, in case the earlier ones fail.
+//! 3. When the stripe reaches the front of the queue, a last assessment with the cause `Repair` starts the rebuild.
+//! 4. `retry_at`: if the rebuild fails, it is not tried again before this time.
 //!
-//! An assessment's *cause* matters in three ways. A search has asked more nodes than the likely holders. `Loss` means
-//! that a shard is known to be gone, so there is no grace period. `Repair` is the last check before the rebuild.
+//! Throughout, `recheck_at` is when the stripe is next assessed. A shard that is known to be on an absent node has a
+//! wait of its own, `absence_grace`, during which the repair plan has no step for it.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::verdict::shortfall::Reason;
 use tokio::time::Instant;
 
-use super::{Assessment, RepairLedger, ShortStripe, Shortage};
+use super::{Assessment, RepairLedger, RepairTiming, ShortStripe, Shortage};
 use crate::repair::policy::agenda::AssessmentCause;
 use crate::repair::policy::census::{has, shards};
 use crate::repair::policy::context::RepairContext;
@@ -22,39 +25,54 @@ use crate::repair::policy::grace::{self, GraceInputs, Urgency};
 use crate::repair::policy::plan::StripeCondition;
 use crate::repair::policy::reason::{Deficit, ShortageFacts, reason};
 use crate::repair::policy::sharing;
+/// Records that a stripe lacks shards, and why. Returns when its plan is to be carried out.
+pub(super) fn record_shortage(
+    ledger: &mut RepairLedger,
+    assessment: &Assessment<'_>,
+    short: &ShortStripe<'_>,
+) -> RepairTiming {
+    log_if_newly_unreadable(ledger, short);
+    let mut shortage = updated_shortage(ledger, assessment, short);
+    let is_repairable = !short.plan.steps.is_empty() && !ledger.malformed.contains(&short.stripe);
 
-/// Records that a stripe lacks shards, and why. Returns whether its plan is to be carried out now.
-pub(super) fn record_shortage(ledger: &mut RepairLedger, assessment: &Assessment<'_>, short: &ShortStripe<'_>) -> bool {
-    let &ShortStripe { stripe, census, ref plan, .. } = short;
-    let is_first_leader = short.turn == Some(0);
-    if !ledger.is_short(&stripe) && plan.condition == StripeCondition::Unreadable && is_first_leader {
-        let reachable = plan.reachable;
-        let needed = census.scheme.k();
-        tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
+    let mut timing = RepairTiming::Later;
+    let mut next_attempt_at = None;
+    if is_repairable && let Some(turn) = short.turn {
+        if let Some(retry_at) = shortage.retry_at {
+            // The last repair failed, and the pause after it is not over.
+            shortage.recheck_at = shortage.recheck_at.min(retry_at);
+            next_attempt_at = Some(retry_at);
+        } else if assessment.cause == AssessmentCause::Repair {
+            timing = RepairTiming::Now;
+        } else {
+            next_attempt_at = queue_or_postpone(ledger, assessment, short, turn, &mut shortage);
+        }
     }
 
-    let mut shortage = updated_shortage(ledger, assessment, short);
-    let is_repairable = !plan.steps.is_empty() && !ledger.malformed.contains(&stripe);
-    let turn = if is_repairable { short.turn } else { None };
-    let next_attempt_at = match (turn, shortage.retry_at) {
-        (Some(_), Some(retry_at)) => {
-            shortage.recheck_at = shortage.recheck_at.min(retry_at);
-            Some(retry_at)
-        }
-        (Some(turn), None) if assessment.cause != AssessmentCause::Repair => {
-            schedule(ledger, assessment, short, turn, &mut shortage)
-        }
-        _ => None,
-    };
-
-    // Only the first leader reports what is missing. An abandoned upload, or the data of a vault that is being
-    // deleted, is not reported.
-    let is_unwanted = plan.condition == StripeCondition::Unconfirmed || (short.is_over_quota && census.is_ending);
-    if is_first_leader && !is_unwanted {
+    if should_report(short) {
         shortage.deficit = Some(deficit_of(ledger, assessment, short, next_attempt_at));
     }
-    ledger.shortages.insert(stripe, shortage);
-    assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry_at.is_none()
+    ledger.shortages.insert(short.stripe, shortage);
+    timing
+}
+
+fn log_if_newly_unreadable(ledger: &RepairLedger, short: &ShortStripe<'_>) {
+    let stripe = short.stripe;
+    let is_first_leader = short.turn == Some(0);
+    if !ledger.is_short(&stripe) && short.plan.condition == StripeCondition::Unreadable && is_first_leader {
+        let reachable = short.plan.reachable;
+        let needed = short.census.scheme.k();
+        tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
+    }
+}
+
+/// Returns whether this node reports the missing shards in its status. Only the first leader does, so that they count
+/// once in the cluster, and only if the data is still wanted.
+fn should_report(short: &ShortStripe<'_>) -> bool {
+    let is_first_leader = short.turn == Some(0);
+    let is_abandoned_upload = short.plan.condition == StripeCondition::Unconfirmed;
+    let is_vault_being_deleted = short.is_over_quota && short.census.is_ending;
+    is_first_leader && !is_abandoned_upload && !is_vault_being_deleted
 }
 
 /// Returns a stripe's new shortage, which keeps the times and the failures of its previous one.
@@ -70,6 +88,7 @@ fn updated_shortage(ledger: &RepairLedger, assessment: &Assessment<'_>, short: &
         was_live_here: shards(&short.census.live).any(|(node, _)| node == assessment.context.view.me),
         assessed_at: now,
         recheck_at: next_recheck(ledger, assessment, &short.stripe, short_since),
+        // Only the first leader counts the cost, so that it counts once in the cluster.
         bytes: if short.turn == Some(0) && has_steps { short.cost() } else { 0 },
         deficit: None,
         failures: previous.map_or(0, |previous| previous.failures),
@@ -101,7 +120,8 @@ fn next_recheck(
     recheck_at
 }
 
-/// Returns how many bytes a stripe lacks, and why. `next_attempt_at` is set if this node has postponed its repair.
+/// Returns the status report on a short stripe: how many bytes it lacks, and why. `next_attempt_at` is set if this node
+/// has postponed its repair.
 fn deficit_of(
     ledger: &RepairLedger,
     assessment: &Assessment<'_>,
@@ -124,9 +144,9 @@ fn deficit_of(
     Deficit { reason, bytes: short.plan.missing as u64 * u64::from(short.census.len), until }
 }
 
-/// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise arranges another
-/// assessment. Returns when the repair will be due, or `None` if it is queued or has no such time.
-fn schedule(
+/// Queues a stripe for repair if that is due for the leader at position `turn`. Otherwise arranges another assessment,
+/// and returns the time to which the repair is postponed, if there is one.
+fn queue_or_postpone(
     ledger: &mut RepairLedger,
     assessment: &Assessment<'_>,
     short: &ShortStripe<'_>,
@@ -136,7 +156,8 @@ fn schedule(
     let context @ &RepairContext { now, config, .. } = assessment.context;
     let &ShortStripe { stripe, census, .. } = short;
     let absence_grace = ledger.absence_grace(context, &stripe);
-    // The plan was made before `learn` assumed further absent holders. The next assessment includes them.
+    // Since the plan was made, `cache_holders` may have attributed more shards to absent nodes. The plan would rebuild
+    // those shards too early, so wait for the next one.
     let is_plan_outdated =
         ledger.locations.within_grace(&stripe, absence_grace, now).count() > shards(&census.absent).count();
     if is_plan_outdated && assessment.cause != AssessmentCause::Loss {
@@ -146,17 +167,9 @@ fn schedule(
     let grace_period = grace_period_of(ledger, assessment, short, shortage.short_since);
     let is_grace_over = now - shortage.short_since >= grace_period;
     shortage.grace_ended_at = if is_grace_over { shortage.grace_ended_at.or(Some(now)) } else { None };
+    // A time that overflows means that the repair is never due.
     let due_at = match shortage.grace_ended_at {
-        // All holders share the repair of large shards, after a short head start for the first.
-        Some(grace_ended_at) if sharing::is_large(census.len) => {
-            let due_at = grace_ended_at + sharing::takeover_delay(turn);
-            if due_at > now {
-                // Assess the stripe at that time, or the links would be idle until the next pass.
-                ledger.agenda.add(stripe, due_at, AssessmentCause::Search);
-            }
-            due_at
-        }
-        Some(grace_ended_at) => grace_ended_at.checked_add(grace::takeover_delay(turn, config.survey_interval))?,
+        Some(grace_ended_at) => schedule_turn(ledger, context, short, turn, grace_ended_at)?,
         None => shortage.short_since.checked_add(grace_period)?,
     };
     if due_at <= now {
@@ -166,16 +179,46 @@ fn schedule(
         ledger.queue.insert(stripe, Urgency::new(short.summary.spare, turn, uptimes), short.cost());
         return None;
     }
-
     shortage.recheck_at = shortage.recheck_at.min(due_at.max(now + config.survey_interval / 2));
-    let upload_over_at = shortage.short_since + grace::UPLOAD_GRACE;
-    // If the upload may still be running, ask the nodes that lack their shard again once it should be over.
-    if short.may_be_uploading && now < upload_over_at {
+    reassess_after_upload(ledger, context, short, shortage.short_since);
+    Some(due_at)
+}
+
+/// Returns when the leader at position `turn` may repair a stripe whose grace period has ended.
+fn schedule_turn(
+    ledger: &mut RepairLedger,
+    context: &RepairContext<'_>,
+    short: &ShortStripe<'_>,
+    turn: usize,
+    grace_ended_at: Instant,
+) -> Option<Instant> {
+    if !sharing::is_large(short.census.len) {
+        return grace_ended_at.checked_add(grace::takeover_delay(turn, context.config.survey_interval));
+    }
+    // All holders share the repair of large shards, so the earlier leaders only get a short head start.
+    let head_start = sharing::takeover_delay(turn);
+    let due_at = grace_ended_at + head_start;
+    if due_at > context.now {
+        // Assess the stripe at that time, or the links would be idle until the next pass over the local stripes.
+        ledger.agenda.add(short.stripe, due_at, AssessmentCause::Search);
+    }
+    Some(due_at)
+}
+
+/// If the stripe's upload may still be running, asks the nodes that lack their shard again once it should be over.
+fn reassess_after_upload(
+    ledger: &mut RepairLedger,
+    context: &RepairContext<'_>,
+    short: &ShortStripe<'_>,
+    short_since: Instant,
+) {
+    let &ShortStripe { stripe, census, .. } = short;
+    let upload_over_at = short_since + grace::UPLOAD_GRACE;
+    if short.may_be_uploading && context.now < upload_over_at {
         let likely_holders = context.likely_holders(&stripe, census.scheme).into_iter();
         ledger.locations.mark_for_recheck(stripe, likely_holders.filter(|node| !census.live.contains_key(node)));
         ledger.agenda.add(stripe, upload_over_at, AssessmentCause::Search);
     }
-    Some(due_at)
 }
 
 /// Returns the length of a stripe's grace period, which began at `short_since`.

@@ -45,13 +45,17 @@ impl DiskFile for FaultyFile {
             let is_out_of_space = growth > 0 && state.used() + contents.live.len() as u64 + growth > state.capacity;
             let has_failed = state.strikes(state.faults.write);
             if is_out_of_space || has_failed {
-                let written = state.rng.random_range(0..=bytes.len() / SECTOR) * SECTOR;
-                bytes.truncate(written.min(contents.live.len().saturating_sub(offset)));
+                // A torn write: only some whole sectors are written, and the file does not grow.
+                let written_len = state.rng.random_range(0..=bytes.len() / SECTOR) * SECTOR;
+                let len_within_file = contents.live.len().saturating_sub(offset);
+                bytes.truncate(written_len.min(len_within_file));
             } else if state.strikes(state.faults.misdirect) {
+                // A misdirected write: the bytes silently land on a random block.
                 let blocks = contents.live.len().max(BLOCK) / BLOCK;
                 offset = state.rng.random_range(0..blocks) * BLOCK;
                 state.corrupted = true;
             } else if !bytes.is_empty() && state.strikes(state.faults.flip) {
+                // One bit is silently flipped.
                 let position = state.rng.random_range(0..bytes.len());
                 bytes[position] ^= 1 << state.rng.random_range(0..8);
                 state.corrupted = true;
@@ -85,7 +89,7 @@ impl DiskFile for FaultyFile {
             let power_cut = state.count_sync();
             let has_failed = state.strikes(state.faults.sync);
             if has_failed {
-                // Lost writes count as clean from now on, so no later sync saves them.
+                // As on Linux, a failed sync drops some pending writes for good. No later sync saves them.
                 for pending in std::mem::take(&mut contents.pending) {
                     if state.rng.random_bool(0.5) {
                         contents.make_durable(&pending);

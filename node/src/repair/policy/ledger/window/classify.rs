@@ -1,0 +1,205 @@
+//! Judges a local stripe by the inventory alone, without asking any peer: how healthy it is, and whether it needs a
+//! repair or a move. The parent module then decides whether repair tracks the stripe and asks its holders (an
+//! *assessment*).
+//!
+//! A stripe's *leader* is the first reachable holder in its preference list. Only the leader *tallies* the stripe in
+//! its status, so that the stripe counts once in the cluster. Holders and shards are *one to one* if no shard has two
+//! holders and no holder two shards.
+
+use potluck_proto::id::NodeId;
+use potluck_proto::verdict::shortfall::Reason;
+use smallvec::SmallVec;
+
+use super::{InventoriedStripe, InventoryFindings, RepairLedger, Tally, Work};
+use crate::membership::View;
+use crate::repair::policy::census::Census;
+use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::plan::{StripeCondition, leader_rank, preference_position};
+use crate::repair::policy::{grace, moves};
+use crate::store::ShardInfo;
+use crate::throttle::cost::shard_cost;
+
+/// Returns the bytes that are transferred to rebuild `rebuild_count` shards of this shard's stripe.
+fn rebuild_bytes(shard: &ShardInfo, rebuild_count: usize) -> u64 {
+    if rebuild_count == 0 {
+        return 0;
+    }
+    (shard_cost(shard.len as usize) * (shard.scheme.k() + rebuild_count)) as u64
+}
+
+impl RepairLedger {
+    /// Computes a stripe's condition, and the work that it needs, from the inventory alone.
+    pub(super) fn classify(
+        &self,
+        context: &RepairContext<'_>,
+        mut inventoried: InventoriedStripe,
+        is_store_full: bool,
+    ) -> InventoryFindings {
+        let ShardInfo { scheme, len, complete, .. } = inventoried.local_shard;
+        let max_absence = context.config.repair_lazy_after;
+        let preference_list: SmallVec<[NodeId; 16]> =
+            context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
+        let is_unresponsive = |node: &NodeId| self.window.unreported.get(node) == Some(&true);
+        inventoried.shards.retain(|(node, _)| *node == context.view.me || !is_unresponsive(node));
+        let is_one_to_one = inventoried.sort_and_check_one_to_one(&preference_list);
+
+        let picked_holders = self.locations.pick_holders(&inventoried.shards);
+        let reachable = picked_holders.reachable;
+        let absent_for_less_than = |duration| picked_holders.within_grace(duration, context.now).count();
+        // How long this stripe's absent holders are waited for. It is shorter if few spare shards remain.
+        let absence_grace =
+            grace::absence_grace(scheme, max_absence, |duration| reachable + absent_for_less_than(duration));
+        // Each picked holder has one shard, so all reachable shards are on separate nodes.
+        let on_separate_nodes = reachable;
+        let mut condition = StripeCondition::classify(
+            scheme,
+            reachable,
+            on_separate_nodes,
+            absent_for_less_than(max_absence),
+            complete,
+        );
+        let rebuild_count =
+            if reachable < scheme.k() { 0 } else { scheme.n() - reachable - absent_for_less_than(absence_grace) };
+        let stuck_reason = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
+        // A stripe counts as whole if it lacks only a shard that its scheme can do without, and no node can take it.
+        if stuck_reason.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
+            condition = StripeCondition::Whole;
+        }
+        let leader = self.leader_of(&inventoried, condition, &preference_list);
+
+        let is_stored_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
+        let work = if context.leaving && is_stored_here {
+            Some(Work::Move)
+        } else if rebuild_count > 0 && stuck_reason.is_none() {
+            Some(Work::Repair)
+        } else if is_stored_here && self.may_move(context, &inventoried, &preference_list, is_one_to_one, is_store_full)
+        {
+            Some(Work::Move)
+        } else if condition.needs_no_repair() {
+            None
+        } else {
+            Some(Work::Wait)
+        };
+        let first_absence = picked_holders.within_grace(absence_grace, context.now).min();
+        let tally = Tally {
+            condition,
+            spare: reachable.saturating_sub(scheme.k()),
+            missing_bytes: (scheme.n() - reachable) as u64 * u64::from(len),
+            cost: rebuild_bytes(&inventoried.local_shard, rebuild_count),
+            stuck_reason,
+            until: first_absence.and_then(|since| since.checked_add(absence_grace)),
+        };
+        InventoryFindings { preference_list, picked_holders, leader, tally, work, is_one_to_one }
+    }
+
+    /// Returns why no node can take a further shard of a stripe, or `None` if one can.
+    fn reason_for_no_target(&self, inventoried: &InventoriedStripe) -> Option<Reason> {
+        let has_no_shard = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
+        if self.window.nodes_with_space.iter().any(has_no_shard) {
+            None
+        } else if self.up.iter().any(has_no_shard) {
+            Some(Reason::Full)
+        } else {
+            Some(Reason::TooFewNodes)
+        }
+    }
+
+    /// Returns a stripe's leader, which tallies it.
+    fn leader_of(
+        &self,
+        inventoried: &InventoriedStripe,
+        condition: StripeCondition,
+        preference_list: &[NodeId],
+    ) -> Option<NodeId> {
+        // A holder that has failed an audit does not know that, and still tallies the stripe if it comes first. To
+        // avoid counting a whole stripe twice, such a holder may stay its leader. It may not lead a stripe that needs
+        // repair.
+        let unproved: &[NodeId] = if condition == StripeCondition::Whole { &inventoried.unproved } else { &[] };
+        let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
+        holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(preference_list, node))
+    }
+
+    /// Returns whether an assessment would send a local shard home, or drop it.
+    fn may_move(
+        &self,
+        context: &RepairContext<'_>,
+        inventoried: &InventoriedStripe,
+        preference_list: &[NodeId],
+        is_one_to_one: bool,
+        is_store_full: bool,
+    ) -> bool {
+        let homes = &preference_list[..inventoried.local_shard.scheme.n().min(preference_list.len())];
+        let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
+        let has_space = |home: &NodeId| self.window.nodes_with_space.contains(home);
+        if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
+            return false;
+        }
+        // Simulate the census that an assessment would take.
+        let is_vault_being_deleted = false;
+        let Some(mut census) = Census::new(context.view.me, &[inventoried.local_shard], is_vault_being_deleted) else {
+            return false;
+        };
+        census.live.clear();
+        census.trash.clear();
+        census.homes = homes.iter().copied().collect();
+        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
+            let holdings = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
+            holdings.entry(*node).or_default().insert(*index);
+        }
+        moves::would_move(context, &self.up, &inventoried.stripe, &census, is_store_full)
+    }
+}
+
+impl InventoriedStripe {
+    /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too. These
+    /// copies do not count against the vault's quota.
+    pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
+        let copies =
+            self.shards.iter().filter(|(node, index)| *node == view.me && self.has_preferred_holder(view, *index));
+        copies.count() as u64 * u64::from(self.local_shard.len)
+    }
+
+    /// Returns whether a node before this one in the preference list also holds the shard `index`.
+    fn has_preferred_holder(&self, view: &View, index: usize) -> bool {
+        let has_other_holder = self.shards.iter().any(|(node, held_index)| *node != view.me && *held_index == index);
+        if !has_other_holder {
+            return false;
+        }
+        for node in view.ring.stripe_preference_list(&self.stripe, self.local_shard.scheme).iter() {
+            if !self.shards.contains(&(node, index)) {
+                continue;
+            }
+            if node == view.me {
+                return false;
+            }
+            // Ignore a node that claims several shards. It could claim every shard of its owner's stripes, and so
+            // exempt them from the quota.
+            if self.shards.iter().filter(|(holder, _)| *holder == node).count() == 1 {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns
+    /// whether no shard has two holders, and no holder two shards.
+    fn sort_and_check_one_to_one(&mut self, preference_list: &[NodeId]) -> bool {
+        // Bit i is set once shard i has been seen.
+        let mut seen_indices = 0_u128;
+        let mut is_one_to_one = true;
+        let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
+        for shards_of_node in self.shards.chunk_by(|one, other| one.0 == other.0) {
+            let position = preference_position(preference_list, &shards_of_node[0].0);
+            for shard in shards_of_node {
+                is_one_to_one &= shards_of_node.len() == 1 && seen_indices >> shard.1 & 1 == 0;
+                seen_indices |= 1 << shard.1;
+                keyed.push(((shards_of_node.len() > 1, position), *shard));
+            }
+        }
+        keyed.sort_unstable_by_key(|(key, _)| *key);
+        for (shard, (_, sorted)) in self.shards.iter_mut().zip(keyed) {
+            *shard = sorted;
+        }
+        is_one_to_one
+    }
+}
