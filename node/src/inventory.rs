@@ -1,17 +1,17 @@
 //! The inventory: for each vault, the stripes whose upload was acknowledged, and the nodes that hold their shards.
 //!
 //! A vault's head replicas keep it, so that the loss of a stripe is noticed even if all its holders are gone. Repair
-//! and the verdict read it. It has two parts:
+//! reads it, and the verdict is computed from a summary of it. It has two parts:
 //!
-//! - The *list* has the stripes whose upload is known to have been acknowledged. Such a stripe is *listed*, until a
-//!   live set omits it and the inventory *prunes* it.
-//! - For the vaults that this node *tracks*, it *polls* all nodes, its *sources*, for their *holdings*: the shards that
-//!   they store.
+//! - Each vault's *list* has the stripes that must exist, because their upload was acknowledged. A stripe stays listed
+//!   until a live set omits it. See `listing`.
+//! - The holders of each stripe are known only for the *tracked* vaults, normally those whose heads this node
+//!   replicates. This node asks all nodes which shards of those vaults they store. See `polling`.
 //!
 //! To save memory, a vault is identified by the first eight bytes of its id (`VaultTag`), a stripe likewise (`Prefix`),
-//! and a source by a small number. A *count* is the summary of the inventory that the verdict reads.
+//! and a node by a small number.
 //!
-//! Only `sync` uses the network. README.md in this folder explains the protocol.
+//! This file has the shared state. Only `sync` uses the network, and README.md in this folder explains the protocol.
 
 mod completeness;
 mod count;
@@ -20,6 +20,7 @@ mod holders_file;
 pub(crate) mod holdings;
 mod listing;
 pub(crate) mod local_source;
+pub(crate) mod polling;
 pub(crate) mod report;
 pub(crate) mod sources;
 pub(crate) mod stripes;
@@ -31,7 +32,6 @@ mod vault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
@@ -47,25 +47,22 @@ use tokio::time::Instant;
 use self::completeness::Completeness;
 pub(crate) use self::completeness::replicated_vaults;
 use self::file::{FileEntry, InventoryFile};
-use self::holdings::{Holding, MAX_RANGES_PER_CALL, MAX_VAULTS_PER_CALL, range_bounds, shard_checksum};
+use self::holdings::MAX_VAULTS_PER_CALL;
 use self::local_source::LocalSource;
-use self::report::CachedCounts;
-use self::sources::{Poll, PollResult, Sources};
-use self::stripes::{ListState, Prefix, prefix};
+use self::report::CachedSummaries;
+use self::sources::Sources;
+use self::stripes::{Claimant, ListState, prefix};
 use self::vault::VaultInventory;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// The maximum number of *unproven* stripes, which rest on one party's claim: those that are listed without a holder,
-/// and for each node those that only it has reported. It bounds the cost of a lie. Real stripes are listed and held,
-/// and unlimited.
+/// The maximum number of stripes that only one party claims to exist, so that a liar cannot fill this node's memory. It
+/// applies to the listed stripes without a holder, and for each node to the unlisted stripes that only it has reported.
+/// A stripe that is both listed and held does not count.
 const UNPROVEN_LIMIT: usize = 1 << 20;
 
-/// The maximum number of rows that are read or changed while the lock is held.
+/// The maximum number of stripes that are read or changed while the lock is held.
 const ROWS_PER_LOCK: usize = 4096;
-
-/// The target number of stripes in a compared range. One change resends its whole range, and each range costs 8 bytes.
-const STRIPES_PER_RANGE: usize = 128;
 
 /// An acknowledged stripe, as it is added to the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +75,7 @@ pub(crate) struct ListedStripe {
 }
 
 impl ListedStripe {
-    /// Decodes the stripes of a call.
+    /// Decodes the stripes that a caller wants to add to the list.
     pub(crate) fn decode_all(stripes: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
         if stripes.len() > wire::ENROLL_LIMIT {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
@@ -97,7 +94,7 @@ impl ListedStripe {
 
 /// The inventory's entry for one stripe.
 pub(crate) struct InventoryEntry {
-    /// Whether the stripe is listed, only reported by holders, or pruned.
+    /// Whether the stripe is listed, only reported by holders, or omitted by a live set.
     pub(crate) list_state: ListState,
     pub(crate) scheme: Option<Scheme>,
     /// It has at least as many holders as a writer needs to consider an upload successful.
@@ -113,13 +110,14 @@ struct InventoryState {
     vaults: BTreeMap<VaultTag, VaultInventory>,
     /// The vaults whose holders are tracked, sorted.
     tracked_vaults: Vec<VaultTag>,
-    /// The vaults that have a new live set to apply, or holders to forget. `Inventory::prune_vault` does that.
-    vaults_to_prune: BTreeSet<VaultTag>,
+    /// The vaults that have a new live set to apply, or holders to forget. `Inventory::clean_up_vault` does that.
+    vaults_to_clean_up: BTreeSet<VaultTag>,
+    /// The nodes that are asked for their shards, with their numbers and the state of their polls.
     sources: Sources,
     /// The evidence on whether the list is complete.
     completeness: Completeness,
-    /// No holder knows an acknowledged stripe that is not listed here.
-    is_whole: bool,
+    /// The last result of `Completeness::update`: no holder knows an acknowledged stripe that is not listed here.
+    is_reconciled: bool,
     is_loaded: bool,
     /// The entries that have yet to be appended to the inventory file.
     unwritten_entries: Vec<FileEntry>,
@@ -129,17 +127,17 @@ struct InventoryState {
     version: u64,
     /// The `version` at which the holders were last saved.
     saved_version: u64,
-    /// The last time at which all nodes that were up had reported their holdings.
+    /// The last time at which all nodes that were up had reported their shards.
     all_reported_at: Option<Instant>,
-    cached_counts: CachedCounts,
+    cached_summaries: CachedSummaries,
     /// For each vault, the replica that is sending most of its list, and when it last sent a part.
     list_senders: BTreeMap<VaultTag, (NodeId, Instant)>,
 }
 
 impl InventoryState {
-    /// Returns how many stripes rest only on the claim of the source with this number, or for `None` have no holder.
-    fn unproven_count(&self, source: Option<u16>) -> usize {
-        self.vaults.values().map(|vault| vault.stripes.unproven_count(source)).sum()
+    /// Returns how many stripes, over all vaults, only `claimant` claims to exist.
+    fn unproven_count(&self, claimant: Claimant) -> usize {
+        self.vaults.values().map(|vault| vault.stripes.unproven_count(claimant)).sum()
     }
 
     fn tracked_inventories(&self) -> impl Iterator<Item = (VaultTag, &VaultInventory)> {
@@ -150,27 +148,13 @@ impl InventoryState {
         self.tracked_inventories().map(|(_, vault)| vault.stripes.len()).sum()
     }
 
-    /// Adds an empty holding for each stripe that `source` was known to hold in the `replaced` ranges, and that is
-    /// missing from its new `holdings`.
-    fn add_implied_removals(
-        &self,
-        source: u16,
-        holdings: &mut Vec<Holding>,
-        vaults: &[VaultTag],
-        replaced: &[(Prefix, Prefix)],
-    ) {
-        if replaced.is_empty() {
-            return;
-        }
-        let reported: BTreeSet<_> = holdings.iter().map(|holding| (holding.vault, holding.prefix)).collect();
-        for &tag in vaults {
-            let Some(vault) = self.vaults.get(&tag) else { continue };
-            for range in replaced {
-                vault.stripes.for_each_shard_of(source, *range, &mut |prefix, _, _| {
-                    if !reported.contains(&(tag, prefix)) {
-                        holdings.push(Holding { vault: tag, prefix, shards: None });
-                    }
-                });
+    /// Stores each vault's live set, and schedules a clean-up of the vaults whose live set has changed.
+    fn set_live_sets(&mut self, live_sets: Vec<(VaultTag, Option<Arc<LiveSet>>)>) {
+        for (tag, live_set) in live_sets {
+            let Some(vault) = self.vaults.get_mut(&tag) else { continue };
+            if !is_same_live_set(vault.live_set.as_ref(), live_set.as_ref()) {
+                vault.live_set = live_set;
+                self.vaults_to_clean_up.insert(tag);
             }
         }
     }
@@ -198,7 +182,7 @@ pub(crate) struct Inventory {
     pub(crate) poll_due: Notify,
     pub(crate) replication_due: Notify,
     pub(crate) maintenance_due: Notify,
-    /// Changes whenever a count may have become more complete.
+    /// Wakes those who wait for a poll to end, the list to load, or a live set to be applied.
     progress: watch::Sender<()>,
 }
 
@@ -232,35 +216,32 @@ impl Inventory {
     ) -> bool {
         let state = &mut *self.state.lock();
         let tracked: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
-        let has_lost_sources = state.sources.sync_with_members(view);
-        state
-            .vaults_to_prune
-            .extend(state.tracked_vaults.iter().filter(|tag| has_lost_sources || !tracked.contains(tag)));
+        let has_lost_members = state.sources.sync_with_members(view);
+        for tag in &state.tracked_vaults {
+            let has_holders_to_forget = has_lost_members || !tracked.contains(tag);
+            if has_holders_to_forget {
+                state.vaults_to_clean_up.insert(*tag);
+            }
+        }
         for tag in &tracked {
             state.vaults.entry(*tag).or_default();
         }
-        for (tag, live_set) in live_sets {
-            let Some(vault) = state.vaults.get_mut(&tag) else { continue };
-            if !is_same_live_set(vault.live_set.as_ref(), live_set.as_ref()) {
-                vault.live_set = live_set;
-                state.vaults_to_prune.insert(tag);
-            }
-        }
+        state.set_live_sets(live_sets);
         let have_vaults_changed = !state.tracked_vaults.iter().eq(&tracked);
         if have_vaults_changed {
             state.tracked_vaults = tracked.into_iter().collect();
             state.sources.poll_all();
         }
-        if !state.vaults_to_prune.is_empty() {
+        if !state.vaults_to_clean_up.is_empty() {
             self.maintenance_due.notify_one();
         }
-        state.is_whole = state.is_loaded && state.completeness.update(view, Instant::now());
+        state.is_reconciled = state.is_loaded && state.completeness.update(view, Instant::now());
         have_vaults_changed
     }
 
     /// Takes the vaults that have a new live set to apply, or holders to forget.
-    pub(crate) fn take_vaults_to_prune(&self) -> BTreeSet<VaultTag> {
-        std::mem::take(&mut self.state.lock().vaults_to_prune)
+    pub(crate) fn take_vaults_to_clean_up(&self) -> BTreeSet<VaultTag> {
+        std::mem::take(&mut self.state.lock().vaults_to_clean_up)
     }
 
     /// Returns the vaults whose holders are tracked, sorted.
@@ -298,134 +279,9 @@ impl Inventory {
         numbers.into_iter().filter_map(|number| state.sources.node(number)).collect()
     }
 
-    /// Returns the nodes that are up but whose holdings are not current. The value is true if they have stopped
-    /// answering.
-    pub(crate) fn unreported_nodes(&self, view: &View) -> BTreeMap<NodeId, bool> {
-        let state = self.state.lock();
-        let up = state.sources.by_node.iter().filter(|(node, _)| view.is_up(node) && !state.tracked_vaults.is_empty());
-        let unreported = up.filter(|(node, source)| !source.is_available(view, node));
-        unreported.map(|(node, source)| (*node, source.is_unresponsive())).collect()
-    }
-
     /// Returns the number of the last live set that was applied to all stripes of a vault.
     pub(crate) fn applied_live_set(&self, vault: VaultTag) -> u64 {
         self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.applied_live_set)
-    }
-
-    /// Schedules a poll of all nodes. No count is exact until they have answered.
-    pub(crate) fn poll_all(&self) {
-        self.state.lock().sources.poll_all();
-        self.poll_due.notify_one();
-    }
-
-    /// Schedules a poll of a node that has announced a change of its holdings.
-    pub(crate) fn poll_node(&self, node: &NodeId) {
-        self.state.lock().sources.record_announced_change(node);
-        self.poll_due.notify_one();
-    }
-
-    /// Returns the nodes to poll now. Each is polled at least once in a `period`.
-    pub(crate) fn nodes_due_for_poll(&self, view: &View, period: Duration) -> Vec<NodeId> {
-        let state = &mut *self.state.lock();
-        state.update_all_reported_at(view);
-        if state.is_loaded && !state.tracked_vaults.is_empty() {
-            state.sources.nodes_due_for_poll(view, period, Instant::now())
-        } else {
-            Vec::new()
-        }
-    }
-
-    /// Starts a poll of a node. Returns `None` if the node is down, or no longer a source.
-    pub(crate) fn begin_poll(&self, view: &View, node: &NodeId) -> Option<Poll> {
-        self.state.lock().sources.begin_poll(view, node, Instant::now())
-    }
-
-    /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
-    pub(crate) fn end_poll(&self, node: &NodeId, poll: &Poll, result: Option<PollResult>) -> u32 {
-        let failures = self.state.lock().sources.end_poll(node, poll, result);
-        self.progress.send_replace(());
-        failures
-    }
-
-    /// Waits until every node that is up has answered or failed a poll, and all live sets are applied.
-    pub(crate) async fn wait_until_settled(&self, view: impl Fn() -> Arc<View>) {
-        let mut progress = self.progress.subscribe();
-        let is_settled = |view: &View| {
-            let state = self.state.lock();
-            let is_live_set_applied = |vault: &VaultInventory| {
-                vault.live_set.as_ref().is_none_or(|live_set| live_set.number() == vault.applied_live_set)
-            };
-            state.is_loaded
-                && (state.tracked_vaults.is_empty() || state.sources.have_all_answered_or_failed(view))
-                && state.tracked_inventories().all(|(_, vault)| is_live_set_applied(vault))
-        };
-        while !is_settled(&view()) && progress.changed().await.is_ok() {}
-    }
-
-    /// Splits the stripe ids from the prefix `first` on into ranges. Returns as many as fit into one call, each with
-    /// the checksum of what `node` is known to hold of these `vaults`.
-    pub(crate) fn range_checksums(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
-        let state = self.state.lock();
-        let total_range_count = (state.tracked_stripe_count() / STRIPES_PER_RANGE).max(1);
-        // The span is a range's width minus one, so that a single range can cover all prefixes.
-        let span = u64::MAX / total_range_count as u64;
-        let mut ranges = wire::Ranges { first, span, sums: vec![0; MAX_RANGES_PER_CALL] };
-        // Drop the ranges that would lie beyond the last prefix.
-        ranges.sums.truncate(range_bounds(&ranges).count());
-        let last = range_bounds(&ranges).last().map_or(first, |(_, last)| last);
-
-        let Some(source) = state.sources.number(node) else { return ranges };
-        for &tag in vaults {
-            let Some(vault) = state.vaults.get(&tag) else { continue };
-            vault.stripes.for_each_shard_of(source, (first, last), &mut |prefix, scheme, index| {
-                let range_index = span.checked_add(1).map_or(0, |width| (prefix - first) / width);
-                let sum = &mut ranges.sums[range_index as usize];
-                *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
-            });
-        }
-        ranges
-    }
-
-    /// Applies the `holdings` that `node` has reported to this node, `me`. Within the `replaced` ranges, the report is
-    /// exhaustive: `node` holds nothing else of the `vaults`.
-    ///
-    /// Returns whether a needed stripe has lost a shard. Returns `None` if `node` is not a source, or if some holdings
-    /// were ignored because of `UNPROVEN_LIMIT`.
-    pub(crate) fn apply_holdings(
-        &self,
-        (node, me): (&NodeId, &NodeId),
-        mut holdings: Vec<Holding>,
-        (vaults, replaced): (&[VaultTag], &[(Prefix, Prefix)]),
-    ) -> Option<bool> {
-        let state = &mut *self.state.lock();
-        let source = state.sources.number(node)?;
-        // `u16::MAX` stands for "this node is no source".
-        let own_number = state.sources.number(me).unwrap_or(u16::MAX);
-        state.add_implied_removals(source, &mut holdings, vaults, replaced);
-        if !holdings.is_empty() {
-            state.version += 1;
-        }
-
-        let may_add_stripes = state.unproven_count(Some(source)) < UNPROVEN_LIMIT;
-        let mut has_accepted_all = true;
-        let mut has_lost = false;
-        for Holding { vault, prefix, shards } in
-            holdings.iter().filter(|holding| state.tracked_vaults.contains(&holding.vault))
-        {
-            let Some(vault) = state.vaults.get_mut(vault) else { continue };
-            let is_removal = shards.is_none();
-            if may_add_stripes || is_removal || vault.stripes.list_state(*prefix).is_some() {
-                has_lost |= vault.apply_holding(*prefix, (source, own_number), shards.as_ref());
-            } else {
-                has_accepted_all = false;
-            }
-        }
-        // The shard may have moved to a node that has not announced that yet.
-        if has_lost {
-            state.sources.poll_all();
-            self.poll_due.notify_one();
-        }
-        has_accepted_all.then_some(has_lost)
     }
 }
 

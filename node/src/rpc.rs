@@ -1,12 +1,13 @@
 //! Answers incoming calls: checks the caller's rights, dispatches each call to its subsystem, and records its cost.
 //!
-//! A caller is a member *node*, a vault's *device*, or a *stranger* without a certificate. A node may use any vault, a
-//! device only its own, and a stranger may only ask for admission. A new call is added in `answer_enroll`.
+//! A caller is a member *node*, a vault's *device*, or a *stranger* without a certificate. `rights` has the checks of
+//! what each may do. A new call is added to the function `answer` in this file.
 
 pub(crate) mod admission;
 mod operator;
 mod quota;
 mod report;
+mod rights;
 mod shards;
 pub(crate) mod spread;
 
@@ -16,15 +17,18 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use potluck_net::{Caller, Gate as _, PeerRole, Service, ServiceResponse};
-use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::cert::Rights;
 use potluck_proto::coding::block_tree::BLOCK_LEN;
-use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::DATA_LIMIT;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::time::Instant;
 
 use self::admission::Admission;
+use self::rights::{
+    Authorized, not_admitted, require_node, require_owner_device, require_rights, require_vault_access,
+};
 use self::spread::budget::HelperBudget;
 use crate::context::{NodeContext, Subsystem};
 use crate::inventory::sync::{InventorySync, replicate};
@@ -40,7 +44,7 @@ use crate::repair::Repair;
 use crate::storage::Storage;
 use crate::store::segments::SegmentStore;
 use crate::throttle::Throttle;
-use crate::vaults::live_sets::task::{answer_hint, check_claimed_live_set};
+use crate::vaults::live_sets::calls::{answer_hint, check_claimed_live_set};
 use crate::vaults::{Vaults, head_reads, last_backups};
 
 /// The subsystems that the handlers of incoming calls use.
@@ -158,21 +162,24 @@ async fn answer(
     use request::Kind;
     wait_for_current_table(rpc, caller, &request).await?;
     let reply = match request {
-        // Admission: redeeming invites, adding devices, and recovering from the loss of a computer.
+        // Admission. `Redeem` uses an invite with a long token, and `Claim` one with a short token.
         Kind::Redeem(call) => admission::redeem(&rpc.admission, caller, call).await?,
         Kind::Claim(call) => admission::claim(&rpc.admission, caller, call).await?,
+        // A device leaves encrypted keys here for a new device of its vault.
         Kind::KeyBundle(call) => reply::Kind::KeyBundle(
             admission::store_key_bundle(&rpc.admission, require_owner_device(caller)?, call).await?,
         ),
+        // A member asks for an invite for the successor of its lost node.
         Kind::Succeed(_) => {
             reply::Kind::Admin(admission::invite_successor(&rpc.admission, require_owner_device(caller)?).await?)
         }
+        // An owner who has only the recovery phrase fetches the vault's certificate.
         Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(&rpc.admission, caller, &call).await?),
 
         // Membership.
         Kind::Members(call) => reply::Kind::Members(exchange_members(rpc, caller, &call)?),
 
-        // Shards. A "given" shard belongs to a gift from another member.
+        // Shards. `Spread` makes this node a device's helper. A "given" shard belongs to a gift from another member.
         Kind::PutShard(call) => reply::Kind::PutShard(shards::put(rpc, caller, call, payload).await?),
         Kind::Spread(call) => reply::Kind::Spread(spread::answer(rpc, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(rpc, caller, call).await,
@@ -187,14 +194,7 @@ async fn answer(
         Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::assign_rebuild(rpc, require_node(caller)?, &call)?),
 
         // Heads.
-        Kind::ReadHeads(call) => {
-            require_vault_access(caller, &call.vault, Rights::READ)?;
-            // `is_new` claims that the vault was only just created, so that no replica can have its heads yet.
-            if call.is_new && require_rights(caller, Rights::ALL)?.is_none() {
-                return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
-            }
-            reply::Kind::Heads(head_reads::read_heads(&rpc.vaults, &call).await?)
-        }
+        Kind::ReadHeads(call) => reply::Kind::Heads(read_heads(rpc, caller, &call).await?),
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
             require_vault_access(caller, &call.vault, Rights::READ)?;
@@ -205,7 +205,7 @@ async fn answer(
         // The inventory. `Enroll` adds stripes to it, and a node's "holdings" are the shards that it has.
         Kind::Enroll(call) => {
             require_vault_access(caller, &call.vault, Rights::WRITE)?;
-            check_stripes(rpc, caller, &call.stripes).await?;
+            check_may_enroll(rpc, caller, &call.stripes).await?;
             reply::Kind::Enroll(replicate::answer_enroll(&rpc.inventory_sync, require_node(caller).ok(), call).await?)
         }
         Kind::Holdings(call) => {
@@ -217,7 +217,7 @@ async fn answer(
             reply::Kind::HoldingsChanged(call)
         }
 
-        // A vault's garbage collection, usage and backup times.
+        // A vault's garbage collection, usage and backup times. With `FollowLiveSet`, a device announces a prune.
         Kind::FollowLiveSet(call) => {
             require_vault_access(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
@@ -230,8 +230,8 @@ async fn answer(
         }
         Kind::LastBackups(call) => {
             require_vault_access(caller, &call.vault, Rights::READ)?;
-            let may_report = matches!(require_rights(caller, Rights::WRITE), Ok(Some(_)));
-            reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_report).await?)
+            let may_report_backups = matches!(require_rights(caller, Rights::WRITE), Ok(Authorized::Device(_)));
+            reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_report_backups).await?)
         }
 
         // Monitoring and administration.
@@ -260,19 +260,29 @@ fn exchange_members(rpc: &Rpc, caller: &Caller, call: &wire::Members) -> Result<
         PeerRole::Stranger => return Err(not_admitted()),
     };
     let address = (!caller.is_relayed()).then(|| caller.address.ip());
-    exchange::answer(&rpc.membership, &rpc.swim, (node, address), call)
+    exchange::answer(&rpc.membership, &rpc.swim, node, address, call)
+}
+
+/// Returns a vault's heads to a caller that may read them.
+async fn read_heads(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
+    require_vault_access(caller, &call.vault, Rights::READ)?;
+    // `is_new` claims that the vault was only just created, so that no replica can have its heads yet.
+    if call.is_new && matches!(require_rights(caller, Rights::ALL)?, Authorized::Node) {
+        return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
+    }
+    head_reads::read_heads(&rpc.vaults, call).await
 }
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let stripes = ListedStripe::decode_all(&call.stripes)?;
-    check_stripes(rpc, caller, &call.stripes).await?;
+    check_may_enroll(rpc, caller, &call.stripes).await?;
     let is_known_vault = rpc.membership.view().table.vault(&vault).is_some();
+    // The head of an unknown vault is refused, and its stripes must not take up memory in the inventory either.
+    let stripes = if is_known_vault { stripes } else { Vec::new() };
     // The stripes are listed even if the head is refused, because their puts were acknowledged.
-    let (enrolled, reply) = tokio::join!(
-        replicate::enroll(&rpc.inventory_sync, vault, if is_known_vault { stripes } else { Vec::new() }),
-        rpc.vaults.heads.write(call)
-    );
+    let (enrolled, reply) =
+        tokio::join!(replicate::enroll(&rpc.inventory_sync, vault, stripes), rpc.vaults.heads.write(call));
     enrolled.and(reply)
 }
 
@@ -293,50 +303,11 @@ async fn exchange_heads(
 ///
 /// Each stripe comes with the number of a live set, and only a later live set can remove it from the inventory. So a
 /// device may not name a number that its vault has not reached, or the stripe would never be pruned.
-async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
+async fn check_may_enroll(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match require_rights(caller, Rights::WRITE)? {
-        Some(cert) => check_claimed_live_set(&rpc.vaults, cert.vault(), newest).await,
-        None => Ok(()),
-    }
-}
-
-fn not_admitted() -> wire::Error {
-    wire::Error::new(Code::NotAdmitted, "this call needs a certificate of this cluster")
-}
-
-/// Returns the calling node, or fails if the caller is none.
-fn require_node(caller: &Caller) -> Result<NodeId, wire::Error> {
-    match &caller.role {
-        PeerRole::Node(cert) => Ok(cert.node()),
-        PeerRole::Device(_) => Err(wire::Error::new(Code::Forbidden, "this call is for nodes")),
-        PeerRole::Stranger => Err(not_admitted()),
-    }
-}
-
-/// Fails unless the caller is a node, or a device with these `rights`. Returns the certificate if it is a device.
-fn require_rights(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
-    match &caller.role {
-        PeerRole::Node(_) => Ok(None),
-        PeerRole::Device(cert) if cert.rights().contains(rights) => Ok(Some(cert)),
-        PeerRole::Device(_) => Err(wire::Error::new(Code::Forbidden, "this device does not have the right to do that")),
-        PeerRole::Stranger => Err(not_admitted()),
-    }
-}
-
-/// Returns the vault of a calling device, which must have all rights.
-fn require_owner_device(caller: &Caller) -> Result<VaultId, wire::Error> {
-    let owner = require_rights(caller, Rights::ALL)?.map(DeviceCert::vault);
-    owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))
-}
-
-/// Fails unless the caller is a node, or a device of this vault with these `rights`.
-fn require_vault_access(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
-    match require_rights(caller, rights)? {
-        Some(cert) if cert.vault().as_bytes()[..] != vault[..] => {
-            Err(wire::Error::new(Code::Forbidden, "the device belongs to another vault"))
-        }
-        _ => Ok(()),
+        Authorized::Device(cert) => check_claimed_live_set(&rpc.vaults, cert.vault(), newest).await,
+        Authorized::Node => Ok(()),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Adds disks to a node's store, and optionally schedules the move of all shards to them.
 //!
-//! The store's log consists of files called *segments*. Each additional disk gets a *data directory* for them. The node
-//! uses the new disks from its next start.
+//! The *data folder* has all of a node's files, and the store is a subfolder of it. The store's log consists of files
+//! called *segments*. The user names an additional disk by any folder on it, and the store gets a *segment directory*
+//! in that folder. The node uses the new disks from its next start.
 
 use std::path::{Path, PathBuf};
 
@@ -21,33 +22,34 @@ pub struct AddOptions {
     pub dry_run: bool,
 }
 
-/// Adds the disks that `folders` are on to the node whose data folder is `data`. Returns all its data directories.
-pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
-    let store = data.join(STORE_FOLDER);
-    let mut data_dirs = data_dirs::listed(&store)?;
-    let planned = if options.move_shards && store.is_dir() { Some(PlannedMove::to(folders, &store)?) } else { None };
+/// Adds the disks at `disk_paths` to a node's store. Returns the segment directories on all its additional disks.
+pub fn add_disks(data_folder: &Path, disk_paths: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
+    let store_folder = data_folder.join(STORE_FOLDER);
+    let mut segment_dirs = data_dirs::listed(&store_folder)?;
+    let has_shards_to_move = options.move_shards && store_folder.is_dir();
+    let planned_move =
+        if has_shards_to_move { Some(PlannedMove::onto_disks(disk_paths, &store_folder)?) } else { None };
 
-    for folder in folders {
-        let unusable = |source| AdminError::UnusableDisk { folder: folder.clone(), source };
-        // There is no new data directory if the store already has this one.
-        let Some(data_dir) = data_dirs::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
+    for disk_path in disk_paths {
+        let unusable_disk = |source| AdminError::UnusableDisk { folder: disk_path.clone(), source };
+        // Check the disk and create its empty directory. The result is `None` if the store already uses that directory.
+        let Some(new_dir) = data_dirs::prepare(disk_path, &segment_dirs).map_err(unusable_disk)? else { continue };
         if !options.dry_run {
-            data_dirs::add(&store, &data_dir).map_err(unusable)?;
-            owner::give_to_owner_of(data, &data_dir);
-            owner::hand_over(&store);
+            data_dirs::add(&store_folder, &new_dir).map_err(unusable_disk)?;
+            // This may run as root, so give the new files to the node's user: first those on the new disk, and then
+            // those inside the data folder.
+            owner::give_to_owner_of(data_folder, &new_dir);
+            owner::hand_over(&store_folder);
         }
-        data_dirs.push(data_dir);
+        segment_dirs.push(new_dir);
     }
 
     if !options.dry_run
-        && let Some(PlannedMove { sources, targets }) = planned
+        && let Some(planned_move) = planned_move
     {
-        data_dirs::begin_draining(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
-        for folder in &sources {
-            owner::give_to_owner_of(data, folder);
-        }
+        planned_move.schedule(data_folder)?;
     }
-    Ok(data_dirs)
+    Ok(segment_dirs)
 }
 
 /// Returns the total size of the segment files in `folder`.
@@ -63,25 +65,33 @@ struct PlannedMove {
 }
 
 impl PlannedMove {
-    /// Plans to move all segments of the `store` to these disks. Fails unless they fit.
-    fn to(disks: &[PathBuf], store: &Path) -> Result<Self, AdminError> {
-        let canonical = |disk: &PathBuf| {
-            os::canonical(disk).map_err(|source| AdminError::NoSuchDisk { folder: disk.clone(), source })
-        };
-        let targets: Vec<_> = disks
-            .iter()
-            .map(|disk| canonical(disk).map(|path| path.join(data_dirs::DATA_DIR_NAME)))
-            .collect::<Result<_, _>>()?;
-        let mut sources = data_dirs::listed(store)?;
-        sources.push(store.into());
-        sources.retain(|folder| !targets.contains(folder));
+    /// Plans to move all of the store's segments onto the disks at `disk_paths`. Fails unless the segments fit.
+    fn onto_disks(disk_paths: &[PathBuf], store_folder: &Path) -> Result<Self, AdminError> {
+        let mut targets = Vec::new();
+        for disk_path in disk_paths {
+            let canonical_path = os::canonical(disk_path)
+                .map_err(|source| AdminError::NoSuchDisk { folder: disk_path.clone(), source })?;
+            targets.push(canonical_path.join(data_dirs::DATA_DIR_NAME));
+        }
+        let mut sources = data_dirs::listed(store_folder)?;
+        sources.push(store_folder.into());
+        sources.retain(|dir| !targets.contains(dir));
 
-        let space = data_dirs::space(store, disks)?;
-        let bytes = sources.iter().map(|folder| segment_bytes_in(folder)).sum::<Result<u64, _>>()?;
-        let needed = bytes.saturating_add(disk_reserve(space));
+        let space = data_dirs::space(store_folder, disk_paths)?;
+        let bytes_to_move = sources.iter().map(|dir| segment_bytes_in(dir)).sum::<Result<u64, _>>()?;
+        let needed = bytes_to_move.saturating_add(disk_reserve(space));
         if needed > space.free {
             return Err(AdminError::DiskTooSmall { needed, free: space.free });
         }
         Ok(Self { sources, targets })
+    }
+
+    /// Saves the plan for the node to carry out, in files that belong to the owner of `data_folder`.
+    fn schedule(&self, data_folder: &Path) -> Result<(), AdminError> {
+        data_dirs::begin_draining(&self.sources, &self.targets).map_err(AdminError::MoveNotSaved)?;
+        for dir in &self.sources {
+            owner::give_to_owner_of(data_folder, dir);
+        }
+        Ok(())
     }
 }

@@ -19,10 +19,12 @@ use crate::os::route::port_forwarding_advice;
 /// The result of a reachability test, in the form that the web UI receives.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReachabilityReport {
-    /// How other members reach the node, and the node's explanation for that.
+    /// How other members reach the node: the name of its `Reachability`.
     #[serde(rename = "way")]
-    reachability: String,
-    why: String,
+    reachability_name: String,
+    /// The node's explanation of that result.
+    #[serde(rename = "why")]
+    explanation: String,
     /// Instructions for forwarding the port in the router, as a clause of a sentence.
     #[serde(rename = "forward")]
     forwarding_advice: String,
@@ -38,7 +40,7 @@ pub struct ReachabilityReport {
 
 /// A reachability test with the raw replies that it is based on.
 pub struct Diagnosis {
-    /// The node's own findings.
+    /// The node's test result, with its `Reachability` and an explanation.
     pub reach: wire::Reach,
     /// The node's status, without `reach`.
     pub status: wire::StatusReply,
@@ -50,70 +52,89 @@ pub struct Diagnosis {
 pub async fn test_reachability(client: &AdminClient) -> Result<Diagnosis, AdminError> {
     client.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let mut status = client.status().await?;
-    let reach = status.reach.take().ok_or(AdminError::NoReachability)?;
+    let findings = status.reach.take().ok_or(AdminError::NoReachability)?;
     let table = client.members().await?;
 
     let port = client.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
+    // Only the founder has the cluster key. The founder may have locked it, which removes it from the disk.
     let is_founder = identity::has_cluster_key(&client.data) || identity::is_key_locked(&client.data);
-    let FollowUp { steps, suggested_delegate } =
-        follow_up(&table, client.peer.key.into(), reach.way(), port, is_founder);
+    let reachability = findings.way();
+    let this_node = TestedNode { id: client.peer.key.into(), reachability, port, is_founder };
+    let Advice { steps, suggested_delegate } = advise(&table, &this_node);
     let report = ReachabilityReport {
-        reachability: reach.way().name(),
-        why: reach.why.clone(),
+        reachability_name: reachability.name(),
+        explanation: findings.why.clone(),
         forwarding_advice: port_forwarding_advice(port),
         public_nodes: table.routes().public_addresses().len(),
         steps,
         suggested_delegate,
     };
-    Ok(Diagnosis { reach, status, report })
+    Ok(Diagnosis { reach: findings, status, report })
+}
+
+/// The node that has run the test.
+struct TestedNode {
+    id: NodeId,
+    reachability: Reachability,
+    port: u16,
+    is_founder: bool,
 }
 
 /// What the user should do after a test. The fields are those of `ReachabilityReport`.
 #[derive(Default)]
-struct FollowUp {
+struct Advice {
     steps: Vec<String>,
     suggested_delegate: Option<String>,
 }
 
 /// Returns the steps that remain until the cluster survives the loss of any one site: it needs two publicly reachable
-/// nodes, and two nodes that may invite. `reachability` and `port` are those of this node.
-fn follow_up(
-    table: &MemberTable,
-    this_node: NodeId,
-    reachability: Reachability,
-    port: u16,
-    is_founder: bool,
-) -> FollowUp {
+/// nodes, and two nodes that may invite.
+fn advise(table: &MemberTable, this_node: &TestedNode) -> Advice {
     let public_nodes = Vec::from_iter(table.routes().public_addresses().into_iter().map(|(node, _)| node));
-    let labels = table.names().labels();
-    let mut steps = Vec::new();
-    let mut suggested_delegate = None;
-    if table.routes().reachability(&this_node) == Reachability::Unknown || labels.len() < 2 {
-        return FollowUp::default();
+    let member_names = table.names().labels();
+    let is_only_member = member_names.len() < 2;
+    // The advice rests on the member table, so there is none until the table has a test result of this node.
+    let is_result_unpublished = table.routes().reachability(&this_node.id) == Reachability::Unknown;
+    let mut advice = Advice::default();
+    if is_result_unpublished || is_only_member {
+        return advice;
     }
 
-    if public_nodes.len() < 2 && reachability.is_public() {
-        steps.push(
-            "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
-             'potluck node doctor', which says what to forward there."
-                .into(),
-        );
-    } else if public_nodes.len() < 2 {
-        steps.push(format!(
+    if public_nodes.len() < 2 {
+        advice.steps.push(reachability_step(this_node));
+    }
+    if this_node.is_founder && !has_other_delegate(table, this_node.id) {
+        let candidate = public_nodes.iter().find(|node| **node != this_node.id);
+        advice.suggested_delegate = candidate.map(|node| node.short());
+        advice.steps.push(match candidate {
+            Some(node) => delegate_step(&member_names[node], &node.short()),
+            None => delegate_step("that friend", "NAME"),
+        });
+    }
+    advice
+}
+
+fn has_other_delegate(table: &MemberTable, this_node: NodeId) -> bool {
+    let mut other_nodes = table.members().map(|record| record.node()).filter(|node| *node != this_node);
+    other_nodes.any(|node| table.delegations().delegation(&node).is_some())
+}
+
+/// Returns the instructions for getting another publicly reachable node.
+fn reachability_step(this_node: &TestedNode) -> String {
+    if this_node.reachability.is_public() {
+        "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
+         'potluck node doctor', which says what to forward there."
+            .into()
+    } else {
+        format!(
             "Fewer than two machines can be reached from outside. To open this one, {}. Then run this test again. \
              'potluck join --port-mapping' asks the router instead.",
-            port_forwarding_advice(port)
-        ));
+            port_forwarding_advice(this_node.port)
+        )
     }
+}
 
-    let has_delegate = table
-        .members()
-        .any(|record| record.node() != this_node && table.delegations().delegation(&record.node()).is_some());
-    if is_founder && !has_delegate {
-        let candidate = public_nodes.iter().find(|node| **node != this_node).map(|node| (node.short(), &labels[node]));
-        suggested_delegate = candidate.as_ref().map(|(id, _)| id.clone());
-        let (id, who) = candidate.map_or(("NAME".into(), "that friend".into()), |(id, label)| (id, label.clone()));
-        steps.push(format!("Only this machine can invite. To make {who} your deputy: potluck node delegate {id}"));
-    }
-    FollowUp { steps, suggested_delegate }
+/// Returns the instructions for making a member a delegate.
+fn delegate_step(name: &str, short_id: &str) -> String {
+    format!("Only this machine can invite. To make {name} your deputy: potluck node delegate {short_id}")
 }

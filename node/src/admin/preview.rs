@@ -22,6 +22,9 @@ use crate::parts::system_clock;
 /// How many members are queried concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 32;
 
+/// Stands for the zone of a new member whose name is not known yet.
+const PLACEHOLDER_ZONE: &str = "your friend";
+
 /// The status of each member that has answered.
 pub type StatusReplies = BTreeMap<NodeId, StatusReply>;
 
@@ -75,9 +78,11 @@ async fn fetch_status(client: &AdminClient, node: NodeId) -> Result<Option<(Node
 pub async fn cluster_model(client: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
     let (table, replies) = collect_statuses(client).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
-    // The file says since when each node is a member, and so which are old enough to be trusted (vetted). If it is
-    // unreadable, none is. The running node does the same.
-    let vetted_nodes = identity::read_arrivals(&client.data).unwrap_or_default().aged_by_wall_clock(system_clock()());
+    // A node is fully trusted with shards (vetted) only after it has been a member for some time. The arrivals file
+    // says when each node joined. If that file is unreadable, no node counts as vetted, as in the running node.
+    let arrivals = identity::read_arrivals(&client.data).unwrap_or_default();
+    let clock = system_clock();
+    let vetted_nodes = arrivals.aged_by_wall_clock(clock());
     let cluster = CapacityModel::of(&table, &vetted_nodes).with_status_replies(&table, reports);
     Ok((table, cluster))
 }
@@ -86,8 +91,10 @@ pub async fn cluster_model(client: &AdminClient) -> Result<(MemberTable, Capacit
 pub(crate) async fn preview_capacity(client: &AdminClient, capacity: u64) -> Result<ChangePreview, AdminError> {
     let node = NodeId::from(client.peer.key);
     let (table, cluster) = cluster_model(client).await?;
+    // The node's certificate may limit its capacity. A limit of 0 means that there is none.
     let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
-    let change = match capacity.min(limit.unwrap_or(u64::MAX)) {
+    let allowed_capacity = capacity.min(limit.unwrap_or(u64::MAX));
+    let change = match allowed_capacity {
         0 => ClusterChange::Leave(node),
         capacity => ClusterChange::Resize { node, capacity },
     };
@@ -95,36 +102,47 @@ pub(crate) async fn preview_capacity(client: &AdminClient, capacity: u64) -> Res
 }
 
 /// Previews the arrival of a typical node that belongs to the member `name`, optionally replacing another node.
+/// `name` is empty if the member is not known yet.
 pub async fn preview_join(
     client: &AdminClient,
     name: &str,
     replaced: Option<NodeId>,
 ) -> Result<JoinForecast, AdminError> {
     let (table, cluster) = cluster_model(client).await?;
-    let zone = match name {
-        "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
-        name => table.admin_records().zone_of(name),
+    // A zone is a group of nodes that may fail together, normally those of one member.
+    let zone = if !name.is_empty() {
+        table.admin_records().zone_of(name)
+    } else if let Some(replaced_record) = replaced.and_then(|node| table.record(&node)) {
+        replaced_record.cert.zone()
+    } else {
+        PLACEHOLDER_ZONE
     };
     let capacity = cluster.median_disk_size();
-    let join = ClusterChange::Join { zone: zone.into(), capacity };
-    let consequences = cluster.preview(&Vec::from_iter([join].into_iter().chain(replaced.map(ClusterChange::Retire))));
-    // `tolerated_failures_before` and `losses` are the node failures that the cluster tolerates without and with the
-    // new node.
-    let hint = match consequences.tolerated_failures_before {
-        0 => Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into()),
-        before if before == consequences.tolerated_failures => {
-            cluster.disks_for_more_parity().map(|disks| disks.to_string())
-        }
-        _ => None,
-    };
+    let mut changes = vec![ClusterChange::Join { zone: zone.into(), capacity }];
+    changes.extend(replaced.map(ClusterChange::Retire));
+    let consequences = cluster.preview(&changes);
+    let hint = disk_size_hint(&cluster, &consequences);
     Ok(JoinForecast { capacity, consequences, hint })
+}
+
+/// Returns advice on the new node's disk size, if the cluster has no redundancy yet or the node would add none.
+fn disk_size_hint(cluster: &CapacityModel, join: &ChangePreview) -> Option<String> {
+    if join.tolerated_failures_before == 0 {
+        Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into())
+    } else if join.tolerated_failures == join.tolerated_failures_before {
+        cluster.disks_for_more_parity().map(|disks| disks.to_string())
+    } else {
+        None
+    }
 }
 
 /// Returns the schemes that the cluster can choose, the current one first.
 pub(crate) async fn scheme_choices(client: &AdminClient) -> Result<Vec<SchemeChoice>, AdminError> {
     let (table, cluster) = cluster_model(client).await?;
+    // If even the current scheme cannot be chosen, the cluster allows no choice at all.
     cluster.check_choice(&table, cluster.scheme()).map_err(|why| AdminError::NoSchemeChoice(why.to_string()))?;
     let mut schemes = cluster.schemes_to_offer();
+    // Sort the current scheme first.
     schemes.sort_by_key(|scheme| *scheme != cluster.scheme());
     let choice = |scheme| SchemeChoice { scheme, consequences: cluster.preview(&[ClusterChange::Choose(scheme)]) };
     Ok(schemes.into_iter().map(choice).collect())

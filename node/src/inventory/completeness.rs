@@ -1,17 +1,18 @@
-//! Tracks whether this node's *list* is complete: its record of each vault's stripes whose upload was acknowledged.
-//! Each head replica keeps such a list, and they compare theirs.
+//! Decides whether this node's list of each vault's acknowledged stripes is complete. Each head replica keeps such a
+//! list, and they compare theirs. With an incomplete list, the verdict could overlook a stripe that lies only on absent
+//! nodes.
 //!
-//! A list can be incomplete in two independent ways. In either case the verdict cannot rule out that a stripe lies only
-//! on absent nodes.
+//! A complete list meets two independent conditions:
 //!
-//! - It *lags* if other replicas may have stripes that it lacks, because this node was off, suspended or leaving the
-//!   cluster. That ends when half of the replicas have had the same list.
-//! - It is not *whole* if some stripes may be on no replica's list. For example, this node has lost its disk, and had
-//!   the only list with a stripe. Only the stripe's holders can then put it back. That ends when half of the replicas
-//!   know their lists to be whole, or all members have been up for `CATCH_UP_TIME`.
+//! - It is not *behind the replicas*. A node that was off, suspended or leaving may have missed commits. Most replicas
+//!   list each acknowledged stripe, so any half of them includes one that does. This node has therefore caught up once
+//!   half of the replicas, counting itself, have at some time matched its list.
+//! - It is *reconciled* with the holders: no holder knows an acknowledged stripe that the list lacks. This is in doubt
+//!   if the node has lost its disk, which may have had the only list with some stripe. The list is reconciled again
+//!   once all members have been up for `CATCH_UP_TIME`, or once it has matched the reconciled lists of half of the
+//!   replicas.
 //!
-//! An *interruption* is a time during which this node may have missed commits. A node *rejoins* when it cancels its
-//! departure from the cluster, or finds that its data directory is an older copy.
+//! A node *rejoins* when it cancels its departure from the cluster, or finds that its data directory is an older copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,22 +30,22 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// The node was suspended if the wall clock has gained this many milliseconds on its uptime.
 const SUSPENSION_THRESHOLD_MS: u64 = 10_000;
 
-/// The evidence of completeness that this node has gathered since its last interruption.
+/// The evidence of completeness that this node has gathered since it last may have missed commits.
 #[derive(Debug, Default)]
 pub(super) struct Completeness {
-    /// The number of interruptions in this run.
+    /// How often this process was suspended or has rejoined, and so may have missed commits.
     pub(super) interruption_count: u64,
-    /// The replicas that have had the same list as this node.
+    /// The replicas whose list of a vault has at some time matched this node's.
     agreeing_replicas: BTreeSet<(VaultTag, NodeId)>,
-    /// Those among them that knew their lists to be whole.
-    whole_replicas: BTreeSet<(VaultTag, NodeId)>,
-    /// The vaults that there were when this node first saw most members up. It has missed nothing of later ones.
-    vaults_at_start: Option<BTreeSet<VaultTag>>,
-    /// Since when the list is not whole, or `None` if it is whole.
-    not_whole_since: Option<Instant>,
+    /// Those among them whose list was reconciled.
+    reconciled_replicas: BTreeSet<(VaultTag, NodeId)>,
+    /// The vaults that existed when this node first saw most members up. It has missed nothing of later ones.
+    vaults_at_first_majority: Option<BTreeSet<VaultTag>>,
+    /// Since when the list is not reconciled, or `None` if it is.
+    unreconciled_since: Option<Instant>,
     /// Since when all members are up.
     all_up_since: Option<Instant>,
-    /// The node has rejoined, and its list has not been whole since.
+    /// The node has rejoined, and its list has not been reconciled since.
     has_rejoined: bool,
     /// The wall clock time minus the uptime, at the last check. The uptime stands still during a suspension, so this
     /// value then jumps.
@@ -60,14 +61,14 @@ pub(crate) fn replicated_vaults(view: &View) -> Vec<VaultId> {
 impl Completeness {
     /// Records that the list was empty or damaged when the node started.
     pub(super) fn record_lost_list(&mut self, now: Instant) {
-        self.not_whole_since = Some(now);
+        self.unreconciled_since = Some(now);
     }
 
-    /// Records that this node has rejoined. The quorums of the time that it missed did not include it, so agreement
-    /// with other nodes in the same situation proves nothing.
+    /// Records that this node has rejoined. Matching lists are then not enough: if two nodes rejoin, their lists may
+    /// match and both lack the commits that the remaining replicas acknowledged meanwhile.
     pub(super) fn record_rejoin(&mut self, now: Instant) {
         self.record_interruption();
-        self.not_whole_since = Some(now);
+        self.unreconciled_since = Some(now);
         self.has_rejoined = true;
     }
 
@@ -84,74 +85,75 @@ impl Completeness {
 
     /// Discards the agreement gathered so far, because the node may have missed commits since.
     fn record_interruption(&mut self) {
-        let Self { interruption_count, not_whole_since, has_rejoined, boot_time_ms, .. } = *self;
+        let Self { interruption_count, unreconciled_since, has_rejoined, boot_time_ms, .. } = *self;
         *self = Self {
             interruption_count: interruption_count + 1,
-            not_whole_since,
+            unreconciled_since,
             has_rejoined,
             boot_time_ms,
             ..Self::default()
         };
     }
 
-    /// Records that another replica has the same list of a vault. Returns true if it newly reports that list as whole.
-    pub(super) fn record_agreement(&mut self, vault: VaultTag, node: NodeId, is_whole: bool) -> bool {
+    /// Records that another replica has the same list of a vault. Returns whether that is new evidence of a reconciled
+    /// list.
+    pub(super) fn record_agreement(&mut self, vault: VaultTag, node: NodeId, is_reconciled: bool) -> bool {
         self.agreeing_replicas.insert((vault, node));
-        is_whole && self.whole_replicas.insert((vault, node))
+        is_reconciled && self.reconciled_replicas.insert((vault, node))
     }
 
-    /// Updates the state from the nodes that are up. Returns whether the list is whole.
+    /// Updates the evidence from the nodes that are up. Returns whether the list is now reconciled.
     pub(super) fn update(&mut self, view: &View, now: Instant) -> bool {
         if view.has_majority() && view.others_up().next().is_some() {
-            self.vaults_at_start
+            self.vaults_at_first_majority
                 .get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
         let is_all_up = view.table.members().all(|record| view.is_up(&record.node()));
         self.all_up_since = if is_all_up { self.all_up_since.or(Some(now)) } else { None };
-        if let Some(since) = self.not_whole_since {
+        if let Some(since) = self.unreconciled_since {
             let have_holders_caught_up =
                 self.all_up_since.is_some_and(|all_up_since| now - all_up_since.max(since) >= CATCH_UP_TIME);
-            if have_holders_caught_up || self.is_confirmed_whole(view) {
-                self.not_whole_since = None;
+            if have_holders_caught_up || self.is_reconciled_through_replicas(view) {
+                self.unreconciled_since = None;
             }
         }
-        let is_whole = self.not_whole_since.is_none();
-        if is_whole {
+        let is_reconciled = self.unreconciled_since.is_none();
+        if is_reconciled {
             self.has_rejoined = false;
         }
-        is_whole
+        is_reconciled
     }
 
-    /// Returns whether the list is whole without waiting for the holders. That is so if all members are up and there is
-    /// no vault yet, or if for each vault half of the replicas have the same list and know it to be whole.
-    fn is_confirmed_whole(&self, view: &View) -> bool {
+    /// Returns whether the list is reconciled without waiting for the holders. That is so if all members are up and
+    /// there is no vault yet, or if each vault's list has matched the reconciled lists of half of its replicas.
+    fn is_reconciled_through_replicas(&self, view: &View) -> bool {
         if view.table.vaults().next().is_none() {
             return self.all_up_since.is_some() && view.others_up().next().is_some();
         }
-        let is_whole = |vault: &VaultId| {
+        let is_reconciled = |vault: &VaultId| {
             let replicas = view.head_replicas(vault);
-            let whole_count =
-                replicas.members().filter(|node| self.whole_replicas.contains(&(vault.into(), *node))).count();
-            2 * whole_count >= replicas.len()
+            let reconciled_count =
+                replicas.members().filter(|node| self.reconciled_replicas.contains(&(vault.into(), *node))).count();
+            2 * reconciled_count >= replicas.len()
         };
         let vaults = replicated_vaults(view);
-        !vaults.is_empty() && vaults.iter().all(is_whole)
+        !vaults.is_empty() && vaults.iter().all(is_reconciled)
     }
 
-    /// Returns whether this node may lack stripes that were acknowledged without it. Most replicas list each such
-    /// stripe, so it lacks none once half of the replicas, counting itself, have had the same list.
-    pub(super) fn lags(&self, view: &View) -> bool {
+    /// Returns whether other replicas may list stripes that were acknowledged without this node.
+    pub(super) fn is_behind_replicas(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
             let replicas = view.head_replicas(vault);
             let tag = VaultTag::from(vault);
             let agreeing =
                 replicas.members().filter(|node| *node == view.me || self.agreeing_replicas.contains(&(tag, *node)));
-            let may_predate_start = self.vaults_at_start.as_ref().is_none_or(|vaults| vaults.contains(&tag));
-            2 * agreeing.count() < replicas.len() && may_predate_start
+            let may_have_missed_commits =
+                self.vaults_at_first_majority.as_ref().is_none_or(|vaults| vaults.contains(&tag));
+            2 * agreeing.count() < replicas.len() && may_have_missed_commits
         };
         let vaults = replicated_vaults(view);
         // Until this node has seen most members, its table may lack vaults that it should replicate.
-        let may_not_know_vaults = vaults.is_empty() && self.vaults_at_start.is_none();
+        let may_not_know_vaults = vaults.is_empty() && self.vaults_at_first_majority.is_none();
         self.has_rejoined || may_not_know_vaults || vaults.iter().any(is_behind)
     }
 }
@@ -161,7 +163,7 @@ impl Inventory {
     pub(crate) fn record_rejoin(&self) {
         let mut state = self.state.lock();
         state.completeness.record_rejoin(Instant::now());
-        state.is_whole = false;
+        state.is_reconciled = false;
         self.replication_due.notify_one();
     }
 
@@ -173,23 +175,22 @@ impl Inventory {
         }
     }
 
-    /// Records that another replica has the same list of a vault, and whether it knows that list to be whole.
-    pub(crate) fn record_agreement(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
-        if self.state.lock().completeness.record_agreement(vault, node, is_whole) {
+    /// Records that another replica has the same list of a vault, and whether that replica's list is reconciled.
+    pub(crate) fn record_agreement(&self, vault: VaultTag, node: NodeId, is_reconciled: bool) {
+        if self.state.lock().completeness.record_agreement(vault, node, is_reconciled) {
             self.update_due.notify_one();
         }
     }
 
     /// Returns whether no holder knows an acknowledged stripe that is not listed here.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.state.lock().is_whole
+    pub(crate) fn is_reconciled(&self) -> bool {
+        self.state.lock().is_reconciled
     }
 
-    /// Returns whether the list is whole and does not lag, so that it has every acknowledged stripe of the replicated
-    /// vaults.
+    /// Returns whether the list has every acknowledged stripe of the replicated vaults.
     pub(crate) fn is_list_complete(&self, view: &View) -> bool {
         let state = self.state.lock();
-        state.is_whole && !state.completeness.lags(view)
+        state.is_reconciled && !state.completeness.is_behind_replicas(view)
     }
 
     /// Returns the number of interruptions in this run.

@@ -3,11 +3,10 @@
 //!
 //! The list is kept twice, and this file keeps both in step:
 //!
-//! - In memory, each stripe has a *row*, found by the *prefix* of its id. The row's `class` has its scheme, its holders
-//!   and its `ListState`: listed, only reported by holders, or dropped by a live set. Each vault also has checksums of
-//!   its listed ids, which replicas compare.
-//! - The inventory file has an *entry* with the full id. An entry is *outdated* once its stripe is pruned, or listed
-//!   again under a newer live set. The file is rewritten when most entries are outdated.
+//! - In memory, each stripe has a *row*, found by the first eight bytes of its id. The row's `class` has its scheme,
+//!   its holders and whether it is listed. Each vault also has checksums of its listed ids, which replicas compare.
+//! - The inventory file has an *entry* with the full id. An entry is *outdated* once a live set has dropped its stripe,
+//!   or the stripe is listed again under a newer live set. The file is rewritten when most entries are outdated.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +17,8 @@ use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
 
 use super::file::{FileEntry, pages};
-use super::stripes::{ListState, prefix};
+use super::stripes::{Claimant, ListState, prefix};
+use super::vault::ListChange;
 use super::{Inventory, InventoryState, ListedStripe, ROWS_PER_LOCK, UNPROVEN_LIMIT};
 use crate::store::VaultTag;
 
@@ -33,8 +33,8 @@ const REWRITE_SLACK: u64 = 1024;
 const SENDER_LEASE: Duration = Duration::from_secs(15);
 
 impl ListedStripe {
-    /// Its live set as a row keeps it. Live sets are numbered from 1, so 32 bits are enough.
-    fn short_live_set(&self) -> u32 {
+    /// Returns its live set's number in the 32 bits that a row has for it.
+    fn live_set_u32(&self) -> u32 {
         self.live_set.try_into().unwrap_or(u32::MAX)
     }
 }
@@ -76,8 +76,8 @@ impl Inventory {
         let mut has_listed_all = true;
         let mut has_changed = false;
         let mut state = self.state.lock();
-        // A stripe without a holder is *unproven*. Their number is limited, to bound the cost of a lying writer.
-        let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven_count(None));
+        // The listed stripes without any holder are limited, so that a lying writer cannot fill this node's memory.
+        let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven_count(Claimant::Lister));
         let InventoryState { vaults, sources, unwritten_entries, outdated_entry_count, .. } = &mut *state;
         let vault = vaults.entry(tag).or_default();
         for entry in stripes {
@@ -89,16 +89,11 @@ impl Inventory {
                 }
                 unproven_allowance -= 1;
             }
-            // There is no previous row if the call has changed nothing.
-            let Some(previous_row) = vault.add_to_list(&entry.stripe, entry.short_live_set(), entry.bytes) else {
-                continue;
-            };
-            let previous = previous_row.class;
-            if previous.list_state == ListState::Listed {
-                *outdated_entry_count += 1;
-            } else if previous.scheme.is_none_or(|scheme| previous.holders().count() < scheme.n()) {
-                // Some holders of the newly listed stripe are still unknown, so ask all nodes.
-                sources.poll_all();
+            match vault.add_to_list(&entry.stripe, entry.live_set_u32(), entry.bytes) {
+                ListChange::Unchanged => continue,
+                ListChange::Renumbered => *outdated_entry_count += 1,
+                ListChange::Added { has_unknown_holders: true } => sources.poll_all(),
+                ListChange::Added { has_unknown_holders: false } => {}
             }
             if unwritten_entries.len() < UNWRITTEN_LIMIT {
                 unwritten_entries.push((tag, *entry));
@@ -157,7 +152,7 @@ impl Inventory {
         entries.retain(|(tag, entry)| {
             let stripe = state.vaults.get(tag).and_then(|vault| vault.stripes.get(prefix(&entry.stripe)));
             stripe.is_some_and(|stripe| {
-                stripe.class.list_state == ListState::Listed && stripe.live_set_number == entry.short_live_set()
+                stripe.class.list_state == ListState::Listed && stripe.live_set_number == entry.live_set_u32()
             })
         });
     }
@@ -180,15 +175,17 @@ impl Inventory {
             intact_count += entries.len() as u64;
             for (tag, entry) in entries {
                 let vault = state.vaults.entry(tag).or_default();
-                let previous_row = vault.add_to_list(&entry.stripe, entry.short_live_set(), entry.bytes);
-                // Either this entry has changed nothing, or it has superseded an earlier one.
-                if previous_row.is_none_or(|row| row.class.list_state == ListState::Listed) {
+                let change = vault.add_to_list(&entry.stripe, entry.live_set_u32(), entry.bytes);
+                // Unless the stripe is new, either this entry or an earlier one is outdated.
+                if matches!(change, ListChange::Unchanged | ListChange::Renumbered) {
                     state.outdated_entry_count += 1;
                 }
             }
         }
         let mut state = self.state.lock();
-        if intact_count < entry_count || !had_entries {
+        let is_file_damaged = intact_count < entry_count;
+        if is_file_damaged || !had_entries {
+            // The list now counts as incomplete, until other nodes have filled it.
             state.completeness.record_lost_list(Instant::now());
         }
         state.outdated_entry_count += entry_count - intact_count;
@@ -196,35 +193,34 @@ impl Inventory {
         state.is_loaded = true;
         state.saved_version = state.version;
         drop(state);
-        self.progress.send_replace(());
+        self.wake_waiters();
     }
 
-    /// Applies a vault's live set to its stripes, and forgets the holders that are no longer members. If this node no
-    /// longer tracks the vault, it forgets all holders. Blocks on the disk.
+    /// Drops the stripes that a vault's live set omits, and forgets the holders that are no longer members. If this
+    /// node no longer keeps track of the vault's holders, it forgets them all. Blocks on the disk.
     ///
     /// The rows are changed in batches, so that the lock is never held for long.
-    pub(crate) fn prune_vault(&self, tag: VaultTag) -> io::Result<()> {
+    pub(crate) fn clean_up_vault(&self, tag: VaultTag) -> io::Result<()> {
         let mut next_batch = Some(0);
         let mut dropped = Vec::new();
-        // A newer live set may arrive between batches. Only the first one is then applied to all rows.
+        // A newer live set may arrive between batches, and then misses the earlier rows. So only the live set of the
+        // first batch is recorded as applied.
         let mut first_live_set = None;
         while let Some(first_prefix) = next_batch {
             let InventoryState { vaults, sources, tracked_vaults, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };
             let newest_live_set = vault.live_set.as_ref().map_or(0, |live_set| live_set.number());
             let live_set_number = *first_live_set.get_or_insert(newest_live_set);
-            // A row names each holder by a small number.
-            let node_numbers = (0..=u16::MAX).take(sources.node_by_number.len());
-            let is_member = Vec::from_iter(node_numbers.map(|number| sources.node(number).is_some()));
             let is_tracked = tracked_vaults.contains(&tag);
-            let should_keep_holder = |number: u16| is_tracked && is_member[usize::from(number)];
-            next_batch = vault.prune_batch((first_prefix, ROWS_PER_LOCK), &should_keep_holder, &mut dropped);
+            let is_member_by_number = sources.membership_by_number();
+            let should_keep_holder = |number| is_tracked && is_member_by_number[usize::from(number)];
+            next_batch = vault.clean_up_batch(first_prefix, ROWS_PER_LOCK, &should_keep_holder, &mut dropped);
             if next_batch.is_none() {
                 vault.applied_live_set = live_set_number;
             }
             *version += 1;
         }
-        self.progress.send_replace(());
+        self.wake_waiters();
         self.state.lock().outdated_entry_count += dropped.len() as u64;
         self.remove_from_checksums(tag, dropped.into_iter().collect())?;
         self.rewrite_if_bloated()
@@ -242,6 +238,7 @@ impl Inventory {
             let vault = state.vaults.entry(tag).or_default();
             for (_, entry) in entries {
                 if dropped.remove(&prefix(&entry.stripe)) {
+                    // The checksums are XORs, so adding a stripe again removes it.
                     vault.toggle_in_checksum(&entry.stripe);
                 }
             }

@@ -1,24 +1,19 @@
 //! Summarizes the inventory, a head replica's record of stripes and their holders, for the node's status reply.
 //!
-//! The summary is called a *count*. It describes each vault by *holder sets*. For example, the set "A, B and C; 2
-//! needed; 5 GB" says that 5 GB can be read while two of those nodes are up. A `Margin` is the older, coarser form of a
-//! count.
+//! The summary describes each vault by *holder sets*. For example, the set "A, B and C; 2 needed; 5 GB" says that 5 GB
+//! can be read while two of those nodes are up.
 //!
-//! A count also says how far it can be trusted:
-//!
-//! - It describes each *source*, a node that is polled for its *holdings* (the shards that it stores). A source is
-//!   *available* if it is up and has answered since it came up. It is *behind* if a poll of it is still outstanding.
-//! - It says whether the inventory's list of stripes *lags* behind the other replicas' lists, and whether it is
-//!   *whole*: no holder knows an acknowledged stripe that the list lacks.
+//! The summary also says how far it can be trusted: whether the list of stripes is complete, and how current the
+//! information from each *source* is. A source is a node that this node polls for the shards that it stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::verdict::VAULTS_LIMIT;
-use potluck_proto::wire::{Count, HolderSet, Margin, Share, Source, VaultCount};
+use potluck_proto::wire::{HolderSet, Count as InventorySummary, Margin, Share, Source, VaultCount as VaultSummary};
 use tokio::time::Instant;
 
-use super::count::{CountInputs, SourceInfo};
+use super::count::{NodeInfo, SummaryInputs};
 use super::{Inventory, InventoryState, sources};
 use crate::membership::View;
 use crate::store::VaultTag;
@@ -28,37 +23,38 @@ const MAX_SETS_PER_VAULT: usize = 8;
 /// The same for all vaults together.
 const MAX_SETS: usize = 128;
 
-/// The last count of each vault. They are valid while `inputs` stays the same.
+/// The last summary of each vault. They are valid while `inputs` stays the same.
 #[derive(Default)]
-pub(super) struct CachedCounts {
-    inputs: CountInputs,
-    vaults: BTreeMap<VaultTag, CachedCount>,
+pub(super) struct CachedSummaries {
+    inputs: SummaryInputs,
+    vaults: BTreeMap<VaultTag, CachedSummary>,
 }
 
-struct CachedCount {
-    /// The version of the vault's stripe table from which the count was made.
+struct CachedSummary {
+    /// The version of the vault's stripe table from which the summary was made.
     table_version: u64,
-    count: VaultCount,
+    summary: VaultSummary,
 }
 
-impl CachedCounts {
-    /// Returns a vault's count, and makes it anew if its stripes have changed.
-    fn get_or_recount(&mut self, tag: VaultTag, stripes: &super::stripes::StripeTable) -> VaultCount {
+impl CachedSummaries {
+    /// Returns a vault's summary, and makes it anew if its stripes have changed.
+    fn get_or_summarize(&mut self, tag: VaultTag, stripes: &super::stripes::StripeTable) -> VaultSummary {
         if let Some(cached) = self.vaults.get(&tag)
             && cached.table_version == stripes.version()
         {
-            return cached.count.clone();
+            return cached.summary.clone();
         }
-        let count = self.inputs.count_vault(u64::from_le_bytes(tag.0), stripes);
-        self.vaults.insert(tag, CachedCount { table_version: stripes.version(), count: count.clone() });
-        count
+        let summary = self.inputs.summarize_vault(u64::from_le_bytes(tag.0), stripes);
+        self.vaults.insert(tag, CachedSummary { table_version: stripes.version(), summary: summary.clone() });
+        summary
     }
 }
 
 impl InventoryState {
-    /// Returns whether a source can be polled, and either its holdings are out of date or it follows a live set that is
-    /// not applied here. The shards that it has dropped by that live set would look lost.
-    fn is_behind(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
+    /// Returns whether the information from a responsive source is stale. That is so if a poll is outstanding, or if
+    /// the source has a newer live set than this inventory. The shards that it has deleted by that live set would look
+    /// lost.
+    fn is_source_stale(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
         let is_unapplied = |(tag, live_set): (&VaultTag, &u64)| {
             self.vaults.get(tag).is_some_and(|vault| vault.applied_live_set < *live_set)
         };
@@ -68,17 +64,18 @@ impl InventoryState {
         can_be_polled && (has_newer_live_set || !self.sources.is_up_to_date(view, node, source))
     }
 
-    /// Records the current time if the inventory is loaded and no source is behind.
+    /// Records the current time if the inventory is loaded and no source is stale.
     pub(super) fn update_all_reported_at(&mut self, view: &View) {
-        if self.is_loaded && !self.sources.by_node.iter().any(|(node, source)| self.is_behind(view, node, source)) {
+        if self.is_loaded && !self.sources.by_node.iter().any(|(node, source)| self.is_source_stale(view, node, source))
+        {
             self.all_reported_at = Some(Instant::now());
         }
     }
 
-    /// Describes each source, and how current its holdings are.
+    /// Describes each source, and how current the information from it is.
     fn describe_sources(&self, view: &View) -> Vec<Source> {
         let reported = self.sources.by_node.iter().map(|(node, source)| {
-            // The cursor says how much of the node's log of changes has been polled.
+            // The cursor names the source's process, and the first of that process's changes that was not polled yet.
             let cursor = source.last_result.as_ref().map(|result| result.cursor).unwrap_or_default();
             Source {
                 // The first eight bytes of the id identify the node.
@@ -87,29 +84,29 @@ impl InventoryState {
                 next: cursor.next_change,
                 age_ms: source.answered_at.map(|answered_at| answered_at.elapsed().as_millis() as u64),
                 is_counted: source.is_available(view, node),
-                is_behind: self.is_behind(view, node, source),
+                is_behind: self.is_source_stale(view, node, source),
                 ..Source::default()
             }
         });
         reported.collect()
     }
 
-    /// Returns what the counts of `vault_count` vaults depend on besides the stripes.
-    fn count_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> CountInputs {
+    /// Returns what the summaries of `vault_count` vaults depend on besides the stripes.
+    fn summary_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> SummaryInputs {
         let max_sets = MAX_SETS_PER_VAULT.min(MAX_SETS / vault_count.max(1));
-        let mut inputs = CountInputs { max_sets, ..CountInputs::default() };
-        // A count names a source by its position among the sources, and a zone by the position of its first source.
+        let mut inputs = SummaryInputs { max_sets, ..SummaryInputs::default() };
+        // A summary names a source by its position in `describe_sources`, and a zone by that of its first source.
         let mut zone_positions = BTreeMap::new();
         for ((node, source), position) in self.sources.by_node.iter().zip(0..) {
             let zone_name = view.table.record(node).map(|record| record.cert.zone()).filter(|name| !name.is_empty());
             let zone = zone_name.map(|name| *zone_positions.entry(name).or_insert(position));
             if !excluded.contains(node) {
-                inputs.nodes.insert(
-                    source.number,
-                    SourceInfo { position, is_available: source.is_available(view, node), zone },
-                );
+                inputs
+                    .nodes
+                    .insert(source.number, NodeInfo { position, is_available: source.is_available(view, node), zone });
             }
-            if !self.is_whole && !self.sources.is_up_to_date(view, node, source) {
+            // Only if the list may lack stripes can a silent source prove that an unlisted stripe was acknowledged.
+            if !self.is_reconciled && !self.sources.is_up_to_date(view, node, source) {
                 inputs.unreported_node_count += 1;
             }
         }
@@ -126,49 +123,53 @@ impl InventoryState {
 }
 
 impl Inventory {
-    /// Returns the count of the vaults that this node tracks. The shards of `excluded` nodes do not count.
-    pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
+    /// Summarizes the vaults that this node tracks. `excluded` has the nodes that fail audits, whose shards do not
+    /// count.
+    pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> InventorySummary {
         let state = &mut *self.state.lock();
         state.update_all_reported_at(view);
         let tags = state.vaults_to_report(view);
-        let inputs = state.count_inputs(view, excluded, tags.len());
-        if state.cached_counts.inputs != inputs {
-            state.cached_counts = CachedCounts { inputs, ..CachedCounts::default() };
+        let inputs = state.summary_inputs(view, excluded, tags.len());
+        if state.cached_summaries.inputs != inputs {
+            state.cached_summaries = CachedSummaries { inputs, ..CachedSummaries::default() };
         }
         let mut vaults = Vec::new();
         for tag in tags {
             if let Some(vault) = state.vaults.get(&tag) {
-                vaults.push(state.cached_counts.get_or_recount(tag, &vault.stripes));
+                vaults.push(state.cached_summaries.get_or_summarize(tag, &vault.stripes));
             }
         }
-        Count {
+        InventorySummary {
             vaults,
             sources: state.describe_sources(view),
             // A leaving node may lack new stripes, since no commit waits for it.
-            lags: is_leaving || state.completeness.lags(view),
-            is_whole: state.is_whole,
+            lags: is_leaving || state.completeness.is_behind_replicas(view),
+            // This is true if no holder knows an acknowledged stripe that the list lacks.
+            is_whole: state.is_reconciled,
+            // This is how long ago no source was stale.
             complete_age_ms: state.all_reported_at.map(|at| at.elapsed().as_millis() as u64),
-            ..Count::default()
+            ..InventorySummary::default()
         }
     }
 }
 
-/// Summarizes a count as the `Margin` that version 0.6 reads.
+/// Converts a summary into a `Margin`, the coarser report on redundancy that version 0.6 reads.
 ///
 /// A client of 0.6 takes a status without a margin to mean that nothing is lost, and would deduplicate against lost
-/// chunks. It needs `partial` (the count is incomplete) and `unreadable` for that decision, and `narrowest` (the fewest
-/// shards of any stripe) for the verdict.
-pub(crate) fn margin(count: &Count) -> Margin {
-    let narrowest = count.vaults.iter().filter_map(|vault| vault.narrowest).min();
-    if count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind) {
+/// chunks. It needs `partial` (the summary is incomplete) and `unreadable` for that decision, and `narrowest` (the
+/// fewest shards of any stripe) for the verdict.
+pub(crate) fn margin(summary: &InventorySummary) -> Margin {
+    let narrowest = summary.vaults.iter().filter_map(|vault| vault.narrowest).min();
+    if summary.complete_age_ms.is_none() || summary.sources.iter().any(|source| source.is_behind) {
         return Margin { narrowest, partial: true, ..Margin::default() };
     }
 
-    let is_available = |position: &&u32| count.sources.get(**position as usize).is_some_and(|source| source.is_counted);
+    let is_available =
+        |position: &&u32| summary.sources.get(**position as usize).is_some_and(|source| source.is_counted);
     // The stripes of a doubtful set may be the remains of a failed upload, so they are no loss.
     let is_unreadable =
         |set: &HolderSet| !set.is_doubtful && set.holders.iter().filter(is_available).count() < set.needed as usize;
-    let damaged = count.vaults.iter().filter(|vault| vault.sets.iter().any(is_unreadable));
+    let damaged = summary.vaults.iter().filter(|vault| vault.sets.iter().any(is_unreadable));
     // Version 0.6 lists the affected vaults in a `Share`, each by the first four bytes of its id.
     let vaults = Vec::from_iter(damaged.map(|vault| vault.vault as u32));
     let unreadable = (!vaults.is_empty()).then(|| Share { vaults, ..Share::default() });

@@ -130,6 +130,12 @@ impl Sources {
         self.node_by_number.get(usize::from(number)).copied().filter(|node| self.number(node) == Some(number))
     }
 
+    /// Returns, for each number that was ever assigned, whether its node is still a source.
+    pub(super) fn membership_by_number(&self) -> Vec<bool> {
+        let numbers = (0..=u16::MAX).take(self.node_by_number.len());
+        numbers.map(|number| self.node(number).is_some()).collect()
+    }
+
     /// Begins a new round, which makes all nodes due for a poll.
     pub(super) fn poll_all(&mut self) {
         self.round += 1;

@@ -6,6 +6,7 @@
 //! Stripes with the same holders differ in which holder has which shard. So a class numbers its shards from 0 up, and
 //! each row packs the real indices. For example, the stripes "A has shard 0, B has 1" and "A has 1, B has 0" share the
 //! class "A has 0, B has 1". Their rows pack the indices `[0, 1]` and `[1, 0]`.
+//! A stripe with more than 16 shards does not fit that packing, so its class keeps the real indices.
 //!
 //! A stripe is *listed* if its upload is known to have been acknowledged. It is *unproven* if only one party claims
 //! that it exists. The table counts such stripes, so that the inventory can limit the memory that a liar takes up.
@@ -28,12 +29,12 @@ const MAX_PACKED_SHARDS: u8 = 16;
 const BITS_PER_INDEX: u8 = 4;
 const INDEX_MASK: u8 = MAX_PACKED_SHARDS - 1;
 
-/// The short name of a node in the inventory, which `Sources` assigns.
-type NodeNumber = u16;
+/// The short name of a node in the inventory.
+pub(crate) type NodeNumber = u16;
 
 /// The only party that claims that an unproven stripe exists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Claimant {
+pub(crate) enum Claimant {
     /// A writer or a replica has listed the stripe, but no node has reported a shard.
     Lister,
     /// One node has reported shards, but the stripe is not listed.
@@ -76,10 +77,10 @@ pub(crate) struct StripeClass {
     pub(crate) list_state: ListState,
     /// `None` until a holder has reported the stripe.
     pub(crate) scheme: Option<Scheme>,
-    /// It has lost a shard since it last had n holders. Otherwise a missing shard may be on a node that has yet to
-    /// report.
+    /// It has lost a shard since it last had all k+m holders. Otherwise a missing shard may be on a node that has yet
+    /// to report.
     pub(crate) has_lost_shard: bool,
-    /// Sorted. In a stored class, the indices may be renumbered: only their equality has a meaning there.
+    /// The shards, sorted. Their indices are the real ones in a `StripeRow`, and renumbered ones in an `InternedClass`.
     pub(crate) shards: SmallVec<[Shard; 16]>,
 }
 
@@ -101,9 +102,9 @@ struct PackedRow {
     /// The real index for each of the class's renumbered ones, in four bits.
     indices: u64,
     bytes: u32,
-    live_set: u32,
+    live_set_number: u32,
     /// The index of its class in `StripeTable::slots`.
-    class: u32,
+    slot: u32,
 }
 
 impl pages::Row for PackedRow {
@@ -114,10 +115,10 @@ impl pages::Row for PackedRow {
     }
 }
 
-/// An interned class, with the number and the bytes of its rows. A slot without rows is free.
-struct Slot {
+/// A class with renumbered shards, and the number and the bytes of its rows. If it has no rows, its slot is free.
+struct InternedClass {
     class: Arc<StripeClass>,
-    stripes: usize,
+    row_count: usize,
     bytes: u64,
 }
 
@@ -126,7 +127,7 @@ struct Slot {
 pub(crate) struct StripeTable {
     /// The rows, sorted by prefix.
     rows: Pages<PackedRow>,
-    slots: Vec<Slot>,
+    slots: Vec<InternedClass>,
     free_slots: Vec<u32>,
     slot_of_class: HashMap<Arc<StripeClass>, u32>,
     /// For each node, the number of classes that have it as a holder.
@@ -137,8 +138,8 @@ pub(crate) struct StripeTable {
 }
 
 impl StripeClass {
-    /// Returns whether a row keeps the indices. Otherwise they stay in the class.
-    fn is_packed(&self) -> bool {
+    /// Returns whether the class's shards are renumbered, so that each row has the real indices.
+    fn do_rows_hold_indices(&self) -> bool {
         self.scheme.is_some_and(|scheme| scheme.n() <= MAX_PACKED_SHARDS.into())
     }
 
@@ -178,9 +179,8 @@ impl StripeTable {
         self.holders.iter().filter(|(_, classes)| **classes > 0).map(|(node, _)| *node)
     }
 
-    /// Returns how many rows rest on the claim of this holder alone, or for `None` on that of a writer or a replica.
-    pub(crate) fn unproven_count(&self, holder: Option<NodeNumber>) -> usize {
-        let claimant = holder.map_or(Claimant::Lister, Claimant::Holder);
+    /// Returns how many stripes only `claimant` claims to exist.
+    pub(crate) fn unproven_count(&self, claimant: Claimant) -> usize {
         self.unproven_counts.get(&claimant).copied().unwrap_or(0)
     }
 
@@ -200,7 +200,7 @@ impl StripeTable {
     /// Calls `visit` with the scheme and index of every shard that a node holds in a range.
     pub(crate) fn for_each_shard_of(
         &self,
-        node: u16,
+        node: NodeNumber,
         (first, last): (Prefix, Prefix),
         visit: &mut dyn FnMut(Prefix, Scheme, u8),
     ) {
@@ -221,22 +221,25 @@ impl StripeTable {
 
     /// Each class, with the number and the bytes of its stripes.
     pub(crate) fn classes(&self) -> impl Iterator<Item = (&StripeClass, usize, u64)> {
-        self.slots.iter().filter(|slot| slot.stripes > 0).map(|slot| (&*slot.class, slot.stripes, slot.bytes))
+        self.slots.iter().filter(|slot| slot.row_count > 0).map(|slot| (&*slot.class, slot.row_count, slot.bytes))
     }
 
     /// Replaces a stripe's row. A stripe that is neither listed nor held is removed.
-    pub(crate) fn set(&mut self, prefix: Prefix, StripeRow { mut class, bytes, live_set_number: live_set }: StripeRow) {
-        let n = class.scheme.map_or(0, Scheme::n);
-        class.shards.retain(|shard| usize::from(shard.index) < n);
+    pub(crate) fn set(&mut self, prefix: Prefix, row: StripeRow) {
+        let StripeRow { mut class, bytes, live_set_number } = row;
+        let full_shard_count = class.scheme.map_or(0, Scheme::n);
+        class.shards.retain(|shard| usize::from(shard.index) < full_shard_count);
         let replaced_row = if class.shards.is_empty() && class.list_state != ListState::Listed {
             self.rows.remove(&prefix)
         } else {
             class.shards.sort_unstable();
             class.shards.dedup();
-            class.has_lost_shard &= class.holders().count() < n;
+            if class.holders().count() >= full_shard_count {
+                class.has_lost_shard = false;
+            }
             let indices = renumber(&mut class);
-            let class = self.add_to_class(class, bytes);
-            self.rows.insert(PackedRow { prefix, indices, bytes, live_set, class })
+            let slot = self.add_to_class(class, bytes);
+            self.rows.insert(PackedRow { prefix, indices, bytes, live_set_number, slot })
         };
         if let Some(row) = &replaced_row {
             self.remove_from_class(row);
@@ -245,14 +248,16 @@ impl StripeTable {
     }
 
     fn class(&self, row: &PackedRow) -> &StripeClass {
-        &self.slots[row.class as usize].class
+        &self.slots[row.slot as usize].class
     }
 
     fn unpack(&self, row: &PackedRow) -> StripeRow {
         let stored = self.class(row);
         let mut class = StripeClass { shards: SmallVec::from_slice(&stored.shards), ..*stored };
-        class.shards.iter_mut().for_each(|shard| shard.index = real_index(row, stored, *shard));
-        StripeRow { class, bytes: row.bytes, live_set_number: row.live_set }
+        for shard in &mut class.shards {
+            shard.index = real_index(row, stored, *shard);
+        }
+        StripeRow { class, bytes: row.bytes, live_set_number: row.live_set_number }
     }
 
     /// Counts a new row in its class, and returns the number of the class's slot.
@@ -265,7 +270,7 @@ impl StripeTable {
             None => self.intern(class),
         };
         let slot = &mut self.slots[number as usize];
-        slot.stripes += 1;
+        slot.row_count += 1;
         slot.bytes += u64::from(bytes);
         self.len += 1;
         number
@@ -276,7 +281,7 @@ impl StripeTable {
         for node in class.holders() {
             *self.holders.entry(node).or_default() += 1;
         }
-        let slot = Slot { class: Arc::new(class), stripes: 0, bytes: 0 };
+        let slot = InternedClass { class: Arc::new(class), row_count: 0, bytes: 0 };
         let number = self.free_slots.pop().unwrap_or(self.slots.len() as u32);
         self.slot_of_class.insert(slot.class.clone(), number);
         match self.slots.get_mut(number as usize) {
@@ -288,24 +293,26 @@ impl StripeTable {
 
     /// Subtracts a removed row from its class, and frees the class's slot if that was its last row.
     fn remove_from_class(&mut self, row: &PackedRow) {
-        let slot = &mut self.slots[row.class as usize];
-        slot.stripes -= 1;
+        let slot = &mut self.slots[row.slot as usize];
+        slot.row_count -= 1;
         slot.bytes -= u64::from(row.bytes);
         self.len -= 1;
         if let Some(claimant) = slot.class.sole_claimant() {
             self.unproven_counts.entry(claimant).and_modify(|count| *count -= 1);
         }
-        if slot.stripes == 0 {
-            slot.class.holders().for_each(|node| *self.holders.entry(node).or_default() -= 1);
+        if slot.row_count == 0 {
+            for node in slot.class.holders() {
+                *self.holders.entry(node).or_default() -= 1;
+            }
             self.slot_of_class.remove(&slot.class);
-            self.free_slots.push(row.class);
+            self.free_slots.push(row.slot);
         }
     }
 }
 
 /// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
 fn renumber(class: &mut StripeClass) -> u64 {
-    if !class.is_packed() {
+    if !class.do_rows_hold_indices() {
         return 0;
     }
     let mut new_index_of = [None; MAX_PACKED_SHARDS as usize];
@@ -326,5 +333,9 @@ fn renumber(class: &mut StripeClass) -> u64 {
 
 /// Returns the real index of one of a class's shards in this row.
 fn real_index(row: &PackedRow, class: &StripeClass, shard: Shard) -> u8 {
-    if class.is_packed() { (row.indices >> (BITS_PER_INDEX * shard.index)) as u8 & INDEX_MASK } else { shard.index }
+    if class.do_rows_hold_indices() {
+        (row.indices >> (BITS_PER_INDEX * shard.index)) as u8 & INDEX_MASK
+    } else {
+        shard.index
+    }
 }

@@ -5,7 +5,7 @@
 //! (`poll`), and it answers from its store (`serve`). `replicate` passes the list of acknowledged stripes between
 //! replicas, and `maintenance` does the work on the disk.
 //!
-//! A node's *count* is its summary of the inventory, from which the verdict is computed.
+//! This file starts those loops, has their shared helpers, and gives the node's status a summary of the inventory.
 
 mod maintenance;
 mod notify;
@@ -45,10 +45,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of nodes that one loop calls at once.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
+/// The pause after a failed call is this, doubled for each consecutive failure up to `MAX_BACKOFF_DOUBLINGS` times.
+const BASE_BACKOFF_MS: u64 = 125;
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+
 /// The handle of the tasks that keep the inventory current.
 pub(crate) struct InventorySync {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
+    /// This node's entry in the member table, which says whether it is leaving.
     pub(crate) record: Arc<OwnRecord>,
     pub(crate) scores: Arc<PeerScores>,
     pub(crate) store: Arc<SegmentStore>,
@@ -81,16 +86,16 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
     }
 }
 
-/// Returns this node's current count, for its status. It also reports this node's own lost shards, so that a reader can
-/// tell whether other replicas' counts have missed them.
+/// Returns the summary of the inventory for this node's status, given a snapshot of the membership. It also reports
+/// this node's own lost shards, so that a reader can tell whether other replicas' summaries have missed them.
 pub(crate) fn count(sync: &InventorySync, view: &View) -> wire::Count {
     detect_missed_commits(sync);
-    let count = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
-    let local = &sync.inventory.local_source;
-    wire::Count { run: local.run_id, losses: local.overdue_losses(Instant::now()), ..count }
+    let summary = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
+    let local_shards = &sync.inventory.local_source;
+    wire::Count { run: local_shards.run_id, losses: local_shards.reportable_losses(Instant::now()), ..summary }
 }
 
-/// Waits until the count is as complete as it can get, but at most for `max_wait`.
+/// Waits until every node that is up has been polled and all live sets are applied, but at most for `max_wait`.
 pub(crate) async fn wait_for_complete_count(sync: &InventorySync, max_wait: Duration) {
     update_inventory(sync);
     let _ = timeout(max_wait, sync.inventory.wait_until_settled(|| sync.membership.view())).await;
@@ -111,6 +116,7 @@ fn update_inventory(sync: &InventorySync) {
     detect_missed_commits(sync);
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
+    // The followed live set is the one by which this node deletes shards.
     let live_sets =
         vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.followed_live_set(&vault))).collect();
     let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);
@@ -121,9 +127,11 @@ fn update_inventory(sync: &InventorySync) {
     }
 }
 
-/// Informs the inventory if the node was rolled back or suspended, and so may have missed commits.
+/// Informs the inventory if the node may have missed commits: it was suspended, or its data directory was restored
+/// from an older copy. The latter is handled like a return to the cluster after a departure.
 fn detect_missed_commits(sync: &InventorySync) {
-    if sync.vaults.heads.take_rollback() {
+    let was_restored_from_older_copy = sync.vaults.heads.take_rollback();
+    if was_restored_from_older_copy {
         sync.inventory.record_rejoin();
     }
     // The uptime stands still during a suspension and the wall clock does not, so their difference then jumps.
@@ -146,17 +154,17 @@ async fn keep_inventory_updated(sync: &InventorySync) {
     }
 }
 
-/// Runs `work` for each node that `due` returns, and never returns. It calls `due` whenever `wake` is notified or some
-/// work ends, and periodically. The nodes are served concurrently, so a slow node delays no other.
+/// The endless loop of `poll` and `notify`. It runs `work` for each node that `due_nodes` names, concurrently, so that
+/// a slow node delays no other. It calls `due_nodes` again when `wake` is notified or some work ends, and periodically.
 async fn for_each_due<'a>(
     wake: &Notify,
-    due: &mut (dyn FnMut() -> Vec<NodeId> + Send),
+    due_nodes: &mut (dyn FnMut() -> Vec<NodeId> + Send),
     work: &(dyn Fn(NodeId) -> BoxFuture<'a, ()> + Sync),
 ) {
     let mut busy_nodes = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     loop {
-        for node in due() {
+        for node in due_nodes() {
             if busy_nodes.len() < MAX_CONCURRENT_CALLS && busy_nodes.insert(node) {
                 running.push(work(node).map(move |()| node));
             }
@@ -174,5 +182,5 @@ async fn for_each_due<'a>(
 
 /// Returns the pause after this many consecutive failed calls.
 fn backoff(failures: u32) -> Duration {
-    Duration::from_millis(125 << failures.min(6))
+    Duration::from_millis(BASE_BACKOFF_MS << failures.min(MAX_BACKOFF_DOUBLINGS))
 }

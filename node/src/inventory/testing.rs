@@ -102,7 +102,13 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
         node => decode(&[TAG], bytes).is_ok_and(|all| {
             assert_eq!(decode(&[TAG], &encode(&[TAG], &all)).as_ref(), Ok(&all));
             let replaced = Vec::from_iter((kind >= 8).then_some((0, u64::MAX)));
-            club.inventory.apply_holdings((&club.ids[node], &club.ids[0]), all, (&[TAG], &replaced)).is_some()
+            let report = super::polling::HoldingsReport {
+                node: club.ids[node],
+                holdings: all,
+                vaults: &[TAG],
+                exhaustive_ranges: &replaced,
+            };
+            club.inventory.apply_holdings(report, &club.ids[0]).is_some()
         }),
     };
     let accepted = parts.iter().filter(|(kind, bytes)| take(*kind, bytes)).count();

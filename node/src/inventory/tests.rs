@@ -4,7 +4,9 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
 use super::file::pages;
-use super::holdings::HeldShards;
+use super::holdings::{HeldShards, Holding, range_bounds, shard_checksum};
+use super::polling::HoldingsReport;
+use super::stripes::Prefix;
 use super::testing::{Club, TAG, VAULT};
 use super::*;
 
@@ -18,11 +20,16 @@ impl Club {
     fn live_set(&self, number: u64, alive: &[u8]) {
         let live_set = LiveSet::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
         self.inventory.update(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(live_set)))]);
-        self.inventory.take_vaults_to_prune().into_iter().for_each(|vault| self.inventory.prune_vault(vault).unwrap());
+        self.inventory
+            .take_vaults_to_clean_up()
+            .into_iter()
+            .for_each(|vault| self.inventory.clean_up_vault(vault).unwrap());
     }
 
     fn hear(&self, node: usize, all: Vec<Holding>, replaced: &[(Prefix, Prefix)]) -> Option<bool> {
-        self.inventory.apply_holdings((&self.ids[node], &self.ids[0]), all, (&[TAG], replaced))
+        let report =
+            HoldingsReport { node: self.ids[node], holdings: all, vaults: &[TAG], exhaustive_ranges: replaced };
+        self.inventory.apply_holdings(report, &self.ids[0]).map(|applied| applied.has_lost_shard)
     }
 
     fn holds(&self, node: usize, stripe: u8, indices: &[u8]) -> Option<bool> {

@@ -1,11 +1,12 @@
 //! One vault's part of the inventory: the rules by which stripes are listed, change their holders, and are pruned.
 //!
 //! A stripe is *listed* once its upload is known to have been acknowledged, *unlisted* while only its holders have
-//! reported it, and *dropped* once a live set has pruned it. Stripes are identified by a *prefix* of their id, and
-//! nodes by small numbers.
+//! reported it, and *dropped* once a live set has pruned it. Each stripe has a row, found by the first eight bytes of
+//! its id (`Prefix`). The row's `class` has its state, scheme and holders, and is stored once for all rows that share
+//! it.
 //!
-//! Each stripe has a *row*. The row's `class` has the properties that many stripes share: which of those three states
-//! it is in, its scheme, and its holders.
+//! A live set is a numbered list of the stripes that a vault still needs. It cannot know later uploads, so each row has
+//! a `live_set_number`. For example, a stripe with the number 7 is pruned if live set 8 omits it, but not if 7 does.
 
 use std::sync::Arc;
 
@@ -13,12 +14,23 @@ use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
 
 use super::holdings::HeldShards;
-use super::stripes::{ListState, Prefix, Shard, StripeRow, StripeTable, lowest_id_with_prefix, prefix};
+use super::stripes::{ListState, NodeNumber, Prefix, Shard, StripeRow, StripeTable, lowest_id_with_prefix, prefix};
 
+/// What `VaultInventory::add_to_list` has done.
+pub(super) enum ListChange {
+    /// The stripe was already listed under at least this live set number, or it is pruned.
+    Unchanged,
+    /// The stripe was already listed, and now has a higher live set number.
+    Renumbered,
+    /// The stripe is newly listed. It `has_unknown_holders` if fewer than k+m nodes have reported it.
+    Added { has_unknown_holders: bool },
+}
+
+/// One vault's stripes, and the live set that prunes them.
 pub(super) struct VaultInventory {
     pub(crate) stripes: StripeTable,
-    /// For each first byte of a stripe id, the XOR of a part of the listed ids. Replicas compare these to find where
-    /// their lists differ.
+    /// For each first byte of a stripe id, the XOR of bytes 8..16 of all listed ids that begin with it. The vault's
+    /// head replicas compare these to find where their lists differ.
     pub(crate) list_checksums: Vec<u64>,
     /// The vault's newest live set that this node has accepted.
     pub(crate) live_set: Option<Arc<LiveSet>>,
@@ -33,31 +45,35 @@ impl Default for VaultInventory {
 }
 
 impl VaultInventory {
-    /// Returns whether the live set prunes a stripe that was last needed as of the live set number `needed_as_of`.
-    pub(super) fn is_pruned(&self, prefix: Prefix, needed_as_of: u32) -> bool {
+    /// Returns whether the vault's newest live set prunes the stripe with this prefix and `live_set_number`.
+    pub(super) fn is_pruned(&self, prefix: Prefix, live_set_number: u32) -> bool {
         let Some(live_set) = &self.live_set else { return false };
         // A live set looks only at prefixes, so any id with this prefix will do.
         let stripe = lowest_id_with_prefix(prefix);
-        // A store keeps two numbers, for when a shard was written and when it was last reused. A row has only one.
-        let number = u64::from(needed_as_of);
-        live_set.is_unreferenced(&stripe, number, number)
+        let written_under = u64::from(live_set_number);
+        let last_reused_under = written_under;
+        live_set.is_unreferenced(&stripe, written_under, last_reused_under)
     }
 
-    /// Lists a stripe that is needed as of the live set with the number `live_set`. Returns its previous row, or `None`
-    /// if nothing has changed.
-    pub(super) fn add_to_list(&mut self, id: &StripeId, live_set_number: u32, bytes: u32) -> Option<StripeRow> {
-        let previous = self.stripes.get(prefix(id)).unwrap_or_default();
-        let is_listed = previous.class.list_state == ListState::Listed;
-        if (is_listed && live_set_number <= previous.live_set_number) || self.is_pruned(prefix(id), live_set_number) {
-            return None;
+    /// Adds a stripe to the list, or raises its live set number.
+    pub(super) fn add_to_list(&mut self, id: &StripeId, live_set_number: u32, bytes: u32) -> ListChange {
+        let mut row = self.stripes.get(prefix(id)).unwrap_or_default();
+        let was_listed = row.class.list_state == ListState::Listed;
+        if (was_listed && live_set_number <= row.live_set_number) || self.is_pruned(prefix(id), live_set_number) {
+            return ListChange::Unchanged;
         }
-        if !is_listed {
+        let change = if was_listed {
+            ListChange::Renumbered
+        } else {
             self.toggle_in_checksum(id);
-        }
-        let mut stripe = StripeRow { live_set_number, bytes: previous.bytes.max(bytes), ..previous.clone() };
-        stripe.class.list_state = ListState::Listed;
-        self.stripes.set(prefix(id), stripe);
-        Some(previous)
+            let has_unknown_holders = row.class.scheme.is_none_or(|scheme| row.class.holders().count() < scheme.n());
+            ListChange::Added { has_unknown_holders }
+        };
+        row.live_set_number = live_set_number;
+        row.bytes = row.bytes.max(bytes);
+        row.class.list_state = ListState::Listed;
+        self.stripes.set(prefix(id), row);
+        change
     }
 
     /// Adds a stripe to the checksums, or removes it if it is in them. It uses the eight bytes after the id's prefix,
@@ -66,12 +82,13 @@ impl VaultInventory {
         self.list_checksums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
     }
 
-    /// Applies the `shards` that `node` reports to hold of a stripe. `node` and `me`, this node, are node numbers.
-    /// Returns whether a needed stripe has lost a shard.
+    /// Applies the `shards` that `node` reports to hold of a stripe, or `None` if it no longer holds any. Returns
+    /// whether a needed stripe has lost a shard.
     pub(super) fn apply_holding(
         &mut self,
         prefix: Prefix,
-        (node, me): (u16, u16),
+        node: NodeNumber,
+        local_node: Option<NodeNumber>,
         shards: Option<&HeldShards>,
     ) -> bool {
         let previous = self.stripes.get(prefix).unwrap_or_default();
@@ -79,7 +96,7 @@ impl VaultInventory {
         stripe.class.shards.retain(|shard| shard.node != node);
         if let Some(HeldShards { scheme, indices, bytes, live_set_number }) = shards {
             // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
-            if !stripe.class.holders().any(|holder| holder == me) {
+            if !stripe.class.holders().any(|holder| Some(holder) == local_node) {
                 stripe.class.scheme = Some(*scheme);
                 if *bytes > 0 {
                     stripe.bytes = *bytes;
@@ -114,25 +131,27 @@ impl VaultInventory {
     /// rejects.
     ///
     /// Adds the stripes that leave the list to `dropped`. Returns the prefix at which the next batch starts.
-    pub(super) fn prune_batch(
+    pub(super) fn clean_up_batch(
         &mut self,
-        (first, limit): (Prefix, usize),
-        should_keep_holder: &dyn Fn(u16) -> bool,
+        first: Prefix,
+        limit: usize,
+        should_keep_holder: &dyn Fn(NodeNumber) -> bool,
         dropped: &mut Vec<Prefix>,
     ) -> Option<Prefix> {
         let mut batch: Vec<_> = self.stripes.iter_from(first).take(limit + 1).collect();
         let first_of_next_batch = if batch.len() > limit { batch.pop() } else { None };
         for (prefix, mut stripe) in batch {
-            let is_dropped = self.is_pruned(prefix, stripe.live_set_number);
+            let is_pruned_now = self.is_pruned(prefix, stripe.live_set_number);
             let was_dropped = stripe.class.list_state == ListState::Dropped;
             let old_shard_count = stripe.class.shards.len();
             stripe.class.shards.retain(|shard| should_keep_holder(shard.node));
             let has_lost_holder = stripe.class.shards.len() < old_shard_count;
-            if !has_lost_holder && is_dropped == was_dropped {
+            // The state can change both ways: a dropped stripe comes back if a newer live set includes it.
+            if !has_lost_holder && is_pruned_now == was_dropped {
                 continue;
             }
             stripe.class.has_lost_shard |= has_lost_holder;
-            if is_dropped {
+            if is_pruned_now {
                 if stripe.class.list_state == ListState::Listed {
                     dropped.push(prefix);
                 }

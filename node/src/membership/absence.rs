@@ -1,15 +1,15 @@
-//! The task that votes to declare a node lost once it has been down for `lost_after`. A lost node leaves the ring.
+//! The task that votes to declare a node lost once it has been down for the configured time, `lost_after`. A lost node
+//! leaves the ring.
 //!
 //! Only the votes of a node's *witnesses* count, which are a few members chosen by its id. Repair never waits for the
 //! vote, which only changes where shards belong, so the rules can be cautious:
 //!
-//! - At most a tenth of the ring is declared lost per day. This is the *daily limit*.
 //! - A node's *absence*, the time for which it has been down, is measured by the wall clock, because many witnesses are
 //!   off for most of the day.
 //! - A witness that was off, or did not reach a majority of the ring, first waits a while in case the node has
 //!   returned.
-//!
-//! A record's *generation* rises whenever its node signs it anew.
+//! - At most a tenth of the ring is declared lost per day. So a node whose absence has reached `lost_after` is only
+//!   *due*. It gets votes once it is *picked* for one of the day's slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,8 +47,8 @@ const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(600);
 
 /// What one check observes.
 struct Observation {
-    /// The members that are down, with the generations of their records. This includes those that votes have declared
-    /// lost, but not those that the cluster key has removed.
+    /// The members that are down, each with its record's generation, which rises whenever the node signs it anew. This
+    /// includes those that votes have declared lost, but not those that the cluster key has removed.
     down: BTreeMap<NodeId, u64>,
     /// Nodes that are declared lost.
     lost: BTreeSet<NodeId>,
@@ -78,32 +78,34 @@ impl Observation {
 
 /// What a witness remembers between checks: how long each node has been down, and how much of the daily limit is used.
 #[derive(Debug, Default)]
-struct Absences {
+struct WitnessState {
     down: BTreeMap<NodeId, Absence>,
-    /// The nodes that were declared lost or picked for a vote, and how long ago. Those of the last day use up the daily
-    /// limit.
-    counted_losses: BTreeMap<NodeId, Duration>,
+    /// How long ago each node was picked or seen to be lost. Those of the last day use up the daily limit.
+    pick_ages: BTreeMap<NodeId, Duration>,
     /// The date of the last check that reached a majority, in milliseconds since 1970.
     checked_ms: Option<u64>,
     /// The previous check was made by this process, and reached a majority.
-    is_watching: bool,
+    had_majority_at_last_check: bool,
     /// This process has made at least one check.
     has_checked: bool,
 }
 
-impl Absences {
+impl WitnessState {
     /// Resumes from an earlier process's counts.
     fn resume(down: BTreeMap<NodeId, Absence>, checked_ms: Option<u64>) -> Self {
         Self { down, checked_ms, ..Self::default() }
     }
 
     /// Adds the time since the last check that reached a majority to each absence.
-    fn advance_absences(&mut self, observation: &Observation, elapsed: Duration, lost_after: Duration) {
-        // `watched` is the time in which this node observed the absences itself, and `gap` is the rest.
-        let watched = if self.is_watching { elapsed } else { Duration::ZERO };
-        let wall_elapsed = Duration::from_millis(self.checked_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
-        let gap = wall_elapsed.saturating_sub(watched).min(MAX_GAP);
-        let has_gap = !self.is_watching || gap > INTERVAL;
+    ///
+    /// For example, if the wall clock has advanced by 9 hours and the uptime by a minute, this node has watched for a
+    /// minute. The rest is a gap, in which an absent node may have returned unnoticed.
+    fn advance_absences(&mut self, observation: &Observation, elapsed_uptime: Duration, lost_after: Duration) {
+        let watched_time = if self.had_majority_at_last_check { elapsed_uptime } else { Duration::ZERO };
+        let elapsed_wall_time =
+            Duration::from_millis(self.checked_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
+        let gap = elapsed_wall_time.saturating_sub(watched_time).min(MAX_GAP);
+        let has_gap = !self.had_majority_at_last_check || gap > INTERVAL;
         // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself.
         let max_absence = if has_gap {
             lost_after - MAX_OWN_OBSERVATION.min(lost_after / OWN_OBSERVATION_DIVISOR)
@@ -113,7 +115,7 @@ impl Absences {
         // An absence ends when the node is up, or has a new record, which shows that it ran meanwhile.
         self.down.retain(|node, absence| observation.down.get(node) == Some(&absence.generation));
         for absence in self.down.values_mut() {
-            absence.time = absence.time.saturating_add(watched + gap).min(max_absence);
+            absence.time = absence.time.saturating_add(watched_time + gap).min(max_absence);
         }
         for (&node, &generation) in &observation.down {
             self.down.entry(node).or_insert(Absence { generation, time: Duration::ZERO });
@@ -121,44 +123,44 @@ impl Absences {
         self.checked_ms = Some(observation.now_ms);
     }
 
-    /// Applies a check that is made `elapsed` after the previous one. Returns the nodes to vote lost now.
-    fn check(&mut self, observation: &Observation, elapsed: Duration, lost_after: Duration) -> Vec<NodeId> {
+    /// Applies a check that is made `elapsed_uptime` after the previous one. Returns the nodes to vote lost now.
+    fn check(&mut self, observation: &Observation, elapsed_uptime: Duration, lost_after: Duration) -> Vec<NodeId> {
         if observation.has_majority {
-            self.advance_absences(observation, elapsed, lost_after);
+            self.advance_absences(observation, elapsed_uptime, lost_after);
         }
-        self.is_watching = observation.has_majority;
-        self.update_counted_losses(observation, elapsed);
+        self.had_majority_at_last_check = observation.has_majority;
+        self.update_pick_ages(observation, elapsed_uptime);
         if !observation.has_majority {
             return Vec::new();
         }
         // A picked node uses up the daily limit even if this node is not its witness.
         let picked = self.pick_due_nodes(self.remaining_daily_limit(observation.ring_size), lost_after);
-        self.counted_losses.extend(picked.into_iter().map(|node| (node, Duration::ZERO)));
+        self.pick_ages.extend(picked.into_iter().map(|node| (node, Duration::ZERO)));
         self.nodes_to_vote_lost(observation, lost_after)
     }
 
-    /// Ages the entries of `counted_losses`, adds the nodes that were declared lost, and drops those that have
+    /// Ages the entries of `pick_ages`, adds the nodes that were declared lost, and drops those that have
     /// returned.
-    fn update_counted_losses(&mut self, observation: &Observation, elapsed: Duration) {
-        for age in self.counted_losses.values_mut() {
-            *age += elapsed;
+    fn update_pick_ages(&mut self, observation: &Observation, elapsed_uptime: Duration) {
+        for age in self.pick_ages.values_mut() {
+            *age += elapsed_uptime;
         }
         // A node that is already lost at the first check does not count for today.
         let initial_age = if self.has_checked { Duration::ZERO } else { DAY };
         self.has_checked = true;
         for node in &observation.lost {
-            self.counted_losses.entry(*node).or_insert(initial_age);
+            self.pick_ages.entry(*node).or_insert(initial_age);
         }
         // A node keeps its entry while it is down, so it is picked only once. Otherwise, if A and B are down and the
         // vote on A fails, A would be picked again every day, and B never.
-        self.counted_losses
+        self.pick_ages
             .retain(|node, age| *age < DAY || observation.lost.contains(node) || self.down.contains_key(node));
     }
 
     /// Returns how many more nodes may be picked today.
     fn remaining_daily_limit(&self, ring_size: usize) -> usize {
         let daily_limit = (ring_size / RING_NODES_PER_DAILY_LOSS).max(1);
-        let losses_today = self.counted_losses.values().filter(|age| **age < DAY).count();
+        let losses_today = self.pick_ages.values().filter(|age| **age < DAY).count();
         daily_limit.saturating_sub(losses_today)
     }
 
@@ -167,7 +169,7 @@ impl Absences {
     /// Earlier votes are repeated: as members join, the votes may become too few, and this node may become a witness.
     fn nodes_to_vote_lost(&self, observation: &Observation, lost_after: Duration) -> Vec<NodeId> {
         let needs_vote = |(node, absence): &(&NodeId, &Absence)| {
-            observation.lost.contains(node) || (self.counted_losses.contains_key(node) && absence.time >= lost_after)
+            observation.lost.contains(node) || (self.pick_ages.contains_key(node) && absence.time >= lost_after)
         };
         self.down.iter().filter(needs_vote).map(|(node, _)| *node).collect()
     }
@@ -181,8 +183,10 @@ impl Absences {
         let candidates = self
             .down
             .iter()
-            .filter(|(node, absence)| absence.time >= almost_due_after && !self.counted_losses.contains_key(node));
-        candidates.take(count).filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
+            .filter(|(node, absence)| absence.time >= almost_due_after && !self.pick_ages.contains_key(node));
+        // Take the slots before filtering, so that a node that is almost due keeps its slot empty.
+        let slot_holders = candidates.take(count);
+        slot_holders.filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
     }
 }
 
@@ -193,7 +197,8 @@ fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;
     let is_newcomer = table.record(&view.me).is_some_and(|record| record.start_count <= 1);
-    if !is_newcomer || view.ring.len() > WITNESSES + 1 {
+    let is_everyone_a_witness = view.ring.len() <= WITNESSES + 1;
+    if !is_newcomer || !is_everyone_a_witness {
         return;
     }
     for record in table.members_ignoring_votes().filter(|node| *node != view.me).filter_map(|node| table.record(&node))
@@ -209,7 +214,7 @@ fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     }
 }
 
-/// Votes on nodes that are down until `stop` is set.
+/// Votes on nodes that are down until `stop` is set. `scores` only saves the absences across restarts.
 pub(crate) async fn run(
     ctx: Arc<NodeContext>,
     membership: Arc<Membership>,
@@ -218,7 +223,7 @@ pub(crate) async fn run(
 ) {
     repeat_earlier_votes(&ctx, &membership);
     let lost_after = ctx.config.lost_after;
-    let mut absences = Absences::resume(scores.absences(), scores.checked_ms());
+    let mut absences = WitnessState::resume(scores.absences(), scores.checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
     let mut uptime_at_last_check = ctx.uptime();
     loop {
@@ -228,9 +233,9 @@ pub(crate) async fn run(
             () = tokio::time::sleep(interval) => {}
         }
         let view = membership.view();
-        let elapsed = ctx.uptime().saturating_sub(uptime_at_last_check);
-        uptime_at_last_check += elapsed;
-        for node in absences.check(&Observation::from_view(&view, ctx.now_ms()), elapsed, lost_after) {
+        let elapsed_uptime = ctx.uptime().saturating_sub(uptime_at_last_check);
+        uptime_at_last_check += elapsed_uptime;
+        for node in absences.check(&Observation::from_view(&view, ctx.now_ms()), elapsed_uptime, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
             let is_witness = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if is_witness && !view.table.has_vote(node, view.me) {
@@ -270,7 +275,7 @@ mod tests {
         }
 
         /// Lets hours pass for one witness, with which all others agree.
-        fn hours(&mut self, witness: &mut Absences, hours: u32) {
+        fn hours(&mut self, witness: &mut WitnessState, hours: u32) {
             for _ in 0..hours {
                 let down = self.dead.iter().map(|node| (*node, 1)).collect();
                 let ring_size = usize::from(self.count) - self.lost.len();
@@ -286,7 +291,7 @@ mod tests {
     #[test]
     fn a_dead_node_is_declared_lost_however_many_died_before() {
         let mut ring = Ring::new(60);
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         for week in 0..50 {
             ring.die(week);
             ring.hours(&mut witness, 7 * 24);
@@ -297,7 +302,7 @@ mod tests {
     #[test]
     fn of_many_that_go_at_once_a_tenth_is_called_lost_in_a_day() {
         let mut ring = Ring::new(30);
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         (0..12).for_each(|number| ring.die(number));
         ring.hours(&mut witness, 3 * 24 + 1);
         assert_eq!(ring.lost.len(), 3);
@@ -313,7 +318,7 @@ mod tests {
     fn witnesses_agree_in_whichever_order_they_notice_a_power_cut() {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         for first in [low, high] {
-            let mut witness = Absences::default();
+            let mut witness = WitnessState::default();
             let mut observation = Observation {
                 down: [(first, 1)].into(),
                 lost: BTreeSet::new(),
@@ -332,7 +337,7 @@ mod tests {
 
     #[test]
     fn a_witness_joins_the_vote_on_a_node_that_is_already_lost() {
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         let node = NodeId([1; 32]);
         let down = BTreeMap::from([(node, 1)]);
         let observation =
@@ -344,13 +349,13 @@ mod tests {
     #[test]
     fn a_witness_that_runs_three_hours_a_day_counts_by_date() {
         let mut ring = Ring::new(8);
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         ring.die(3);
         for day in 0..4 {
             assert!(ring.lost.is_empty(), "day {day}");
             ring.hours(&mut witness, 3);
             ring.now_ms += 21 * HOUR.as_millis() as u64;
-            witness = Absences::resume(witness.down, witness.checked_ms);
+            witness = WitnessState::resume(witness.down, witness.checked_ms);
         }
         assert_eq!(ring.lost, ring.dead);
     }
@@ -358,7 +363,7 @@ mod tests {
     #[test]
     fn a_witness_that_was_off_for_long_first_waits_for_news() {
         let mut ring = Ring::new(8);
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         ring.die(3);
         ring.hours(&mut witness, 2);
         ring.now_ms += 9000 * HOUR.as_millis() as u64;
@@ -373,14 +378,14 @@ mod tests {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         let down = BTreeMap::from([(low, 1), (high, 1)]);
         let observation = Observation { down, lost: BTreeSet::new(), ring_size: 8, has_majority: true, now_ms: 0 };
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         let last = (0..4 * 24 + 2).map(|_| witness.check(&observation, HOUR, LOST_AFTER)).last();
         assert_eq!(last, Some(vec![low, high]));
     }
 
     #[test]
     fn time_without_a_majority_does_not_count_and_a_return_resets_the_absence() {
-        let mut witness = Absences::default();
+        let mut witness = WitnessState::default();
         let node = NodeId([1; 32]);
         let observation = |down: bool, has_majority| Observation {
             down: if down { BTreeMap::from([(node, 1)]) } else { BTreeMap::new() },

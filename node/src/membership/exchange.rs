@@ -61,8 +61,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of members that are tried at once while no peer is up.
 const ISOLATED_FAN_OUT: usize = 8;
 
-/// The mean time between two attempts to reach a member that is not up. Every node searches, so the halves of a large
-/// partitioned cluster meet at once, and those of the smallest within two intervals.
+/// The mean time between two attempts to reach a member that is down. Every node makes them, so the larger a
+/// partitioned cluster is, the sooner its halves find each other.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How long one exchange may take.
@@ -71,8 +71,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two warnings that no peer answers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The arguments of an exchange task.
-pub(crate) type ExchangeParts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
+/// The handles with which a task exchanges tables, and its source of random choices.
+pub(crate) struct ExchangeParts {
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) swim: SwimHandle,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) rng: StdRng,
+}
 
 /// Answers an exchange or a probe. A stopping node refuses with `Code::Stopping`, so that probes find it down.
 ///
@@ -80,7 +85,8 @@ pub(crate) type ExchangeParts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 pub(crate) fn answer(
     membership: &Membership,
     swim: &SwimHandle,
-    (caller, caller_address): (Option<NodeId>, Option<IpAddr>),
+    caller: Option<NodeId>,
+    caller_address: Option<IpAddr>,
     call: &wire::Members,
 ) -> Result<wire::MembersReply, wire::Error> {
     if swim.has_ended() {
@@ -107,9 +113,14 @@ pub(crate) fn answer(
         up: view.up_on_wire(),
         seen_from: caller_address.map(|address| address.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
+        // `seen_from` tells the caller its public address, and `more` says that further pages of entries follow.
         more: false,
     };
-    if tables_differ { view.table.exchange().answer(call, reply, view.contacts()) } else { Ok(reply) }
+    if !tables_differ {
+        return Ok(reply);
+    }
+    // Fill in the entries that the caller lacks.
+    view.table.exchange().answer(call, reply, view.contacts())
 }
 
 /// Returns the request that only checks whether a peer is up.
@@ -141,7 +152,8 @@ pub(crate) async fn exchange_with(
         };
         apply_answer(membership, swim, node, &answer, began);
         let view = membership.view();
-        if sync.finish_or_advance(&view.table, view.digest, &answer)? {
+        let is_finished = sync.finish_or_advance(&view.table, view.digest, &answer)?;
+        if is_finished {
             return Ok(());
         }
         // A long table comes in pages. Fetch them from one member at a time, so that no page is fetched twice.
@@ -201,8 +213,8 @@ struct IsolationWarning {
 }
 
 impl IsolationWarning {
-    fn update(&mut self, is_alone: bool) {
-        if !is_alone {
+    fn update(&mut self, is_no_peer_up: bool) {
+        if !is_no_peer_up {
             self.since = None;
             return;
         }
@@ -215,51 +227,73 @@ impl IsolationWarning {
 }
 
 /// Exchanges tables with random peers until `stop` is set.
-pub(crate) async fn run((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(parts: ExchangeParts, mut stop: watch::Receiver<bool>) {
+    let ExchangeParts { membership, swim, endpoint, rng } = parts;
     let mut changes = membership.watch();
-    let mut last_sent = membership.view();
+    let mut planner = RoundPlanner {
+        last_sent: membership.view(),
+        isolation_warning: IsolationWarning::default(),
+        catching_up_since: None,
+        rng,
+    };
     let mut next_round_at = Instant::now();
-    let mut pauses = ExchangeSchedule::new();
-    let mut isolation_warning = IsolationWarning::default();
-    // When this node began trying to catch up.
-    let mut catching_up_since: Option<Instant> = None;
+    let mut schedule = ExchangeSchedule::new();
     loop {
-        let view = membership.view();
-        let has_changed = view.digest != last_sent.digest;
-        let wake_at = if has_changed { Instant::now() + BATCH_DELAY } else { next_round_at };
+        // A change during the wait restarts the loop, and then this is true. Further changes are batched with it.
+        let has_unsent_changes = membership.view().digest != planner.last_sent.digest;
+        let wake_at = if has_unsent_changes { Instant::now() + BATCH_DELAY } else { next_round_at };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = membership.wait_for_catch_up_request() => {}
             () = tokio::time::sleep_until(wake_at) => {}
-            _ = changes.changed(), if !has_changed => continue,
+            _ = changes.changed(), if !has_unsent_changes => continue,
         }
-        let view = membership.view();
-        let began = membership.now();
-        let is_alone = view.others_up().next().is_none();
-        isolation_warning.update(is_alone && possible_peers(&view).next().is_some());
-        catching_up_since = if membership.is_caught_up() { None } else { catching_up_since.or(Some(Instant::now())) };
-        // A node that is catching up counts as isolated, because its list of nodes that are up is stale.
-        let is_isolated = is_alone || catching_up_since.is_some();
-        let partners = if is_isolated {
-            choose_partners(possible_peers(&view), ISOLATED_FAN_OUT, &mut rng)
-        } else {
-            choose_partners(view.others_up(), if has_changed { FAN_OUT } else { 1 }, &mut rng)
-        };
-        let new_entries = has_changed
-            .then(|| view.table.exchange().entries_missing_from(last_sent.digest.as_bytes(), last_sent.entry_hashes()));
-        last_sent = view.clone();
-        let round = ExchangeRound { partners, new_entries, began, catching_up_since };
+        let round = planner.plan_round(&membership, has_unsent_changes);
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = round.run(&membership, &swim, &endpoint) => {}
         }
-        let has_new_entries = has_changed || view.digest != membership.view().digest;
+        let has_new_entries = has_unsent_changes || planner.last_sent.digest != membership.view().digest;
         if has_new_entries && let Err(error) = membership.persist() {
             tracing::error!(%error, "the member table cannot be written to disk");
         }
-        next_round_at = Instant::now() + pauses.next_pause(has_new_entries, is_isolated);
+        next_round_at = Instant::now() + schedule.next_pause(has_new_entries, round.is_isolated);
+    }
+}
+
+/// Chooses the partners of each round, and the entries to send them.
+struct RoundPlanner {
+    /// The membership as of the last round.
+    last_sent: Arc<View>,
+    isolation_warning: IsolationWarning,
+    /// When this node began trying to catch up, or `None` if it has caught up.
+    catching_up_since: Option<Instant>,
+    rng: StdRng,
+}
+
+impl RoundPlanner {
+    /// Plans the next round, and counts the current table as sent.
+    fn plan_round(&mut self, membership: &Membership, has_unsent_changes: bool) -> ExchangeRound {
+        let view = membership.view();
+        let began = membership.now();
+        let is_no_peer_up = view.others_up().next().is_none();
+        self.isolation_warning.update(is_no_peer_up && possible_peers(&view).next().is_some());
+        self.catching_up_since =
+            if membership.is_caught_up() { None } else { self.catching_up_since.or(Some(Instant::now())) };
+        // A node that is catching up counts as isolated, because its list of nodes that are up is stale.
+        let is_isolated = is_no_peer_up || self.catching_up_since.is_some();
+        let partners = if is_isolated {
+            choose_partners(possible_peers(&view), ISOLATED_FAN_OUT, &mut self.rng)
+        } else {
+            choose_partners(view.others_up(), if has_unsent_changes { FAN_OUT } else { 1 }, &mut self.rng)
+        };
+        let last_sent = &self.last_sent;
+        let new_entries = has_unsent_changes
+            .then(|| view.table.exchange().entries_missing_from(last_sent.digest.as_bytes(), last_sent.entry_hashes()));
+        self.last_sent = view;
+        ExchangeRound { partners, new_entries, began, is_isolated, catching_up_since: self.catching_up_since }
     }
 }
 
@@ -274,7 +308,10 @@ struct ExchangeRound {
     partners: Vec<NodeId>,
     /// The entries that were added to the table since the last round.
     new_entries: Option<wire::Table>,
+    /// A successful round has fetched what happened up to this time, but maybe nothing later.
     began: LocalTime,
+    /// No peer is up, or this node is catching up.
+    is_isolated: bool,
     /// When this node began trying to catch up, or `None` if it has caught up.
     catching_up_since: Option<Instant>,
 }
@@ -313,10 +350,8 @@ fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 ///
 /// A returning node normally finds its peers by itself. It does not after a partition in which each side still has
 /// peers, or after it has lost its table.
-pub(crate) async fn retry_down_members(
-    (membership, swim, endpoint, mut rng): ExchangeParts,
-    mut stop: watch::Receiver<bool>,
-) {
+pub(crate) async fn retry_down_members(parts: ExchangeParts, mut stop: watch::Receiver<bool>) {
+    let ExchangeParts { membership, swim, endpoint, mut rng } = parts;
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
         let try_one_member = async {
@@ -393,28 +428,28 @@ impl ExchangeSchedule {
 mod tests {
     use super::*;
 
-    fn seconds(pauses: &mut ExchangeSchedule, count: usize) -> Vec<u64> {
-        (0..count).map(|_| pauses.next_pause(false, false).as_secs()).collect()
+    fn seconds(schedule: &mut ExchangeSchedule, count: usize) -> Vec<u64> {
+        (0..count).map(|_| schedule.next_pause(false, false).as_secs()).collect()
     }
 
     #[test]
     fn exchanges_come_at_growing_intervals_after_the_start_and_after_news() {
-        let mut pauses = ExchangeSchedule::new();
-        assert_eq!(seconds(&mut pauses, 8), [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(pauses.next_pause(true, false), MIN_INTERVAL);
-        assert_eq!(seconds(&mut pauses, 3), [2, 4, 8]);
-        assert_eq!(pauses.next_pause(true, false), MIN_INTERVAL);
-        assert_eq!(seconds(&mut pauses, 1), [2]);
+        let mut schedule = ExchangeSchedule::new();
+        assert_eq!(seconds(&mut schedule, 8), [1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(schedule.next_pause(true, false), MIN_INTERVAL);
+        assert_eq!(seconds(&mut schedule, 3), [2, 4, 8]);
+        assert_eq!(schedule.next_pause(true, false), MIN_INTERVAL);
+        assert_eq!(seconds(&mut schedule, 1), [2]);
     }
 
     #[test]
     fn an_isolated_node_retries_often_and_then_restarts_the_backoff() {
-        let mut pauses = ExchangeSchedule::new();
+        let mut schedule = ExchangeSchedule::new();
         for _ in 0..100 {
-            assert_eq!(pauses.next_pause(false, true), ISOLATED_INTERVAL);
+            assert_eq!(schedule.next_pause(false, true), ISOLATED_INTERVAL);
         }
-        assert_eq!(seconds(&mut pauses, 3), [1, 2, 4]);
-        assert_eq!(pauses.next_pause(true, true), ISOLATED_INTERVAL);
-        assert_eq!(seconds(&mut pauses, 2), [1, 2]);
+        assert_eq!(seconds(&mut schedule, 3), [1, 2, 4]);
+        assert_eq!(schedule.next_pause(true, true), ISOLATED_INTERVAL);
+        assert_eq!(seconds(&mut schedule, 2), [1, 2]);
     }
 }

@@ -4,11 +4,17 @@
 //! (`start_count`), which rises when the node restarts or loses shards. A new incarnation makes peers ask again which
 //! shards the node holds. A *rival* is another process that runs with this node's key.
 //!
-//! The *published* capacity is the one in the record. It follows the capacity that the operator has *configured*,
-//! limited by what the disk can hold. If none is configured, it is *measured* from the free space.
+//! A departure has three stages:
+//!
+//! 1. The record says `leaving`, and the node hands its shards to others. The operator can still cancel.
+//! 2. Once the node is empty, the record says `left`. That is final.
+//! 3. Once enough peers know that, the task in `farewell` sets `has_left`.
+//!
+//! `offered_space` computes the capacity and the fill level that the record publishes.
 
 mod capacity;
 pub(crate) mod farewell;
+mod offered_space;
 mod uptime;
 
 use std::io;
@@ -26,7 +32,6 @@ use super::{Membership, View};
 use crate::context::{NodeContext, SOFTWARE, Subsystem};
 use crate::identity::RUNNING_TIME_FILE;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 
 /// The reason why a node signs a new record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +40,9 @@ pub(crate) enum Renewal {
     Change,
     /// The node has started, has lost shards, or must supersede a record that this process did not sign.
     NewIncarnation,
-    /// The node is empty and has left for good, unless its departure was cancelled meanwhile.
+    /// The leaving node is empty, so the record says `left`. This has no such effect after a `Stay`.
     Left,
-    /// The departure is cancelled, unless the node has left meanwhile.
+    /// The operator cancels the departure. This has no such effect after a `Left`.
     Stay,
 }
 
@@ -107,8 +112,8 @@ impl OwnRecord {
         renewed.inspect_err(|_| self.reset_leaving())
     }
 
-    /// Publishes that the node stays, unless it has left already. If it was leaving, `on_departure_cancelled` runs
-    /// first.
+    /// Publishes that the node stays, unless it has left already. If that ends a departure, `on_departure_cancelled`
+    /// runs before the node counts as staying, so that the caller can prepare for its return to the ring.
     pub(crate) async fn cancel_leaving(
         self: &Arc<Self>,
         on_departure_cancelled: impl FnOnce() + Send + 'static,
@@ -128,22 +133,14 @@ impl OwnRecord {
         self.sign_and_publish(reason, || {})
     }
 
-    /// Does the work of `renew_own_record`. For `Renewal::Stay`, it also clears `is_leaving`, after calling
-    /// `on_departure_cancelled` if that was set.
+    /// Does the work of `renew` and `cancel_leaving`.
     fn sign_and_publish(&self, reason: Renewal, on_departure_cancelled: impl FnOnce()) -> io::Result<()> {
         let addresses = self.addresses();
         let capacity = self.capacity_to_publish()?;
         // A rival's record has its own incarnation, which the new record must exceed.
         let is_new_incarnation = reason == Renewal::NewIncarnation || self.membership.rival_record().is_some();
         self.membership.renew_own_record(|old| {
-            // Renewals are serialized, so only one of `Left` and `Stay` takes effect.
-            let left = (reason == Renewal::Left && self.is_leaving()) || old.is_some_and(|old| old.left);
-            if reason == Renewal::Stay && !left {
-                if self.is_leaving() {
-                    on_departure_cancelled();
-                }
-                self.is_leaving.store(false, Ordering::Relaxed);
-            }
+            let left = self.resolve_departure(reason, old.is_some_and(|old| old.left), on_departure_cancelled);
             MemberRecord {
                 cert: self.ctx.identity.cert.clone(),
                 // `Membership::renew_own_record` sets the generation.
@@ -154,19 +151,33 @@ impl OwnRecord {
                 left,
                 leaving: self.is_leaving(),
                 full: self.store.is_full(),
-                fill: self.fill(old.map(|old| old.fill), capacity),
+                fill: self.fill_level(old.map(|old| old.fill), capacity),
                 software: SOFTWARE.into(),
             }
         })
     }
 
+    /// Applies a `Renewal::Left` or `Renewal::Stay`, and returns whether the new record says that the node has left.
+    /// Renewals are serialized, so only the first of the two takes effect. `had_left` is from the old record.
+    fn resolve_departure(&self, reason: Renewal, had_left: bool, on_departure_cancelled: impl FnOnce()) -> bool {
+        let is_leaving_complete = reason == Renewal::Left && self.is_leaving();
+        let is_departure_final = is_leaving_complete || had_left;
+        if reason == Renewal::Stay && !is_departure_final {
+            if self.is_leaving() {
+                on_departure_cancelled();
+            }
+            self.is_leaving.store(false, Ordering::Relaxed);
+        }
+        is_departure_final
+    }
     /// Renews the record if it is out of date. Blocks on the disk.
     pub(crate) fn refresh(&self) -> io::Result<()> {
-        // The record of another process with this key is superseded by `network::rival_record`, at a limited rate.
+        // A rival's record is superseded by the task in `network::rival`, at a limited rate.
         let is_due = self.is_stale()? && self.membership.rival_record().is_none();
         let renewed = if is_due { self.renew(Renewal::Change) } else { Ok(()) };
         if renewed.is_err() {
-            // The disk may be completely full, and peers must still learn that, so that they stop sending shards.
+            // The disk may be completely full. Peers must still learn that and stop sending shards, so publish without
+            // saving.
             self.membership.renew_capacity_unsaved(self.capacity_to_publish()?, self.store.is_full());
         }
         renewed
@@ -179,11 +190,11 @@ impl OwnRecord {
         Ok(record.full != self.store.is_full()
             || record.addresses != (self.add_mapped_addresses)(self.addresses())
             || record.capacity != self.capacity_to_publish()?
-            || record.fill != self.fill(Some(record.fill), record.capacity)
+            || record.fill != self.fill_level(Some(record.fill), record.capacity)
             || is_declared_lost(&view))
     }
 
-    /// Saves the running time, and updates the uptime percentage from it. Blocks on the disk.
+    /// Saves the total time for which this node has ever run, and updates `uptime_percent` from it. Blocks on the disk.
     pub(crate) fn save_running_time(&self) -> io::Result<()> {
         let running_ms = self.ctx.running_ms();
         durable::replace(&self.ctx.identity.folder.join(RUNNING_TIME_FILE), &running_ms.to_le_bytes())?;
@@ -193,78 +204,6 @@ impl OwnRecord {
     /// Returns the percentage of the time in which this node runs, or `None` during its first week.
     pub(crate) fn uptime_percent(&self) -> Option<u8> {
         self.uptime.percent()
-    }
-
-    /// Sets the capacity until the next start, and publishes it. Returns false if so large a change needs a restart.
-    /// Blocks on the disk.
-    pub(crate) fn set_capacity(&self, bytes: u64) -> io::Result<bool> {
-        if !self.store.resize(bytes)? {
-            return Ok(false);
-        }
-        *self.capacity_override.lock() = Some(bytes);
-        self.refresh()?;
-        Ok(true)
-    }
-
-    /// Returns the capacity that the operator has chosen, if any.
-    fn configured_capacity(&self) -> Option<u64> {
-        self.capacity_override.lock().or(self.ctx.config.capacity)
-    }
-
-    /// Returns the bytes of live shards beyond the capacity. There are some only after the operator has lowered it.
-    pub(crate) fn excess_bytes(&self) -> u64 {
-        self.store.usage().live.saturating_sub(self.store.capacity())
-    }
-
-    /// Returns the bytes that the disks can hold, if that is clearly less than the configured capacity, or without one,
-    /// than `published`.
-    pub(crate) fn disk_limit_if_too_small(&self, published: u64) -> Option<u64> {
-        let promised = self.configured_capacity().unwrap_or(published);
-        self.store.max_size_on_disk().ok().filter(|disk_limit| capacity::falls_short(*disk_limit, promised))
-    }
-
-    /// Returns the capacity for the next record. May block on the disk.
-    fn capacity_to_publish(&self) -> io::Result<u64> {
-        match self.configured_capacity() {
-            Some(configured) => Ok(self.limit_to_disk(configured)),
-            None => self.measure_capacity(),
-        }
-    }
-
-    /// Returns the `configured` capacity, or less if the disk is too small for it.
-    fn limit_to_disk(&self, configured: u64) -> u64 {
-        let view = self.membership.view();
-        let published = view.table.record(&view.me).map(|record| record.capacity);
-        // A failing disk must not prevent the record that says that the node is full.
-        let disk_limit = self.store.max_size_on_disk().unwrap_or(published.unwrap_or(configured));
-        self.capacity_limiter.lock().next(published, configured, disk_limit, self.ctx.running_ms())
-    }
-
-    /// Derives a capacity from the free space, and saves it. The previous result is kept unless it is old and clearly
-    /// wrong.
-    fn measure_capacity(&self) -> io::Result<u64> {
-        let mut saved = self.measured_capacity.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let folder = &self.ctx.identity.folder;
-        // The store may be on a separate disk.
-        let store = folder.join(STORE_FOLDER);
-        let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::writable(&store)?)?;
-        let usage = self.store.usage();
-        let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
-        let updated = MeasuredCapacity::next(*saved, measured, self.ctx.running_ms());
-        if *saved != Some(updated) {
-            updated.write(folder)?;
-            *saved = Some(updated);
-        }
-        Ok(updated.bytes)
-    }
-
-    /// Returns the fill level to publish, in sixteenths of the capacity, given the last one.
-    fn fill(&self, published_level: Option<u8>, capacity: u64) -> u8 {
-        // A full node counts its trash too. Otherwise it would look half empty when shards have moved away and wait in
-        // its trash, and its member, who is credited only with what a full node holds, would lose storage space.
-        let usage = self.store.usage();
-        let trash = if self.store.is_full() { usage.trash } else { 0 };
-        capacity::fill(published_level, usage.live + trash, capacity)
     }
 
     /// Returns this node's addresses: the configured ones, and then the discovered ones.

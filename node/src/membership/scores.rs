@@ -1,25 +1,25 @@
 //! Scores peers by this node's own observations: whether they pass audits, and how often they are up. An *audit*
 //! challenges a peer to prove that it holds a shard.
 //!
-//! A few hours of absence cost nothing, but a failed audit costs a lot. An *excluded* peer gets no shards from this
-//! node, and its copy of a shard never justifies deleting another, though its shards are still read. It is audited more
-//! often, and recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
+//! The observations yield two results:
 //!
-//! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
+//! - `Trust` says whether this node gives the peer shards. A few hours of downtime cost nothing, but a failed audit
+//!   costs a lot. An *excluded* peer gets no shards, and its copy of a shard never justifies deleting another, though
+//!   its shards are still read. It is audited more often, and recovers by passing.
+//! - A peer's *credit* is the fraction of its capacity that counts towards what its member may store.
 //!
-//! The file also stores each peer's current *absence*, the time for which it has been down. The task in `absence`
-//! computes those, and keeps them here only so that they survive a restart.
+//! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002). `file` saves the scores, and `absences`
+//! keeps each peer's current downtime with them.
+
+mod absences;
+mod file;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use potluck_proto::capacity::shares::INITIAL_CREDIT;
-use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
-use potluck_sys::durable;
 use tokio::time::Instant;
 
 /// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.
@@ -35,19 +35,20 @@ const UNANSWERED_WEIGHT: f64 = 0.25;
 /// At most one unanswered challenge counts in this time, so a disk that hangs for an hour does no harm.
 const UNANSWERED_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Minimum weighted failures for an exclusion: three in a row.
+/// Minimum weighted failures for an exclusion. It takes three in a row, which weigh 1 + 0.95 + 0.90.
 const MIN_FAILURES: f64 = 2.5;
 
 /// For a peer's credit, its audits count as if it had passed this many more. So one damaged shard at the first audit
 /// does not cost everything.
 const PRIOR_PASSES: f64 = 2.5;
+
 /// Uptime is recorded in windows of this node's running time, for 30 days.
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
 /// How far back the uptime history goes.
 pub(crate) const HISTORY_LEN: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 
-/// Windows that must be known before absence counts: a week.
+/// Windows that must be known before downtime counts: a week.
 const MIN_WINDOWS: usize = 28;
 
 /// A floor for the cluster's mean uptime: no scheme makes up for nodes that are up less than this.
@@ -55,13 +56,6 @@ const MIN_MEAN_UPTIME: f64 = 1.0 / 3.0;
 
 /// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
 const SUSPECT_LOSSES: usize = 2;
-
-/// The most peers in the file.
-const PEERS_LIMIT: usize = 1 << 20;
-
-/// The file's name in the data folder, and the newest version of its format.
-const FILE: &str = "peers";
-const VERSION: u16 = 3;
 
 /// How far a peer is trusted with shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,10 +68,10 @@ pub(crate) enum Trust {
     Excluded,
 }
 
-/// Whether a peer was mostly up in one window.
+/// An entry in a peer's history: mostly one window, with whether the peer was up for at least half of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-enum WindowState {
+enum HistoryEntry {
     Unknown = 0,
     Down = 1,
     Up = 2,
@@ -108,7 +102,7 @@ struct PeerScore {
     samples: u32,
     up_count: u32,
     /// The finished windows, oldest first.
-    history: VecDeque<WindowState>,
+    history: VecDeque<HistoryEntry>,
     /// Its current unbroken absence.
     absence: Absence,
     /// When it last left a challenge unanswered.
@@ -134,10 +128,14 @@ impl PeerScore {
     /// Adds a sample. If it starts a new window, the previous one goes into the history.
     fn add_uptime_sample(&mut self, is_up: bool, window: u64) {
         if window > self.window && self.samples > 0 {
-            self.history.push_back(if 2 * self.up_count >= self.samples { WindowState::Up } else { WindowState::Down });
+            self.history.push_back(if 2 * self.up_count >= self.samples {
+                HistoryEntry::Up
+            } else {
+                HistoryEntry::Down
+            });
             let missed = (window - self.window - 1).min(WINDOWS as u64);
             for _ in 0..missed {
-                self.history.push_back(WindowState::Unknown);
+                self.history.push_back(HistoryEntry::Unknown);
             }
             self.history.drain(..self.history.len().saturating_sub(WINDOWS));
             self.samples = 0;
@@ -148,12 +146,12 @@ impl PeerScore {
         self.up_count += u32::from(is_up);
     }
 
-    fn count_windows(&self, state: WindowState) -> usize {
+    fn count_windows(&self, state: HistoryEntry) -> usize {
         self.history.iter().filter(|window| **window == state).count()
     }
 
     fn window_counts(&self) -> WindowCounts {
-        WindowCounts { up: self.count_windows(WindowState::Up), down: self.count_windows(WindowState::Down) }
+        WindowCounts { up: self.count_windows(HistoryEntry::Up), down: self.count_windows(HistoryEntry::Down) }
     }
 
     /// Estimates the fraction of the time that the peer is up. Without any history, it is a half.
@@ -164,12 +162,13 @@ impl PeerScore {
 
     /// Returns the peer's uptime relative to the cluster's `mean_uptime`, at most 1.
     ///
-    /// Until a week is known, each missing window counts as `INITIAL_CREDIT`.
+    /// Until a week is known, the result is a weighted mean with `INITIAL_CREDIT`. For example, after two days those
+    /// days weigh 2/7, and `INITIAL_CREDIT` 5/7.
     fn uptime_credit(&self, mean_uptime: f64) -> f64 {
         let windows = self.window_counts();
-        let earned = (windows.up as f64 / mean_uptime).min(windows.total() as f64);
+        let credited_windows = (windows.up as f64 / mean_uptime).min(windows.total() as f64);
         let missing_windows = MIN_WINDOWS.saturating_sub(windows.total()) as f64;
-        (earned + INITIAL_CREDIT * missing_windows) / windows.total().max(MIN_WINDOWS) as f64
+        (credited_windows + INITIAL_CREDIT * missing_windows) / windows.total().max(MIN_WINDOWS) as f64
     }
 
     /// Returns whether the peer has failed more than this fraction of its audits.
@@ -183,7 +182,7 @@ impl PeerScore {
         }
         let windows = self.window_counts();
         let is_up_less_than_a_third = windows.total() >= MIN_WINDOWS && 3 * windows.up < windows.total();
-        let loses_shards_often = self.count_windows(WindowState::Lost) >= SUSPECT_LOSSES;
+        let loses_shards_often = self.count_windows(HistoryEntry::Lost) >= SUSPECT_LOSSES;
         if is_up_less_than_a_third || loses_shards_often || self.fails_more_than(SUSPECT_FROM) {
             Trust::Suspect
         } else {
@@ -214,7 +213,7 @@ impl PeerScores {
     pub(crate) fn record_loss(&self, node: NodeId) {
         let mut peers = self.peers.lock();
         let history = &mut peers.entry(node).or_default().history;
-        history.push_back(WindowState::Lost);
+        history.push_back(HistoryEntry::Lost);
         history.drain(..history.len().saturating_sub(WINDOWS));
     }
 
@@ -294,13 +293,13 @@ impl PeerScores {
         }
     }
 
-    /// Returns whether a peer had one continuous absence of about this length within the recorded history.
+    /// Returns whether the history shows that a peer was continuously down for at least `time`, in whole windows.
     pub(crate) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return false };
         let mut downtime = Duration::ZERO;
         for window in &peer.history {
-            downtime = if *window == WindowState::Down { downtime + WINDOW } else { Duration::ZERO };
+            downtime = if *window == HistoryEntry::Down { downtime + WINDOW } else { Duration::ZERO };
             if downtime >= time.max(WINDOW) {
                 return true;
             }
@@ -329,101 +328,6 @@ impl PeerScores {
     pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
         self.distrusted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
     }
-
-    /// Returns the absences last given to `set_absences`.
-    #[must_use]
-    pub(crate) fn absences(&self) -> BTreeMap<NodeId, Absence> {
-        let peers = self.peers.lock();
-        let absences = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
-        absences.map(|(node, peer)| (*node, peer.absence)).collect()
-    }
-
-    /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
-    #[must_use]
-    pub(crate) fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
-        let absence = self.peers.lock().get(node).map(|peer| peer.absence);
-        let absence = absence.filter(|absence| Some(absence.generation) == generation);
-        absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
-    }
-
-    /// Stores the absences, so that they survive a restart.
-    pub(crate) fn set_absences(&self, absences: &BTreeMap<NodeId, Absence>) {
-        for (node, peer) in self.peers.lock().iter_mut() {
-            peer.absence = absences.get(node).copied().unwrap_or_default();
-        }
-    }
-
-    /// Returns when the absences were last checked, if that is known.
-    pub(crate) fn checked_ms(&self) -> Option<u64> {
-        *self.checked_ms.lock()
-    }
-
-    pub(crate) fn set_checked_ms(&self, checked_ms: Option<u64>) {
-        *self.checked_ms.lock() = checked_ms;
-    }
-
-    /// Reads the scores saved in `folder`. They start empty if the file is missing or damaged.
-    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
-        let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
-        let read = decode(&bytes);
-        let warn =
-            |error: &DecodeError| tracing::warn!(%error, "the peers' scores are damaged: all peers are trusted again");
-        Ok(read.inspect_err(warn).unwrap_or_default())
-    }
-
-    /// Saves the scores. They are durable on return.
-    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        let mut encoder = Encoder::new();
-        {
-            let peers = self.peers.lock();
-            encoder.u16(VERSION).varint(peers.len() as u64);
-            for (node, peer) in &*peers {
-                let history: Vec<u8> = peer.history.iter().map(|window| *window as u8).collect();
-                encoder.raw(node.as_bytes()).u32(thousandths(peer.passed)).u32(thousandths(peer.failed));
-                encoder.u64(peer.window).u32(peer.samples).u32(peer.up_count).bytes(&history);
-                encoder.u64(peer.absence.generation).u64(peer.absence.time.as_secs());
-            }
-        }
-        encoder.u64(self.checked_ms().unwrap_or(0));
-        durable::replace(&folder.join(FILE), encoder.as_slice())
-    }
-}
-
-/// Encodes a sum of audits. It fits, because such sums stay below 1 / (1 - `AUDIT_DECAY`).
-fn thousandths(sum: f64) -> u32 {
-    (sum * 1000.0).round() as u32
-}
-
-fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
-    let mut decoder = Decoder::new(bytes);
-    let version = decoder.version("peers", VERSION)?;
-    let mut peers = BTreeMap::new();
-    for _ in 0..decoder.count("peers", PEERS_LIMIT)? {
-        let node = decoder.id("node")?;
-        let passed = decoder.u32("passed")?;
-        let failed = decoder.u32("failed")?;
-        let window = decoder.u64("window")?;
-        let samples = decoder.u32("looks")?;
-        let up_count = decoder.u32("there")?;
-        let history = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
-            1 => WindowState::Down,
-            2 => WindowState::Up,
-            3 => WindowState::Lost,
-            _ => WindowState::Unknown,
-        });
-        let history = history.collect();
-        let absence =
-            Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
-        let passed = f64::from(passed) / 1000.0;
-        let failed = f64::from(failed) / 1000.0;
-        peers.insert(
-            node,
-            PeerScore { passed, failed, window, samples, up_count, history, absence, last_unanswered: None },
-        );
-    }
-    let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
-    decoder.finish()?;
-    Ok(PeerScores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })
 }
 
 #[cfg(test)]

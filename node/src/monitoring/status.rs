@@ -63,27 +63,33 @@ impl Monitor {
     /// Answers a `Status` call from a node or, unless `is_caller_a_node`, from a device. First waits briefly for new
     /// figures if the last ones are outdated.
     pub(crate) async fn answer_status_call(&self, call: wire::Status, is_caller_a_node: bool) -> wire::StatusReply {
-        // A device that asks for a brief status is about to write, so it gets the last figures at once.
-        if call.brief && !is_caller_a_node {
+        if is_caller_a_node { self.answer_node(call).await } else { self.answer_device(call).await }
+    }
+
+    /// Answers a device. A *brief* status omits the list of nodes that are up.
+    async fn answer_device(&self, call: wire::Status) -> wire::StatusReply {
+        // Devices ask for a brief status before they write, and must not be delayed. So they get the last figures.
+        if call.brief {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
         }
-        let last_backups = if is_caller_a_node { self.vaults.last_backups().await } else { Vec::new() };
-        self.wait_for_current_figures(if is_caller_a_node { NODE_WAIT } else { DEVICE_WAIT }).await;
+        self.wait_for_current_figures(DEVICE_WAIT).await;
+        wire::StatusReply { usage_report: self.vaults.usage_report(), ..self.status() }
+    }
 
-        // `usage_report` says what each vault uses, but only if members are limited to shares of the space. Otherwise
-        // only nodes learn that, from `vaults`.
+    /// Answers another node, which also learns each vault's last backups and size, and this node's work counters.
+    async fn answer_node(&self, call: wire::Status) -> wire::StatusReply {
+        let last_backups = self.vaults.last_backups().await;
+        self.wait_for_current_figures(NODE_WAIT).await;
         let mut status = wire::StatusReply { usage_report: self.vaults.usage_report(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
         }
-        if is_caller_a_node {
-            status.vaults = self.largest_vaults();
-            status.work = Some(self.work_counters());
-        }
+        status.vaults = self.largest_vaults();
+        status.work = Some(self.work_counters());
         status
     }
 
-    /// Waits until the inventory summary is as complete as it can get, and for a new survey if the last is outdated.
+    /// Waits until the inventory has polled the nodes that are up, and for a new survey if the last is outdated.
     async fn wait_for_current_figures(&self, limits: WaitLimits) {
         let mut progress = self.repair.progress.subscribe();
         let last_progress = progress.borrow().clone();
@@ -110,12 +116,15 @@ impl Monitor {
 
     /// Returns whether the figures of the last survey, which published this `progress`, may no longer be true.
     fn is_survey_outdated(&self, progress: &RepairProgress) -> bool {
-        let is_changing = progress.is_changing || self.repair.alerts.has_moves();
+        let have_shards_moved = self.repair.alerts.has_moves();
+        let is_changing = progress.is_changing || have_shards_moved;
         let max_age = if is_changing { MAX_SURVEY_AGE_WHILE_CHANGING } else { MAX_SURVEY_AGE };
+        let has_shard_count_changed = progress.shards != self.store.usage().shards;
+        let has_unchecked_losses = self.repair.alerts.has_losses();
         progress.is_interim
             || !self.has_same_nodes_up_as_last_survey()
-            || progress.shards != self.store.usage().shards
-            || self.repair.alerts.has_losses()
+            || has_shard_count_changed
+            || has_unchecked_losses
             || progress.at.elapsed() >= max_age
     }
 
@@ -272,8 +281,9 @@ impl Monitor {
 
         // The *excess* is what the node holds beyond its capacity, and has to move to other nodes.
         status.excess = self.record.excess_bytes();
+        let is_excess_stuck = counts.is_stuck;
         status.excess_left_ms =
-            if counts.is_stuck { NEVER_MS } else { status.excess.saturating_mul(1000) / bytes_per_second };
+            if is_excess_stuck { NEVER_MS } else { status.excess.saturating_mul(1000) / bytes_per_second };
 
         let metrics = &self.ctx.metrics;
         status.repair_queue = metrics.repair_queue.get().max(0) as u64;

@@ -2,7 +2,9 @@
 //!
 //! Each subsystem is created after those that it refers to. A new background task is added in `Subsystems::start`.
 
+use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -20,6 +22,7 @@ use crate::context::{NodeContext, running_ms};
 use crate::identity::Identity;
 use crate::inventory::Inventory;
 use crate::inventory::sync::InventorySync;
+use crate::membership::exchange::ExchangeParts;
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimQueue;
 use crate::membership::invites::Invites;
@@ -65,12 +68,31 @@ pub(super) struct Subsystems {
     pub(super) ctx: Arc<NodeContext>,
 }
 
-/// The inputs that the gossip task takes over when it starts.
+/// The inputs that the failure detector (SWIM) takes over when it starts.
 pub(super) struct GossipInputs {
-    queue: SwimQueue,
+    swim_queue: SwimQueue,
     seed: u64,
 }
 
+/// Returns the random amount by which the node's step counter jumps at this start.
+///
+/// Peers remember that counter, and so reveal a data folder that was rolled back. Without the jump, an older copy would
+/// count through the very values that they remember. The amount reuses bits of the gossip seed, because another draw
+/// would change every seeded simulation.
+fn step_counter_jump(gossip_seed: u64) -> u32 {
+    (gossip_seed >> 32) as u32
+}
+
+/// Returns the total time for which the node has run before this start, in milliseconds.
+fn earlier_running_ms(folder: &Path, store: &SegmentStore) -> io::Result<u64> {
+    let saved_ms = running_ms(folder)?;
+    if saved_ms > 0 {
+        return Ok(saved_ms);
+    }
+    // Each move to the trash records the running time too. That is only a fallback, because the value in older records
+    // may exceed the true running time.
+    Ok(store.with_table(LogTable::last_trashed_ms))
+}
 impl Subsystems {
     /// Binds the socket, and loads each subsystem's state from the store and the data folder. Starts no task.
     pub(super) fn open(
@@ -78,7 +100,7 @@ impl Subsystems {
         identity: Identity,
         parts: Parts,
         store: Arc<SegmentStore>,
-        mut seeds: StdRng,
+        mut seed_rng: StdRng,
         http: Option<SocketAddr>,
     ) -> Result<(Self, GossipInputs), StartError> {
         let Parts { bind, executor, clock, limits, .. } = parts;
@@ -86,43 +108,41 @@ impl Subsystems {
 
         let empty_table = MemberTable::new(identity.cert.cluster());
         let membership = Arc::new(Membership::open(store.clone(), identity.key.clone(), empty_table, clock.clone())?);
-        let gossip_seed = seeds.next_u64();
-        // The random amount by which the counter that detects a rolled-back data folder jumps at this start.
-        let leap = (gossip_seed >> 32) as u32;
+        let gossip_seed = seed_rng.next_u64();
+        let jump = step_counter_jump(gossip_seed);
         let heads =
-            Arc::new(HeadReplicas::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), leap)?);
+            Arc::new(HeadReplicas::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), jump)?);
+        // A gate checks a caller's certificate. The endpoint uses one for new connections, and `Rpc` one to check
+        // again.
         let new_gate = || MemberGate::new(&identity, &membership, &clock);
         let endpoint = bind(&identity.key, Arc::new(new_gate()), limits)?;
         let gate = new_gate();
-        let (swim, queue) = handle::queue();
+        // `swim` is a handle, through which subsystems queue their reports for the failure detector.
+        let (swim, swim_queue) = handle::queue();
         let dht_consent_source = dht::ConsentSource::load_or_decide(&folder, config.dht, &membership.view());
         heads.load_history(&folder);
 
         // A unique id of this run. The clock is mixed in because a simulation gives each run of a node the same seed.
-        let inventory_run = seeds.next_u64() ^ clock();
-        let ran_before_ms = match running_ms(&folder)? {
-            // Without a saved running time, use that of the last move to the trash. It is only a fallback, because
-            // older records may hold a time in the future.
-            0 => store.with_table(LogTable::last_trashed_ms),
-            saved_ms => saved_ms,
-        };
-        let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seeds, ran_before_ms)?);
+        let run_id = seed_rng.next_u64() ^ clock();
+        let ran_before_ms = earlier_running_ms(&folder, &store)?;
+        let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seed_rng, ran_before_ms)?);
 
         let mapping = Arc::new(Mapping::new(&ctx.config, ctx.endpoint.local_address()));
         let add_mapped_addresses = {
             let mapping = mapping.clone();
             Box::new(move |addresses| mapping.with_mapped_addresses(addresses))
         };
-        let record = Arc::new(OwnRecord::open(ctx.clone(), membership.clone(), store.clone(), add_mapped_addresses)?);
+        let own_record =
+            Arc::new(OwnRecord::open(ctx.clone(), membership.clone(), store.clone(), add_mapped_addresses)?);
         let scores = Arc::new(PeerScores::read(&folder)?);
         let throttle = Arc::new(Throttle::new(ctx.clone()));
         let alerts = Arc::new(Alerts::default());
-        let inventory = Arc::new(Inventory::open(&folder, inventory_run));
+        let inventory = Arc::new(Inventory::open(&folder, run_id));
 
         let vaults = Arc::new(Vaults {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            own_record: record.clone(),
+            own_record: own_record.clone(),
             scores: scores.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
@@ -136,7 +156,7 @@ impl Subsystems {
         let inventory_sync = Arc::new(InventorySync {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: record.clone(),
+            record: own_record.clone(),
             scores: scores.clone(),
             store: store.clone(),
             alerts: alerts.clone(),
@@ -148,7 +168,7 @@ impl Subsystems {
             ctx: ctx.clone(),
             membership: membership.clone(),
             swim: swim.clone(),
-            own_record: record.clone(),
+            own_record: own_record.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
             vaults: vaults.clone(),
@@ -167,7 +187,7 @@ impl Subsystems {
         let storage = Arc::new(Storage {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: record.clone(),
+            record: own_record.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
             vaults: vaults.clone(),
@@ -180,7 +200,7 @@ impl Subsystems {
             ctx: ctx.clone(),
             membership: membership.clone(),
             swim: swim.clone(),
-            record: record.clone(),
+            record: own_record.clone(),
             mapping,
             dht_consent_source,
             last_reach_test: Default::default(),
@@ -188,7 +208,7 @@ impl Subsystems {
         let monitor = Arc::new(Monitor {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: record.clone(),
+            record: own_record.clone(),
             store: store.clone(),
             vaults: vaults.clone(),
             inventory_sync: inventory_sync.clone(),
@@ -208,7 +228,7 @@ impl Subsystems {
         let rpc = Arc::new(Rpc {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            own_record: record.clone(),
+            own_record: own_record.clone(),
             vaults: vaults.clone(),
             inventory_sync: inventory_sync.clone(),
             repair: repair.clone(),
@@ -223,65 +243,115 @@ impl Subsystems {
             helper_budget: HelperBudget::new(ctx.config.helper_budget),
         });
 
-        let subsystems =
-            Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, record, membership, ctx };
-        Ok((subsystems, GossipInputs { queue, seed: gossip_seed }))
+        let subsystems = Self {
+            rpc,
+            monitor,
+            network,
+            storage,
+            repair,
+            inventory_sync,
+            vaults,
+            record: own_record,
+            membership,
+            ctx,
+        };
+        Ok((subsystems, GossipInputs { swim_queue, seed: gossip_seed }))
     }
 
     /// Starts serving calls, and spawns all background tasks. They end when `stop` is set.
     ///
     /// Tasks draw their random seeds in the order in which they start, so that order determines a seeded simulation.
     pub(super) fn start(&self, gossip: GossipInputs, tasks: &mut JoinSet<()>, stop: &watch::Receiver<bool>) {
-        let Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, record, membership, ctx } = self;
+        let Self {
+            rpc,
+            monitor,
+            network,
+            storage,
+            repair,
+            inventory_sync,
+            vaults,
+            record: own_record,
+            membership,
+            ctx,
+        } = self;
         let Rpc { swim, .. } = &**rpc;
         let endpoint = &ctx.endpoint;
         let cluster_key = &ctx.identity.cluster_key;
         let refutations = ctx.metrics.refutations.clone();
-        let detector = Swim::new(gossip.queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
+        let detector = Swim::new(gossip.swim_queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
         reach::install_route_lookup(network);
         endpoint.serve(Arc::new(NodeService(Arc::downgrade(rpc))));
 
         // All tasks are boxed, so that tokio's code for a task is compiled only once.
         let mut spawn = |task: BoxFuture<'static, ()>| drop(tasks.spawn(task));
-        let exchange_parts = || (membership.clone(), swim.clone(), endpoint.clone(), ctx.rng());
+        let exchange_parts = || ExchangeParts {
+            membership: membership.clone(),
+            swim: swim.clone(),
+            endpoint: endpoint.clone(),
+            rng: ctx.rng(),
+        };
+
+        // Membership: detect failures, and spread the member table.
         spawn(detector.run(stop.clone()).boxed());
         spawn(exchange::run(exchange_parts(), stop.clone()).boxed());
         spawn(exchange::retry_down_members(exchange_parts(), stop.clone()).boxed());
         spawn(
             exchange::contact_unknown_senders(membership.clone(), swim.clone(), endpoint.clone(), stop.clone()).boxed(),
         );
+
+        // Take nodes off the ring that are absent for long or were replaced, and revoke the rights of former delegates.
         spawn(absence::run(ctx.clone(), membership.clone(), repair.scores.clone(), stop.clone()).boxed());
         spawn(dismissals::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
         spawn(replacements::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
+
+        // Test how this node is reachable, and detect another process with its key.
         spawn(reach::run(network.clone(), stop.clone()).boxed());
         spawn(rival::run(network.clone(), vaults.heads.clone(), stop.clone()).boxed());
+
+        // Keep the head replicas current, find the stripes that need repair, and build the cluster-wide overview.
         spawn(vaults.heads.clone().run(endpoint.clone(), stop.clone()).boxed());
         spawn(survey::run(repair.clone(), stop.clone()).boxed());
         spawn(overview::gather::run(monitor.clone(), stop.clone()).boxed());
+
+        // Keep the inventory and the members' shares of the space current.
         spawn(inventory::sync::run(inventory_sync.clone(), stop.clone()).boxed());
         spawn(shares::task::run(vaults.clone(), stop.clone()).boxed());
+
+        // Audit the peers, and rebuild this node's damaged shards.
         spawn(audit::run(repair.clone(), stop.clone()).boxed());
         spawn(damaged::run(repair.clone(), stop.clone()).boxed());
+
+        // Collect garbage, and expire the vaults' earlier heads.
         spawn(live_sets::task::run(vaults.clone(), stop.clone()).boxed());
         spawn(history::task::run(vaults.clone(), stop.clone()).boxed());
+
+        // Decide which members are old enough to be trusted, and vote on the cluster's scheme.
         spawn(vetting::run(ctx.clone(), membership.clone(), stop.clone()).boxed());
         spawn(scheme_vote::run(vaults.clone(), stop.clone()).boxed());
+
+        // Watch for overdue backups, count down to the deletion of ended vaults, and record the node's activity.
         spawn(stale_backups::run(vaults.clone(), stop.clone()).boxed());
         spawn(endings::task::run(vaults.clone(), stop.clone()).boxed());
         spawn(activity::sampler::run(monitor.clone(), stop.clone()).boxed());
+
+        // Maintain the store.
         spawn(scrub::run(storage.clone(), stop.clone()).boxed());
         spawn(disk_watch::run(storage.clone(), stop.clone()).boxed());
         spawn(trash::run(storage.clone(), repair.clone(), stop.clone()).boxed());
         spawn(compaction::run(storage.clone(), stop.clone()).boxed());
         spawn(checkpoint::run(storage.clone(), stop.clone()).boxed());
+
+        // Keep the node findable: by a port mapping, in the DHT, and by mDNS on the LAN.
         spawn(mapping::renew::run(network.clone(), stop.clone()).boxed());
         spawn(dht::run(network.clone(), stop.clone()).boxed());
         if ctx.config.beacon {
-            let (membership, swim, endpoint, rng) = exchange_parts();
+            let ExchangeParts { membership, swim, endpoint, rng } = exchange_parts();
             spawn(beacon::run(beacon::Beacon { membership, swim, endpoint }, rng, stop.clone()).boxed());
         }
+
+        // Save state periodically, and announce a completed departure to the peers.
         spawn(autosave::keep_saving_member_table(ctx.clone(), membership.clone(), stop.clone()).boxed());
         spawn(autosave::keep_saving_running_time(vaults.clone(), stop.clone()).boxed());
-        spawn(farewell::run(record.clone(), swim.clone(), stop.clone()).boxed());
+        spawn(farewell::run(own_record.clone(), swim.clone(), stop.clone()).boxed());
     }
 }

@@ -1,14 +1,15 @@
 //! The calls that admit new nodes, vaults and devices, and that let an owner recover a vault.
 //!
-//! An invite has a long token, whose secret is sent (`Redeem`), or a short one, which signs a *claim* (`TokenClaim`).
-//! A short token has two *parts*, one for a node and one for a vault, which are redeemed separately. Only the node that
-//! issued an invite redeems it, and other members forward the call to that node.
+//! An invite is handed over as one of two kinds of token. A *long* token admits either a node or a vault, and its
+//! secret is sent to the inviter (`redeem`). A *short* token admits both, in two separate steps. Its secret is the seed
+//! of a key pair and is never sent: the newcomer signs a *claim* with that key, which says what it wants (`claim`).
 //!
-//! `issue` creates invites, and `certify` issues the certificate for a redeemed one. Certificates are signed by the
-//! cluster key, or by a *delegate*: a member that this key has given the right to invite.
+//! Only the node that issued an invite redeems it, and other members forward the call to that node. `issue` creates
+//! invites, `certify` issues the certificate for a redeemed one, and `recovery` serves owners who have lost a computer.
 
 mod certify;
 mod issue;
+mod recovery;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +21,13 @@ use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{ClaimKind, TokenClaim};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
-use potluck_proto::records::loss_vote::LossVote;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 
 use self::certify::{Applicant, Redemption, admit};
 pub(super) use self::issue::{invite_successor, issue_invite, list_or_cancel_invites};
+pub(super) use self::recovery::{fetch_vault, vote_partner_lost};
 use crate::context::{NodeContext, Subsystem};
-use crate::membership::gate::void_vault_error;
 use crate::membership::invites::{InviteHash, Invites};
 use crate::membership::join::explain_call_error;
 use crate::membership::{Membership, View};
@@ -46,7 +46,7 @@ pub(crate) struct Admission {
 
     /// The invites that this node has issued.
     pub(crate) invites: Invites,
-    /// The sealed keys that wait for new devices.
+    /// The encrypted keys that a vault's device has left for a new device, which fetches them with a short token.
     pub(crate) key_bundles: KeyBundles,
 }
 
@@ -66,8 +66,9 @@ fn internal_error(error: impl ToString) -> wire::Error {
     wire::Error::new(Code::Internal, error.to_string())
 }
 
-/// Returns the key with which this node admits others. Fails if it has no right to invite.
-fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
+/// Returns the key with which this node signs certificates: the cluster key, or its own if it is a *delegate*, a member
+/// that the cluster key has given the right to invite. Fails if it has no such right.
+fn require_issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = admission.ctx.identity.node();
     match (admission.ctx.identity.usable_cluster_key(), table.delegations().delegation(&node)) {
         (Some(key), _) => Ok(key.into()),
@@ -107,29 +108,6 @@ async fn is_down(admission: &Admission, node: NodeId) -> bool {
     result.is_err_and(|error| error.code().is_none())
 }
 
-/// Votes that the other node of a two-node cluster is lost. Only a person may ask for that: by a timer, two nodes that
-/// cannot reach each other would each declare the other lost.
-pub(super) async fn vote_partner_lost(admission: &Arc<Admission>, node: NodeId) -> Result<(), wire::Error> {
-    let view = admission.membership.view();
-    let record = view.table.record(&node).filter(|_| view.table.other_of_two(view.me) == Some(node));
-    let record = record.ok_or_else(|| wire::Error::new(Code::BadRequest, "that is not the other machine of two"))?;
-    if !is_down(admission, node).await {
-        return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
-    }
-    admission.membership.add_vote(LossVote::cast(
-        view.table.cluster(),
-        node,
-        record.generation,
-        &admission.ctx.identity.key,
-        admission.ctx.now_ms(),
-    ));
-    admission
-        .blocking(|admission| admission.membership.persist())
-        .await
-        .map_err(internal_error)?
-        .map_err(internal_error)
-}
-
 /// Redeems a token whose secret is sent.
 pub(super) async fn redeem(
     admission: &Arc<Admission>,
@@ -138,17 +116,13 @@ pub(super) async fn redeem(
 ) -> Result<reply::Kind, wire::Error> {
     check_cluster(admission, &call.cluster)?;
     let inviter: NodeId = wire::id("inviter", &call.inviter)?;
-    // A forwarded call names the key of the original caller.
-    let key: PublicKey = match (&caller.role, call.for_key.is_empty()) {
-        (_, true) => caller.key,
-        (PeerRole::Node(_), false) => wire::id("key", &call.for_key)?,
-        (_, false) => return Err(wire::Error::new(Code::Forbidden, "only members forward invites")),
-    };
+    let key = applicant_key(caller, &call)?;
     if inviter != admission.ctx.identity.node() {
         let call = wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call };
         return forward(admission, Some(inviter), request::Kind::Redeem(call)).await;
     }
-    let applicant = if call.vault { Applicant::NewVault } else { Applicant::Node };
+    let is_for_vault = call.vault;
+    let applicant = if is_for_vault { Applicant::NewVault } else { Applicant::Node };
     admit(
         admission,
         Redemption { hash: InviteHash::of_secret(&call.secret), applicant, key, requested_zone: call.zone },
@@ -156,7 +130,20 @@ pub(super) async fn redeem(
     .await
 }
 
-/// Answers a claim, which a short token has signed.
+/// Returns the key to admit: the caller's own, or in a forwarded call the one that the call names.
+fn applicant_key(caller: &Caller, call: &wire::Redeem) -> Result<PublicKey, wire::Error> {
+    let is_forwarded = !call.for_key.is_empty();
+    if !is_forwarded {
+        return Ok(caller.key);
+    }
+    if !matches!(caller.role, PeerRole::Node(_)) {
+        return Err(wire::Error::new(Code::Forbidden, "only members forward invites"));
+    }
+    Ok(wire::id("key", &call.for_key)?)
+}
+
+/// Answers a claim. Depending on its kind, it admits a node, a new vault or a vault that the cluster already knows,
+/// returns a new device's keys, shows the invite's terms, or cancels what is left of the invite.
 pub(super) async fn claim(
     admission: &Arc<Admission>,
     caller: &Caller,
@@ -172,17 +159,16 @@ pub(super) async fn claim(
     if kind == ClaimKind::Rejoin && view.table.vault(&key.into()).is_none() {
         return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault"));
     }
-    // `call.inviter` is a prefix of the inviter's id. In a forwarded claim it is empty, which matches any node.
-    let is_inviter = view.me.0.starts_with(&call.inviter);
+    // `call.inviter` is a prefix of the inviter's id. The forwarding node clears it, so a claim is forwarded only once.
+    let is_for_other_node = !view.me.0.starts_with(&call.inviter);
+    // A device's keys need no inviter: any node serves those that it has.
+    if is_for_other_node && kind != ClaimKind::Device {
+        let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
+        return forward(admission, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await;
+    }
     let hash = InviteHash::of_short_token(token);
     let applicant = match kind {
-        // Any node serves the key bundles that it has.
         ClaimKind::Device => return fetch_key_bundle(admission, token).await,
-        _ if !is_inviter => {
-            let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
-            return forward(admission, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call }))
-                .await;
-        }
         ClaimKind::Preview => return preview_invite(admission, &view, hash).await,
         ClaimKind::VoidRest => return cancel_unredeemed_parts(admission, hash).await,
         ClaimKind::Node => Applicant::Node,
@@ -192,7 +178,7 @@ pub(super) async fn claim(
     admit(admission, Redemption { hash, applicant, key, requested_zone: zone }).await
 }
 
-/// Returns the sealed keys that wait for the new device with this token.
+/// Returns the encrypted keys that wait for the new device with this token.
 async fn fetch_key_bundle(admission: &Arc<Admission>, token: PublicKey) -> Result<reply::Kind, wire::Error> {
     let sealed = admission.blocking(move |admission| admission.key_bundles.get(token)).await.map_err(internal_error)?;
     let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
@@ -236,7 +222,7 @@ async fn forward(
     }
 }
 
-/// Stores a key bundle for a new device of `vault`.
+/// Stores encrypted keys for a new device of `vault`. `call.name` is the public key of that device's token.
 pub(super) async fn store_key_bundle(
     admission: &Arc<Admission>,
     vault: VaultId,
@@ -248,40 +234,4 @@ pub(super) async fn store_key_bundle(
         .await
         .map_err(internal_error)??;
     Ok(wire::KeyBundle::default())
-}
-
-/// Gives a caller that has no certificate, but connects with a vault's key, the certificate and the member table that
-/// recovery needs.
-///
-/// In a cluster of two, that key may also declare its own member's node lost.
-pub(super) async fn fetch_vault(
-    admission: &Arc<Admission>,
-    caller: &Caller,
-    call: &wire::FetchVault,
-) -> Result<wire::FetchVaultReply, wire::Error> {
-    check_cluster(admission, &call.cluster)?;
-    let view = admission.membership.view();
-    let vault = VaultId::from(caller.key);
-    // A vault's certificate is void if the delegate that issued it has lost the right to invite.
-    if view.table.delegations().void_vault(&vault).is_some() {
-        return Err(void_vault_error(vault));
-    }
-    let cert = view.table.vault(&vault).ok_or_else(|| {
-        wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
-    })?;
-    if let Some(lost) = NodeId::from_slice(&call.lost_node) {
-        // The record's generation rises whenever the node starts, so an equal one shows that it has not run since.
-        let record_and_owner = view.table.record(&lost).zip(view.table.admin_records().owner(&vault));
-        let may_declare_lost = record_and_owner.is_some_and(|(record, owner)| {
-            record.cert.zone() == owner.zone && record.generation == call.lost_generation
-        });
-        if !may_declare_lost {
-            return Err(wire::Error::new(Code::Forbidden, "that machine is another member's, or has run since"));
-        }
-        vote_partner_lost(admission, lost).await?;
-    }
-    Ok(wire::FetchVaultReply {
-        vault_cert: cert.as_bytes().clone(),
-        table: Some(admission.membership.view().table.exchange().for_newcomer(view.contacts())),
-    })
 }

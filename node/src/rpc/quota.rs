@@ -1,8 +1,13 @@
 //! Decides whether a vault may store one more shard on this node (a *put*). The rules are in `vaults::quota`.
 //!
 //! A vault is limited by a fixed *quota*, or by its member's *share*: as much as that member contributes. A put is
-//! admitted if it fits that limit, if it repairs an existing stripe, or if it fits the *reserve*: some extra space that
-//! lets a full vault delete files. The reserve counts from a *baseline*, the vault's usage when it began to use it.
+//! admitted in three cases:
+//!
+//! - It fits that limit.
+//! - It repairs an existing stripe. A node could pass off new data as a repair, so under a quota the stripe's other
+//!   holders must *confirm* that the stripe exists.
+//! - It fits the *reserve*, extra space that lets a full vault write the metadata that deletes files. The reserve
+//!   counts from a *baseline*: a vault that was full at 10 GB may grow to 10 GB plus the reserve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +36,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason why a put is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AdmissionReason {
-    /// It fits the quota.
-    Quota,
+    /// It fits the vault's limit, the vault has none, or the shard is here already.
+    WithinLimit,
     /// It uses the reserve.
     Reserve,
     /// It is a repair, which no quota limits.
@@ -53,8 +58,8 @@ fn account_by_quota(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
 
 /// Returns the account of a vault with a share.
 ///
-/// The vault may use what it already has on this node, plus this node's part of what its member has left. If the member
-/// is over its limit, the allowance on this node shrinks in proportion.
+/// The vault may use what it had on this node when its `balance` was computed, plus this node's part of what its member
+/// had left then. If the member is over its limit, the allowance on this node shrinks in proportion.
 fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> QuotaAccount {
     let ShareBalance { local_bytes, member_used, member_limit, .. } = balance;
     let view = rpc.membership.view();
@@ -67,8 +72,8 @@ fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> 
     QuotaAccount { allowed, used: rpc.vaults.charged_bytes(&header.vault), saved_baseline }
 }
 
-/// Checks a shard against its vault's limit. `is_from_repair` means that a node sent it on its own behalf, not for a
-/// device. May block on the disk.
+/// Admits a shard or refuses it, and updates its vault's baseline. `is_from_repair` means that a node sent the shard on
+/// its own behalf, not for a device. May block on the disk.
 pub(crate) fn check(
     rpc: &Rpc,
     header: &SignedHeader,
@@ -88,16 +93,17 @@ pub(crate) fn check(
         Some(balance) => Some(account_by_share(rpc, header, balance)),
         None => account_by_quota(rpc, header),
     };
-    let Some(account) = account else { return Ok(AdmissionReason::Quota) };
+    let Some(account) = account else { return Ok(AdmissionReason::WithinLimit) };
     if account.fits_quota(u64::from(header.shard_len)) {
         if account.saved_baseline.is_some() {
+            // The vault is within its limit again, so clear the baseline.
             rpc.vaults.quotas.set_baseline(vault, None);
         }
-        return Ok(AdmissionReason::Quota);
+        return Ok(AdmissionReason::WithinLimit);
     }
     // A shard that is already here takes no more space.
     if rpc.store.shards_of(&header.id()).iter().any(|shard| shard.index == index && shard.state == ShardState::Live) {
-        return Ok(AdmissionReason::Quota);
+        return Ok(AdmissionReason::WithinLimit);
     }
     let is_confirmed_repair =
         is_from_repair && rpc.vaults.quotas.cached_lookup(&header.id()) == Some(StripeLookup::StoredBefore);
@@ -111,17 +117,18 @@ pub(crate) fn check(
     Err(refusal(balance))
 }
 
-/// Returns whether a shard fits its vault's reserve, which is larger for a prune and after each change of the vault's
-/// keys.
+/// Returns whether a shard fits its vault's reserve. That is larger for a prune, which writes before it frees space,
+/// and after each change of the vault's keys, which a full vault must be able to record.
 fn fits_reserve(rpc: &Rpc, header: &SignedHeader, account: &QuotaAccount) -> bool {
     let key_epoch =
         rpc.membership.view().table.vault_states().vault_policy(&header.vault).map_or(0, |policy| policy.epoch);
-    // `born` is the number of the live set for which the stripe was written. Only a prune writes for a future one.
+    // Prunes are numbered, and `born` is the one for which the stripe was written. Only a prune writes for a future
+    // one.
     let is_prune = header.born > rpc.vaults.live_sets.number(&header.vault);
     account.fits_reserve(u64::from(header.shard_len), is_prune, key_epoch)
 }
 
-/// Returns the error for a put that does not fit. `balance_and_request_round` is `None` if a fixed quota was applied.
+/// Returns the error for a put that does not fit. `balance` is `None` if a fixed quota was applied.
 fn refusal(balance: Option<ShareBalance>) -> wire::Error {
     match balance {
         None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),

@@ -31,7 +31,7 @@ use crate::membership::View;
 use crate::metrics::label::FoundBy;
 use crate::repair::policy::census::live_indices;
 use crate::store::{ShardInfo, ShardKey, ShardState, StoreError, VaultTag, VerifyBy};
-use crate::vaults::live_sets::task::check_claimed_live_set;
+use crate::vaults::live_sets::calls::check_claimed_live_set;
 
 /// Which stripes a caller may see.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ enum Visibility {
 impl Visibility {
     /// Fails unless the caller is a node, or a device with these `rights`.
     fn of_caller(caller: &Caller, rights: Rights) -> Result<Self, wire::Error> {
-        Ok(require_rights(caller, rights)?.map_or(Self::AllVaults, |cert| Self::OnlyVault(cert.vault())))
+        Ok(require_rights(caller, rights)?.device_vault().map_or(Self::AllVaults, Self::OnlyVault))
     }
 }
 /// Converts an error of the store into the error for the caller.
@@ -110,7 +110,7 @@ fn is_hidden(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Result<boo
 /// Fails unless the caller is a device whose member runs a node. That node may already read all ciphertext, so letting
 /// the device read other vaults' shards for a gift reveals nothing new.
 fn check_gift_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
-    let vault = require_rights(caller, Rights::READ)?.map(|cert| cert.vault());
+    let vault = require_rights(caller, Rights::READ)?.device_vault();
     if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().zone_of_active_owner(&vault).is_none()) {
         return Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts"));
     }

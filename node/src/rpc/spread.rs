@@ -3,6 +3,8 @@
 //! The device sends a stripe's data once. The helper computes the parity and sends the shards to their holders, which
 //! saves the device's uplink. The helper need not be trusted: each holder checks its shard against the device's header,
 //! and the device asks for proofs.
+//!
+//! `budget` limits the memory and the daily upload volume that this node spends on helping.
 
 pub(crate) mod budget;
 
@@ -36,18 +38,18 @@ struct Target {
     node: NodeId,
 }
 
-/// Starts spreading a stripe in the background.
+/// Answers a `Spread` call, which has two forms:
 ///
-/// A call without `data` waits until this stripe is no longer being spread, and asks whether this node is ready for
-/// another.
+/// - With the stripe's `data`, it starts spreading in the background. `ready` says whether this node has taken the job.
+/// - Without, the reply waits until that stripe's job has ended. `ready` says whether this node would take another.
 pub(super) async fn answer(
     rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::Spread,
     data: Bytes,
 ) -> Result<wire::SpreadReply, wire::Error> {
-    let device = require_rights(caller, Rights::WRITE)?;
-    let vault = device.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?.vault();
+    let vault = require_rights(caller, Rights::WRITE)?.device_vault();
+    let vault = vault.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?;
     let header = run_blocking(rpc, move |rpc| read_header(rpc, call.header, Some(vault))).await?;
     let targets = read_targets(&header, &call.targets)?;
     let remote_count = targets.iter().filter(|target| target.node != rpc.ctx.identity.node()).count();
@@ -59,17 +61,7 @@ pub(super) async fn answer(
     let Some(permit) = rpc.helper_budget.begin(header.id(), upload_bytes) else {
         return Ok(wire::SpreadReply { ready: false });
     };
-    let put_template = wire::PutShard {
-        header: header.bytes().clone(),
-        index: 0,
-        // `born` is the number of the live set for which the device wrote the stripe.
-        live_set: header.born,
-        // Whether the device will name the stripe with its next head.
-        enrolls: call.enrolls,
-        helped: true,
-        // Only repair sends shards as a precaution.
-        is_precaution: false,
-    };
+    let put_template = wire::PutShard { enrolls: call.enrolls, ..put_on_behalf_of_device(&header) };
     let encoded_shards = run_blocking(rpc, move |_| encode_and_verify(&header, &data)).await?;
     let time_limit = Duration::from_millis(call.timeout_ms.into());
     let job = SpreadJob { rpc: rpc.clone(), put_template, shards: encoded_shards, targets };
@@ -81,6 +73,16 @@ pub(super) async fn answer(
     Ok(wire::SpreadReply { ready: true })
 }
 
+/// Returns the `PutShard` request that the device would have sent itself, marked as coming from a helper.
+fn put_on_behalf_of_device(header: &SignedHeader) -> wire::PutShard {
+    let live_set_at_creation = header.born;
+    wire::PutShard {
+        header: header.bytes().clone(),
+        live_set: live_set_at_creation,
+        helped: true,
+        ..Default::default()
+    }
+}
 /// An encoded stripe on its way to its holders.
 struct SpreadJob {
     rpc: Arc<Rpc>,
@@ -135,8 +137,8 @@ impl SpreadJob {
 
 /// Decodes `node_ids`, which name a holder for each shard. An empty id skips its shard, and so does a repeated one.
 fn read_targets(header: &SignedHeader, node_ids: &[Bytes]) -> Result<Vec<Target>, wire::Error> {
-    let n = header.scheme.n();
-    if node_ids.len() != n || header.shard_len as usize > MAX_STRIPE_BYTES / n {
+    let shard_count = header.scheme.n();
+    if node_ids.len() != shard_count || header.shard_len as usize > MAX_STRIPE_BYTES / shard_count {
         return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
     }
     let mut seen = BTreeSet::new();
@@ -168,6 +170,7 @@ fn encode_and_verify(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, w
 /// device is faster by itself.
 async fn wait_until_too_slow(rpc: &Rpc, bytes: u64, time_limit: Duration) {
     let began = Instant::now();
+    // `delivered` is the total of bytes sent and not lost, over all open connections.
     let mut delivered_before = rpc.ctx.endpoint.delivered();
     let mut sent = 0;
     loop {
@@ -176,7 +179,9 @@ async fn wait_until_too_slow(rpc: &Rpc, bytes: u64, time_limit: Duration) {
         // The total drops when a connection closes. The progress is then unknown, so assume that all was sent.
         sent += delivered.checked_sub(delivered_before).unwrap_or(bytes);
         delivered_before = delivered;
-        if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(time_limit) {
+        let bytes_due_by_now = bytes as f64 * began.elapsed().div_duration_f64(time_limit);
+        let is_behind_schedule = (sent.min(bytes) as f64) < bytes_due_by_now;
+        if is_behind_schedule {
             return;
         }
     }

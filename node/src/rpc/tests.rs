@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use potluck_proto::cert::VaultCert;
+use potluck_proto::cert::{DeviceCert, VaultCert};
 use potluck_proto::coding::block_tree;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{Digest, VaultId};

@@ -1,10 +1,10 @@
 //! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
 //!
 //! The reply holds the vault's heads, its policy, and the number of the newest live set whose deletion grace period is
-//! over (`newest_past_grace_period` on the wire). On request, it has the vault's earlier heads instead.
+//! over (`delay_elapsed` on the wire). On request, it has the vault's earlier heads instead.
 //!
-//! A policy's *rank* is its version number. A device that wants to change the policy attaches a *promise*, which
-//! reserves the next rank on this replica, as in Paxos.
+//! A policy's *rank* is its version number. A device that wants to change the policy attaches a `PrepareRequest`, as in
+//! Paxos. This replica then *promises* the next rank to that device, and reports its earlier promise, if any.
 
 use std::io;
 use std::sync::Arc;
@@ -32,12 +32,12 @@ const MAX_CONCURRENT_CALLS: usize = 16;
 /// Answers a `ReadHeads` call.
 pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
-    let history = &vaults.heads.history;
     if call.history {
-        let delay_elapsed = Some(vaults.live_sets.newest_past_grace_period(&vault));
+        let newest_past_grace_period = vaults.live_sets.newest_past_grace_period(&vault);
+        let earlier_heads = vaults.heads.history.with(&vault, |timeline: &Timeline| timeline.to_wire());
         return Ok(wire::HeadsReply {
-            history: history.with(&vault, Timeline::to_wire),
-            delay_elapsed,
+            history: earlier_heads,
+            delay_elapsed: Some(newest_past_grace_period),
             ..Default::default()
         });
     }
@@ -47,9 +47,11 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     } else {
         let outcome = record_promise(vaults, vault, PrepareRequest::decode(&call.promise)?).await?;
         reply.promised = outcome.previous.unwrap_or_default();
+        // Report the policy as it was when the promise was made.
         outcome.view
     };
-    add_policy(&mut reply, vaults, &view, vault, call.vault_policy);
+    let known_policy_rank = call.vault_policy;
+    add_policy(&mut reply, vaults, &view, vault, known_policy_rank);
     Ok(reply)
 }
 
@@ -62,8 +64,8 @@ fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault:
     if known_rank.is_some_and(|known_rank| known_rank < policy.rank()) {
         reply.vault_policy = policy.as_bytes().clone();
     }
-    // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one. The
-    // owner has waived the grace period for the live sets up to `exempt_up_to`.
+    // Peers take a missing `delay_elapsed` to mean that nothing is in its grace period. So it must be sent whenever the
+    // vault has a grace period. The owner has waived that period for the live sets up to `exempt_up_to`.
     let has_grace_period = !policy.grace_period.is_zero();
     if has_grace_period {
         reply.delay_elapsed = Some(policy.exempt_up_to.max(vaults.live_sets.newest_past_grace_period(&vault)));
@@ -84,6 +86,7 @@ async fn record_promise(
         vaults.membership.persist().map(|()| outcome)
     });
     outcome.await.map_err(io::Error::other).flatten().map_err(|error| {
+        // The log calls a vault policy a "charter".
         tracing::error!(%vault, %error, "a promise for a charter cannot be written to disk");
         wire::Error::new(wire::Code::Internal, "this node cannot write to its disk")
     })
@@ -92,10 +95,12 @@ async fn record_promise(
 /// Reads the heads from all replicas of a vault, and returns the replies that arrive. Merges any newer vault policy.
 pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
     let replicas = view.head_replicas(&vault);
+    let replica_list_id = Bytes::copy_from_slice(replicas.id().as_bytes());
+    let known_policy_rank = view.table.vault_states().vault_policy(&vault).map_or(0, VaultPolicy::rank);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
-        list: Bytes::copy_from_slice(replicas.id().as_bytes()),
-        vault_policy: Some(view.table.vault_states().vault_policy(&vault).map_or(0, VaultPolicy::rank)),
+        list: replica_list_id,
+        vault_policy: Some(known_policy_rank),
         ..Default::default()
     };
     let answers = stream::iter(replicas.members()).map(|node| {

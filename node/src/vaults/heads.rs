@@ -1,15 +1,16 @@
 //! This node's replicas of the vaults' heads. A head is synced to disk before it is acknowledged.
 //!
-//! The ring gives each vault a *replica list* ("list" below): the nodes that replicate its heads. A replica is
-//! *settled*, and counts in quorums, once it has exchanged heads with enough nodes of its current and past lists. It
-//! must settle again after a restart or a change of the list. A replica that may have lost acknowledged heads is marked
-//! as *forgotten*, and says so in its replies. It is *behind* if it had to settle although too many replicas were lost
-//! at once.
+//! The ring gives each vault a *replica list* ("list" below): the nodes that replicate its heads. After a restart or a
+//! change of the list, a replica may have missed heads. It counts in quorums again once it is *settled*: it has
+//! exchanged heads with so many nodes of its current and past lists that one of them must have each acknowledged head.
+//!
+//! Two flags warn callers of a real loss:
+//!
+//! - A replica is *forgotten* if its own disk has lost heads, by damage or a rollback. Other replicas can restore them.
+//! - It is *behind* if so many replicas were lost at once that acknowledged heads may be gone everywhere.
 //!
 //! `potluck_proto::replica` holds those rules. This file stores the replicas and answers calls. `loading` reads them at
-//! the start, and `settling` runs the exchanges. `digests` avoids exchanges that would change nothing. `steps` detects
-//! a data directory that was rolled back, by a *step counter* whose last value the peers remember. The *head history*
-//! has each vault's earlier heads, from which its owner can undo a deletion.
+//! the start, `settling` runs the exchanges, and `steps` detects a data directory that was restored from an older copy.
 
 mod digests;
 mod loading;
@@ -49,7 +50,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of exchanges of one vault's heads at once.
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
 
-/// The maximum number of bytes of superseded guests' heads in one reply. The wire format calls them `former`.
+/// The maximum number of bytes of `former` heads in one reply: heads of guests that a newer head has superseded.
 const MAX_FORMER_HEADS_BYTES: usize = 512 << 10;
 
 /// The maximum number of nodes that a caller may name as its list.
@@ -77,7 +78,8 @@ pub struct HeadReplicas {
     clock: WallClock,
     slots: Mutex<BTreeMap<VaultId, Slot>>,
     counts: Mutex<HeadCounts>,
-    /// The step counters that detect a rollback.
+    /// A counter that rises as this node accepts heads, and the last value that each peer has sent of its own. A peer
+    /// that remembers a value which this node never had reveals a rollback.
     steps: Mutex<StepCounters>,
     /// The nodes with which this node has tried to exchange heads since its start.
     contacted_nodes: Mutex<BTreeSet<NodeId>>,
@@ -87,13 +89,15 @@ pub struct HeadReplicas {
     stalls: Mutex<Stalls>,
     /// Set when a rollback is detected, and cleared by `take_rollback`.
     is_rolled_back: AtomicBool,
+    /// Each vault's earlier heads, from which its owner can undo a deletion.
     pub(crate) history: HeadHistory,
 }
 
 impl HeadReplicas {
     /// Loads the replicas from the store. Each is unsettled until it has exchanged heads again.
     ///
-    /// `leap` is a random number, by which the step counter jumps at this start.
+    /// `leap` is a random number by which the step counter jumps, so that an older copy cannot repeat its earlier
+    /// values.
     pub(crate) fn open(
         store: Arc<SegmentStore>,
         executor: Executor,
@@ -131,7 +135,7 @@ impl HeadReplicas {
         }
     }
 
-    /// Persists the step counters. Only then may they be sent to peers.
+    /// Persists the step counters, as a head record under this node's own id. Only then may they be sent to peers.
     async fn persist_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let store = self.store.clone();
         let me = self.membership.view().me;
@@ -148,7 +152,7 @@ impl HeadReplicas {
         }
     }
 
-    /// Returns the number of replicas in each state, as of the last round.
+    /// Returns the number of replicas in each state, as the task in `settling` last counted them.
     #[must_use]
     pub fn counts(&self) -> HeadCounts {
         *self.counts.lock()
@@ -186,7 +190,7 @@ impl HeadReplicas {
     }
 
     /// Rewrites a replica whose record on disk is damaged. If `vault` is this node's id, the damaged record is that of
-    /// the step counters, which the next refresh saves.
+    /// the step counters, which the task in `settling` then saves within a minute.
     pub(crate) async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
         if vault.0 == self.membership.view().me.0 {
             self.steps.lock().mark_unsaved();
@@ -238,14 +242,7 @@ impl HeadReplicas {
         }
         let mut reply = Self::build_reply(&replica);
         if call.former {
-            let mut total_bytes = 0;
-            for head in replica.superseded() {
-                total_bytes += head.bytes().len();
-                if total_bytes > MAX_FORMER_HEADS_BYTES {
-                    break;
-                }
-                reply.former.push(head.bytes().clone());
-            }
+            reply.former = former_heads(&replica);
         }
         Ok(reply)
     }
@@ -267,7 +264,9 @@ impl HeadReplicas {
             Ok(is_new_head) => is_new_head,
             // The replica has a newer head. The reply shows that one, and is not marked as accepted.
             Err(RefusedHead::Dominated) => return Ok(Self::build_reply(&replica)),
+            // The head names an older live set than the replica's heads do, so the writer has missed a prune.
             Err(error @ RefusedHead::LiveSet) => return Err(wire::Error::new(Code::StaleSweep, error.to_string())),
+            // The replica cannot hold another concurrent head.
             Err(error @ RefusedHead::Concurrent) => return Err(wire::Error::new(Code::Overloaded, error.to_string())),
         };
         if is_new_head {
@@ -294,6 +293,7 @@ impl HeadReplicas {
         if !head.device.rights().contains(Rights::WRITE) {
             return Err(wire::Error::new(Code::Forbidden, "the device may not write"));
         }
+        // The vault policy can limit which live sets a head may name. The message calls these a "charter" and "sweeps".
         if !view.table.vault_states().allows_live_set(&head) {
             return Err(wire::Error::new(Code::Forbidden, "the head names a sweep beyond the vault's charter"));
         }
@@ -309,7 +309,8 @@ impl HeadReplicas {
         if !call.digest.is_empty() {
             return Ok(self.answer_digest(caller, call).await);
         }
-        // The caller may have restarted, and lost this node's last step.
+        // The caller may have restarted, and lost the value of this node's step counter. So do not skip the next call
+        // to it.
         self.last_comparisons.lock().remove(&caller);
         let vault = wire::id("vault", &call.vault)?;
         if call.list.len() > LIST_LIMIT {
@@ -319,8 +320,8 @@ impl HeadReplicas {
         let slot = self.slot(&view, &vault)?;
         let mut heads = self.valid_heads(&view, &vault, &call.heads);
         let mut replica = slot.lock().await;
-        // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are learned only
-        // by asking the other replicas.
+        // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are accepted
+        // only from the replies to this node's own calls.
         heads
             .retain(|head| !view.table.vault_states().is_revoked(&head.device) || replica.heads().contains(&head.id()));
         let mut updated_replica = replica.clone();
@@ -335,8 +336,7 @@ impl HeadReplicas {
             self.persist(vault, &updated_replica).await?;
             *replica = updated_replica;
         }
-        // The reply's `memory` has the caller's last step as this node remembers it, and whether this replica is
-        // forgotten.
+        // Tell the caller which value of its step counter this node remembers, so that it can detect a rollback.
         let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
         let memory = Some(wire::Memory { step, forgotten: replica.forgotten() });
         Ok(wire::HeadsReply { memory, ..Self::build_reply(&replica) })
@@ -388,6 +388,19 @@ impl HeadReplicas {
     }
 }
 
+/// Returns as many of a replica's superseded heads as fit into `MAX_FORMER_HEADS_BYTES`.
+fn former_heads(replica: &Replica) -> Vec<Bytes> {
+    let mut heads = Vec::new();
+    let mut total_bytes = 0;
+    for head in replica.superseded() {
+        total_bytes += head.bytes().len();
+        if total_bytes > MAX_FORMER_HEADS_BYTES {
+            break;
+        }
+        heads.push(head.bytes().clone());
+    }
+    heads
+}
 /// Fails if the caller has named a replica list, and it differs from this node's.
 fn check_list(replica: &Replica, callers_list_id: &Bytes) -> Result<(), wire::Error> {
     if callers_list_id.is_empty() || callers_list_id[..] == replica.list().id().as_bytes()[..] {

@@ -1,7 +1,8 @@
 //! The task that keeps this node's vote on the cluster's erasure scheme current. The rules are in `potluck-proto`.
 //!
-//! A scheme with more parity takes more space. So before it votes for a better scheme, the node reads the other nodes'
-//! usage reports, and checks that the members' data would still fit.
+//! A `CapacityModel` has the nodes' sizes and the scheme that this node favours, and says whether a better scheme, such
+//! as one with more parity, is possible. More parity takes more space. So before it votes for a better scheme, the node
+//! reads the other nodes' usage reports, and checks that the members' data would still fit.
 //!
 //! A node is *vetted* once it has been a member for long enough to be trusted. While there are enough vetted nodes,
 //! only their votes count.
@@ -85,7 +86,7 @@ impl Voter {
 
     /// Publishes the vote that follows from `model`, unless voting must wait.
     fn vote(&mut self, vaults: &Vaults, model: &CapacityModel, view: &View) {
-        if awaits_replacement(view, vaults.ctx.now_ms()) {
+        if awaits_successor(view, vaults.ctx.now_ms()) {
             self.awaiting_successor_since.get_or_insert_with(Instant::now);
         } else {
             self.awaiting_successor_since = None;
@@ -100,6 +101,35 @@ impl Voter {
             tracing::debug!(scheme = %model.scheme(), "voted on the club's scheme");
         }
     }
+    /// Makes one check, and publishes the resulting vote. Returns the longest time to wait for the next check, or
+    /// `None` if this one must be repeated at once.
+    async fn check(&mut self, vaults: &Vaults, view: &Arc<View>) -> Option<Duration> {
+        let mut model = view.capacity_model().clone();
+        let mut max_wait = MAX_CHECK_INTERVAL;
+        if self.should_consider_change(&model, view) {
+            if let Some(with_usage) = model_with_usage(vaults, view).await {
+                let has_scheme_changed_meanwhile = vaults.membership.view().capacity_model().scheme() != model.scheme();
+                if has_scheme_changed_meanwhile {
+                    return None;
+                }
+                model = with_usage;
+                self.try_better_scheme(&mut model, view);
+            } else {
+                // The "books" are the usage reports.
+                tracing::debug!("too few nodes have shown their books for a new scheme");
+                max_wait = UNANSWERED_RETRY_INTERVAL;
+            }
+        }
+        self.vote(vaults, &model, view);
+        Some(max_wait)
+    }
+}
+
+/// Withdraws this node's vote, unless another process uses its key.
+fn withdraw_vote(vaults: &Vaults) {
+    if vaults.membership.rival_record().is_none() {
+        vaults.membership.vote_on_scheme(None);
+    }
 }
 
 /// Recomputes this node's vote whenever the member table or the set of nodes that are up changes.
@@ -108,41 +138,24 @@ async fn keep_voting(vaults: &Vaults) {
     let mut voter = Voter::default();
     vaults.membership.wait_until_vetting_is_known().await;
     loop {
-        // Unless this is the only node, first catch up with the changes of the member table.
-        if vaults.membership.view().table.records().nth(1).is_some() {
+        let has_other_nodes = vaults.membership.view().table.records().nth(1).is_some();
+        if has_other_nodes {
             vaults.membership.wait_until_caught_up().await;
         }
         let view = views.borrow_and_update().clone();
-        // With too many voters, withdraw the vote: planning takes long, and the member table changes all the time.
+        // In a large cluster, comparing the schemes takes too long to repeat for each change of the member table.
         if voter_count(&view) > VOTERS_LIMIT {
-            if vaults.membership.rival_record().is_none() {
-                vaults.membership.vote_on_scheme(None);
-            }
+            withdraw_vote(vaults);
             sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let mut model = view.capacity_model().clone();
-        let mut wait = MAX_CHECK_INTERVAL;
-        if voter.should_consider_change(&model, &view) {
-            match model_with_usage(vaults, &view).await {
-                // The scheme has changed while the reports were collected, so they do not match `model`. Start again.
-                Some(_) if vaults.membership.view().capacity_model().scheme() != model.scheme() => continue,
-                Some(with_usage) => {
-                    model = with_usage;
-                    voter.try_better_scheme(&mut model, &view);
-                }
-                None => {
-                    tracing::debug!("too few nodes have shown their books for a new scheme");
-                    wait = UNANSWERED_RETRY_INTERVAL;
-                }
-            }
-        }
-        voter.vote(vaults, &model, &view);
-        // The vote is published in this node's advertisement. Once that exists, limit the rate of checks.
+        let Some(max_wait) = voter.check(vaults, &view).await else { continue };
+        // Limit the rate of checks, but not while the node has yet to publish its advertisement, the entry in the
+        // member table that carries its vote.
         if view.table.advertisement(&view.me).is_some() {
             sleep(MIN_CHECK_INTERVAL).await;
         }
-        let _ = timeout(wait, views.changed()).await;
+        let _ = timeout(max_wait, views.changed()).await;
     }
 }
 
@@ -157,20 +170,16 @@ fn is_voter(view: &View, node: &NodeId) -> bool {
 
 /// Returns whether a node was replaced or just reported lost, and its successor does not run yet.
 ///
-/// A vote for the narrower scheme of that moment would outlast it, so votes wait for up to `SUCCESSOR_WAIT`.
-fn awaits_replacement(view: &View, now_ms: u64) -> bool {
+/// Votes then wait for up to `SUCCESSOR_WAIT`. For example, when one of five nodes is replaced, the ring briefly has
+/// four. A scheme for four nodes would stay in force after the fifth has joined.
+fn awaits_successor(view: &View, now_ms: u64) -> bool {
     let table = &view.table;
     let recent_reports = table
         .losses()
         .reported_lost()
         .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < SUCCESSOR_WAIT.as_millis());
-    let lost_nodes = Vec::from_iter(
-        table
-            .admin_records()
-            .replaced_nodes()
-            .map(|(node, _)| node)
-            .chain(recent_reports.map(|report| report.record.node())),
-    );
+    let mut lost_nodes: Vec<_> = table.admin_records().replaced_nodes().map(|(node, _)| node).collect();
+    lost_nodes.extend(recent_reports.map(|report| report.record.node()));
     let mut zones = lost_nodes.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
     // A successor would be in the same zone.
     let has_remaining_node =

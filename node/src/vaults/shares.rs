@@ -21,7 +21,8 @@ use self::history::UsageHistory;
 use crate::membership::View;
 use crate::store::{ShardInfo, VaultTag};
 
-/// One part in this many of each disk belongs to no share.
+/// One part in this many of each disk belongs to no share. That leaves free space for bytes that no member is charged
+/// for.
 const UNCLAIMED_DIVISOR: u64 = 5;
 
 /// The pause between two rounds of collecting usage reports.
@@ -49,7 +50,7 @@ impl ShareBalance {
 /// This node's state for enforcing shares.
 pub(crate) struct ShareAccounts {
     pub(crate) history: Mutex<UsageHistory>,
-    /// As of repair's last pass, adjusted for the shards that have moved since.
+    /// Repair's survey recomputes this, and repair adjusts it for the shards that it moves in between.
     pub(crate) uncharged: Mutex<UnchargedBytes>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, ShareBalance>>,
     /// Notified to request a new round.
@@ -71,25 +72,28 @@ impl ShareAccounts {
 
 /// The local bytes that count towards no member's share. There are two kinds:
 ///
-/// - Extra copies that nodes keep for their own reasons, such as distrust of a new node.
+/// - Extra copies of a shard. If two nodes have it, only the one that comes first in the stripe's preference list
+///   charges for it.
 /// - Pruned stripes without parity. A cluster of one node writes those. When more nodes join, the data is stored again
 ///   with parity, and the old stripes wait out the grace period. The founder should not pay for both.
 #[derive(Debug, Default)]
 pub(crate) struct UnchargedBytes {
+    /// The bytes of each vault, which is identified by the first eight bytes of its id.
     by_vault: BTreeMap<VaultTag, u64>,
     /// How many more bytes without parity may go uncharged. A member could abuse the exemption as free storage, by
     /// writing such stripes and pruning them. So it is limited to the part of the disk that belongs to no share.
-    left_for_parityless: u64,
+    parityless_budget: u64,
 }
 
 impl UnchargedBytes {
     pub(crate) fn new(view: &View) -> Self {
         // While this node is alone, all stripes lack parity, and none is exempt.
         let own_record = if view.ring.len() > 1 { view.table.record(&view.me) } else { None };
-        let capacity = own_record.map_or(0, |record| record.weight());
-        Self { by_vault: BTreeMap::new(), left_for_parityless: capacity / UNCLAIMED_DIVISOR }
+        let offered_bytes = own_record.map_or(0, |record| record.weight());
+        Self { by_vault: BTreeMap::new(), parityless_budget: offered_bytes / UNCLAIMED_DIVISOR }
     }
 
+    /// Exempts this many more bytes of a vault.
     pub(crate) fn add(&mut self, vault: VaultTag, bytes: u64) {
         *self.by_vault.entry(vault).or_default() += bytes;
     }
@@ -101,8 +105,8 @@ impl UnchargedBytes {
 
     /// Adds a shard without parity that only its vault's grace period still keeps.
     pub(crate) fn add_parityless(&mut self, shard: &ShardInfo) {
-        let bytes = self.left_for_parityless.min(shard.len.into());
-        self.left_for_parityless -= bytes;
+        let bytes = self.parityless_budget.min(shard.len.into());
+        self.parityless_budget -= bytes;
         self.add(shard.vault, bytes);
     }
 

@@ -1,4 +1,4 @@
-//! The inventory's work on the disk: loading it, saving it, applying live sets, and adopting stripes.
+//! The inventory's work on the disk: loading it, saving it, dropping pruned stripes, and adopting stripes.
 //!
 //! The inventory has a *list* of the stripes whose upload was acknowledged, and knows their holders. Writers normally
 //! add their stripes to the list, but a list can be lost with its disk. So this node also *adopts* local stripes: it
@@ -16,7 +16,7 @@ use super::{CHECK_INTERVAL, InventorySync};
 use crate::context::Subsystem;
 use crate::inventory::ListedStripe;
 use crate::inventory::holdings::HeldShards;
-use crate::inventory::local_source::Candidates;
+use crate::inventory::local_source::candidates::Candidates;
 use crate::inventory::stripes::ListState;
 use crate::os::memory;
 use crate::store::{ShardInfo, VaultTag};
@@ -31,7 +31,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 /// The pause after a scan of all local stripes, for each stripe scanned.
 const PAUSE_PER_STRIPE: Duration = Duration::from_micros(100);
 
-/// Loads the inventory, and then keeps it pruned and saved. It never returns.
+/// Loads the inventory, and then keeps it cleaned up and saved. It never returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let inventory = &sync.inventory;
     let untagged = sync.blocking(find_untagged).await.unwrap_or_default();
@@ -39,18 +39,17 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
+    // Wake the loops that decide whether the loaded list is complete, and that send it to other replicas.
     inventory.update_due.notify_one();
     inventory.replication_due.notify_one();
     let mut holders_saved_at = Instant::now();
     let mut next_adoption_at = Instant::now();
     loop {
-        for vault in inventory.take_vaults_to_prune() {
-            if let Err(error) = sync.blocking(move |sync| sync.inventory.prune_vault(vault)).await.flatten() {
-                tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
-            }
-        }
+        clean_up_vaults(sync).await;
         if Instant::now() >= next_adoption_at {
-            next_adoption_at = Instant::now() + adopt_candidates(sync).await;
+            let started_at = Instant::now();
+            let pause = adopt_candidates(sync).await;
+            next_adoption_at = started_at + pause;
         }
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.flush_list()).await;
@@ -71,14 +70,22 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
 }
 
+/// Removes pruned stripes and former holders from the inventory of each vault that has any.
+async fn clean_up_vaults(sync: &Arc<InventorySync>) {
+    for vault in sync.inventory.take_vaults_to_clean_up() {
+        if let Err(error) = sync.blocking(move |sync| sync.inventory.clean_up_vault(vault)).await.flatten() {
+            tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
+        }
+    }
+}
 /// Loads the inventory, and then releases the temporary memory that this took. Blocks on the disk.
 fn load(sync: &InventorySync) {
     sync.inventory.load();
     memory::trim_heap();
 }
 
-/// Finds the vaults of the stripes whose log records are too old to name one, by reading their headers. Blocks on the
-/// disk.
+/// Finds the vaults of the *untagged* stripes, whose log records have an old format that names no vault. It reads their
+/// headers, and so blocks on the disk.
 fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
     let untagged = sync.store.with_table(|table| table.stripes_without_vault());
     let vault = |stripe| Some((stripe, VaultTag::from(&sync.store.header(&stripe).ok()?.vault)));
@@ -87,23 +94,22 @@ fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
 
 /// Adopts the candidates that qualify. Returns the pause before the next call.
 async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
-    let local = &sync.inventory.local_source;
     let tracked_vaults = Arc::new(sync.inventory.tracked_vaults());
-    let adopt_page = async |page: Vec<(StripeId, Vec<ShardInfo>)>| {
-        let tracked_vaults = tracked_vaults.clone();
-        let undecided = sync.blocking(move |sync| adopt(sync, &tracked_vaults, &page)).await;
-        local.propose_for_listing(undecided.unwrap_or_default());
-    };
-    if let Candidates::Only(stripes) = local.take_candidates() {
-        if !stripes.is_empty() {
-            adopt_page(stripes.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect()).await;
+    match sync.inventory.local_source.take_candidates() {
+        Candidates::Only(stripes) => {
+            if !stripes.is_empty() {
+                let page = stripes.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect();
+                adopt_page(sync, tracked_vaults, page).await;
+            }
+            Duration::ZERO
         }
-        return Duration::ZERO;
+        Candidates::All if tracked_vaults.is_empty() => Duration::ZERO,
+        Candidates::All => adopt_from_whole_store(sync, &tracked_vaults).await,
     }
-    // Every local stripe is a candidate, as after a start.
-    if tracked_vaults.is_empty() {
-        return Duration::ZERO;
-    }
+}
+
+/// Adopts every local stripe that qualifies. Returns a pause that grows with the number of stripes scanned.
+async fn adopt_from_whole_store(sync: &Arc<InventorySync>, tracked_vaults: &Arc<Vec<VaultTag>>) -> Duration {
     let mut after = None;
     let mut pause = Duration::ZERO;
     loop {
@@ -111,23 +117,36 @@ async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
         let Some((last, _)) = page.last() else { return pause };
         after = Some(*last);
         pause += PAUSE_PER_STRIPE * page.len() as u32;
-        let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.is_listed(held[0].vault, stripe));
-        adopt_page(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
+        let unlisted = page.into_iter().filter(|(stripe, shards)| !sync.inventory.is_listed(shards[0].vault, stripe));
+        let unlisted = unlisted.map(|(stripe, shards)| (stripe, shards.into_vec())).collect();
+        adopt_page(sync, tracked_vaults.clone(), unlisted).await;
     }
 }
 
-/// Lists those of `stripes` that have enough holders or were proved by an audit. Returns the undecided ones, which may
-/// yet qualify. It ignores the stripes of other than the sorted `tracked_vaults`. Blocks on the disk.
+/// Runs `adopt` on a blocking thread. The stripes that may qualify later stay candidates.
+async fn adopt_page(
+    sync: &Arc<InventorySync>,
+    tracked_vaults: Arc<Vec<VaultTag>>,
+    page: Vec<(StripeId, Vec<ShardInfo>)>,
+) {
+    let undecided = sync.blocking(move |sync| adopt(sync, &tracked_vaults, &page)).await;
+    sync.inventory.local_source.propose_for_listing(undecided.unwrap_or_default());
+}
+
+/// Adds those of `stripes` to the list that have enough holders or were proved by an audit. Returns the undecided ones,
+/// which may yet qualify. Blocks on the disk.
+///
+/// `tracked_vaults` has the vaults whose inventory this node keeps, sorted. Stripes of other vaults are ignored.
 fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
     let mut adopted = BTreeMap::<VaultTag, Vec<ListedStripe>>::new();
     let mut undecided = Vec::new();
-    for (stripe, held) in stripes {
-        let Some(HeldShards { bytes, live_set_number, .. }) = HeldShards::from_live_shards(held) else { continue };
-        let vault = sync.inventory.local_source.vault_of(stripe, held[0].vault);
+    for (stripe, shards) in stripes {
+        let Some(HeldShards { bytes, live_set_number, .. }) = HeldShards::from_live_shards(shards) else { continue };
+        let vault = sync.inventory.local_source.vault_of(stripe, shards[0].vault);
         if tracked_vaults.binary_search(&vault).is_err() {
             continue;
         }
-        let is_proved_by_audit = held.iter().any(|shard| shard.complete);
+        let is_proved_by_audit = shards.iter().any(|shard| shard.complete);
         match sync.inventory.entry(vault, stripe) {
             // The stripe is already listed, or has been pruned.
             Some(entry) if entry.list_state != ListState::Unlisted => {}

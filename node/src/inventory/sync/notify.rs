@@ -1,8 +1,11 @@
 //! Notifies a vault's head replicas when this node's shards of that vault have changed, so that they *poll* it: ask for
 //! the changes, and update their inventory.
 //!
-//! Nothing depends on the notification: replicas also poll periodically. A vault is named here by its *tag*, the first
-//! eight bytes of its id.
+//! Nothing depends on the notification: replicas also poll periodically.
+//!
+//! The same changes update `Inventory::local_source`, this node's record of its own shards. It needs the *losses*
+//! (removals of shards) for the node's status, and the stripes that have gained a shard, to check later that the
+//! inventory lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +31,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let mut next_change_number = 0;
     let mut nodes_to_notify = || {
         let view = sync.membership.view();
-        let changed_vaults = process_new_changes(sync, &mut next_change_number);
+        let changed_vaults = record_new_changes(sync, &mut next_change_number);
         let mut pending_nodes = pending_nodes.lock();
         if !changed_vaults.is_empty() {
             pending_nodes.extend(inventory_keepers(&view, &changed_vaults));
@@ -37,6 +40,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         pending_nodes.iter().copied().filter(|node| view.is_up(node)).collect()
     };
     let start_notification = |node| notify_after_delay(sync, node, pending_nodes).boxed();
+    // Call `nodes_to_notify` whenever the store changes, and `start_notification` for each node that it returns.
     for_each_due(&sync.inventory.local_source.changed, &mut nodes_to_notify, &start_notification).await;
 }
 
@@ -50,42 +54,56 @@ async fn notify_after_delay(sync: &InventorySync, node: NodeId, pending_nodes: &
     }
 }
 
-/// Reads the store's changes from `next_change_number` on, advances that number, and returns the changed vaults.
-///
-/// It also records the removed shards, which this node's status reports. Stripes that have gained a shard are proposed
-/// for the inventory's list of acknowledged stripes, in case it lacks them.
-fn process_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BTreeSet<VaultTag> {
-    let local = &sync.inventory.local_source;
+/// Reads the store's changes from `next_change_number` on, and advances that number. Records the losses and the gains,
+/// and returns the changed vaults.
+fn record_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BTreeSet<VaultTag> {
+    let local_shards = &sync.inventory.local_source;
     let now = Instant::now();
     let first_number = *next_change_number;
     let changes = sync.store.with_table(|table| {
-        *next_change_number = table.changes().next();
-        table.changes().since(first_number).map(|changes| Vec::from_iter(changes.copied()))
+        let change_log = table.changes();
+        *next_change_number = change_log.next();
+        change_log.since(first_number).map(|changes| Vec::from_iter(changes.copied()))
     });
-    // For each changed vault, the number of the last change that removed a shard, if any did.
-    let mut last_removals: BTreeMap<VaultTag, Option<u64>> = BTreeMap::new();
-    if let Some(changes) = changes {
-        for (change, number) in changes.iter().zip(first_number..) {
-            let vault = local.vault_of(&change.stripe, change.vault);
-            let last_removal = last_removals.entry(vault).or_default();
-            if change.is_loss {
-                *last_removal = Some(number);
-            }
-        }
-        local.propose_for_listing(changes.iter().filter(|change| !change.is_loss).map(|change| change.stripe));
-    } else {
-        // The store no longer remembers all the changes, so assume that every vault has lost a shard.
-        let view = sync.membership.view();
-        let last_number = next_change_number.checked_sub(1);
-        last_removals.extend(view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), last_number)));
-        local.propose_all_for_listing();
-    }
-    for (vault, last_removal) in &last_removals {
-        if let Some(number) = last_removal {
-            local.record_loss(*vault, *number, now);
+    let Some(changes) = changes else {
+        return assume_all_vaults_changed(sync, next_change_number.checked_sub(1), now);
+    };
+
+    let mut changed_vaults = BTreeSet::new();
+    let mut last_loss_numbers = BTreeMap::new();
+    for (change, number) in changes.iter().zip(first_number..) {
+        // Log records of an old format name no vault, so it may have to be looked up.
+        let vault = local_shards.vault_of(&change.stripe, change.vault);
+        changed_vaults.insert(vault);
+        if change.is_loss {
+            last_loss_numbers.insert(vault, number);
         }
     }
-    last_removals.into_keys().collect()
+    let gains = changes.iter().filter(|change| !change.is_loss);
+    local_shards.propose_for_listing(gains.map(|change| change.stripe));
+    for (vault, number) in last_loss_numbers {
+        local_shards.record_loss(vault, number, now);
+    }
+    changed_vaults
+}
+
+/// Handles changes that the store no longer remembers: any stripe may have gained a shard, and every vault may have
+/// lost one in the last change. Returns all vaults.
+fn assume_all_vaults_changed(
+    sync: &InventorySync,
+    last_change_number: Option<u64>,
+    now: Instant,
+) -> BTreeSet<VaultTag> {
+    let local_shards = &sync.inventory.local_source;
+    let view = sync.membership.view();
+    let all_vaults: BTreeSet<_> = view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect();
+    local_shards.propose_all_for_listing();
+    if let Some(number) = last_change_number {
+        for vault in &all_vaults {
+            local_shards.record_loss(*vault, number, now);
+        }
+    }
+    all_vaults
 }
 
 /// Returns the nodes that keep an inventory of these vaults: their head replicas, and the nodes that are leaving the

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{CALL_TIMEOUT, InventorySync, backoff, for_each_due, serve};
 use crate::context::Subsystem;
+use crate::inventory::polling::{AppliedReport, HoldingsReport};
 use crate::inventory::holdings;
 use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, range_bounds};
 use crate::inventory::sources::{Cursor, Poll, PollResult};
@@ -39,9 +40,9 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout of a comparison, whose reply may be large.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between calls to a node whose replies make no progress.
+/// The pause between calls that keeps a faulty node from causing a busy loop.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The number of calls in a poll before that pause applies.
+/// A poll normally needs fewer calls for changes than this. Each further one waits for `RETRY_PAUSE`.
 const CALLS_WITHOUT_PAUSE: u32 = 4;
 
 /// Polls each node whenever it is due. It never returns.
@@ -70,7 +71,7 @@ async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     }
 }
 
-/// A poll of one node. Each of its methods returns `None` if the poll has failed.
+/// Makes the calls of one poll. Each of its methods returns `None` if the poll has failed.
 struct Poller<'a> {
     sync: &'a Arc<InventorySync>,
     view: &'a View,
@@ -79,27 +80,32 @@ struct Poller<'a> {
 }
 
 impl Poller<'_> {
-    /// Fetches changes until none are left. Returns `None` if a call fails.
+    /// Returns the previous poll's result if this poll can continue from its cursor.
+    fn resumable_result<'p>(&self, poll: &'p Poll) -> Option<&'p PollResult> {
+        let previous = poll.last_result.as_ref()?;
+        // The result has a live set number for each vault that was polled.
+        let previous_vaults = previous.live_sets.keys();
+        let is_comparison_recent = previous.compared_at.elapsed() < COMPARE_INTERVAL;
+        (previous_vaults.eq(&self.vaults) && is_comparison_recent).then_some(previous)
+    }
+
+    /// Fetches changes until none are left.
     async fn fetch_changes(&self, poll: &Poll) -> Option<PollResult> {
-        let covers_same_vaults = |result: &PollResult| result.live_sets.keys().eq(&self.vaults);
-        let (mut cursor, mut compared_at) = match &poll.last_result {
-            Some(last) if covers_same_vaults(last) && last.compared_at.elapsed() < COMPARE_INTERVAL => {
-                (last.cursor, last.compared_at)
-            }
-            // The node does not recognize the default cursor, which causes a comparison.
-            _ => (Cursor::default(), Instant::now()),
-        };
+        let previous = self.resumable_result(poll);
+        // The node does not recognize the default cursor, which causes a comparison.
+        let mut cursor = previous.map(|result| result.cursor).unwrap_or_default();
+        let mut compared_at = previous.map_or_else(Instant::now, |result| result.compared_at);
         for call_count in 0.. {
             if call_count >= CALLS_WITHOUT_PAUSE {
                 sleep(RETRY_PAUSE).await;
             }
             let reply = self.request_holdings(cursor, None).await?;
-            let has_valid_run_id = reply.run != 0;
-            if !has_valid_run_id {
+            cursor = Cursor { run_id: reply.run, next_change: reply.next };
+            if cursor.run_id == 0 {
                 return None;
             }
-            cursor = Cursor { run_id: reply.run, next_change: reply.next };
-            if reply.has_forgotten {
+            let is_old_cursor_unknown = reply.has_forgotten;
+            if is_old_cursor_unknown {
                 // The node lacks the changes since the old cursor, so compare everything. What changes meanwhile comes
                 // after the new cursor.
                 compared_at = Instant::now();
@@ -108,29 +114,29 @@ impl Poller<'_> {
             }
             self.apply_reply(&reply, Vec::new()).await?;
             if !reply.has_more {
-                let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
-                self.catch_up_on_live_sets(&live_sets);
-                return Some(PollResult { cursor, live_sets, compared_at });
+                let live_set_numbers = self.vaults.iter().copied().zip(reply.live_sets).collect();
+                self.catch_up_on_live_sets(&live_set_numbers);
+                return Some(PollResult { cursor, live_sets: live_set_numbers, compared_at });
             }
         }
         None
     }
 
-    /// Pages through all stripe ids, compares the checksums of each page's ranges, and replaces the holdings in those
-    /// that differ.
+    /// Compares the checksums of all ranges of stripe ids, and replaces the holdings in the ranges that differ. A
+    /// *page* is as many consecutive ranges as fit into one call.
     async fn compare_all_ranges(&self) -> Option<()> {
         let mut next_page = Some(0);
         let mut has_lost_shard = false;
         while let Some(page_start) = next_page {
             let node = self.node;
             let vaults = self.vaults.clone();
-            let ranges = self
+            let checksums = self
                 .sync
                 .blocking(move |sync| sync.inventory.range_checksums(&node, &vaults, page_start))
                 .await
                 .ok()?;
-            let page_ranges: Vec<(Prefix, Prefix)> = range_bounds(&ranges).collect();
-            let reply = self.request_holdings(Cursor::default(), Some(ranges)).await?;
+            let page_ranges: Vec<(Prefix, Prefix)> = range_bounds(&checksums).collect();
+            let reply = self.request_holdings(Cursor::default(), Some(checksums)).await?;
             // A full reply may cover only the beginning of the page.
             let covered_through = reply.last;
             if covered_through < page_start {
@@ -139,12 +145,13 @@ impl Poller<'_> {
             let differing_indices = reply.differing.iter().take(page_ranges.len());
             let differing = differing_indices.filter_map(|index| page_ranges.get(*index as usize));
             let replaced = differing.map(|&(start, end)| (start, end.min(covered_through))).collect();
-            has_lost_shard |= self.apply_reply(&reply, replaced).await?;
+            has_lost_shard |= self.apply_reply(&reply, replaced).await?.has_lost_shard;
 
             let &(_, page_end) = page_ranges.last()?;
             next_page = covered_through.min(page_end).checked_add(1);
             // A reply may end early only when it is full. Otherwise pause, so that a faulty node causes no busy loop.
-            if covered_through < page_end && reply.lines.len() < MAX_STRIPES_PER_REPLY {
+            let encoded_holdings = &reply.lines;
+            if covered_through < page_end && encoded_holdings.len() < MAX_STRIPES_PER_REPLY {
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -155,12 +162,11 @@ impl Poller<'_> {
         Some(())
     }
 
-    /// Applies a reply to the inventory. Within the `replaced` ranges, the reply has all that the node holds. Returns
-    /// whether a needed stripe has lost a shard.
-    async fn apply_reply(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
+    /// Applies a reply to the inventory. Within the `replaced` ranges, the reply has all that the node holds.
+    async fn apply_reply(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<AppliedReport> {
         let encoded_holdings = reply.lines.clone();
         if encoded_holdings.is_empty() && replaced.is_empty() {
-            return Some(false);
+            return Some(AppliedReport { has_lost_shard: false });
         }
         let node = self.node;
         let me = self.view.me;
@@ -168,18 +174,21 @@ impl Poller<'_> {
         let applied = self.sync.blocking(move |sync| {
             let decoded = holdings::decode(&vaults, &encoded_holdings);
             let holdings = decoded.inspect_err(|error| tracing::debug!(%error, "bad holdings")).ok()?;
-            sync.inventory.apply_holdings((&node, &me), holdings, (&vaults, &replaced))
+            let report = HoldingsReport { node, holdings, vaults: &vaults, exhaustive_ranges: &replaced };
+            sync.inventory.apply_holdings(report, &me)
         });
         applied.await.ok()?
     }
 
     /// Makes this node fetch and apply the live sets that the peer already has. Until then, pruned stripes look lost.
-    fn catch_up_on_live_sets(&self, live_sets: &BTreeMap<VaultTag, u64>) {
+    fn catch_up_on_live_sets(&self, peer_numbers: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
-            let peer_number = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
+            let peer_number = peer_numbers.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
             if peer_number > self.sync.vaults.live_sets.number(&vault) {
+                // This node lacks the live set, so ask the task that fetches live sets.
                 self.sync.vaults.live_sets.hint(vault, peer_number);
             } else if peer_number > self.sync.inventory.applied_live_set(VaultTag::from(&vault)) {
+                // This node has the live set, but the inventory has not dropped the pruned stripes yet.
                 self.sync.inventory.update_due.notify_one();
             }
         }

@@ -4,8 +4,8 @@
 //! A writer *enrolls* its stripes, adding them to the list, when it writes its head. Replicas then compare their lists
 //! by 256 checksums, one for each first byte of a stripe id, and send each other the parts that differ.
 //!
-//! A list is *whole* if no holder knows an acknowledged stripe that it lacks. Equal checksums are recorded as
-//! *agreement*, from which `completeness` concludes that a list is up to date.
+//! Equal checksums are recorded as an *agreement*. From enough of those, the inventory concludes that its list is
+//! complete. In a reply, `is_whole` says that no holder knows an acknowledged stripe that the sender's list lacks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::inventory::{ListedStripe, replicated_vaults};
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// How long a reply with heads waits for their stripes to be sent first. The caller waits for five seconds.
+/// How long `send_list_ahead` may delay a reply with heads. The node that asked for the heads waits five seconds.
 const SEND_AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two comparisons with the other replicas. A mount commits every few seconds.
@@ -47,7 +47,8 @@ struct ComparedState {
 
 /// The other replica and the vault of a comparison.
 type ComparisonKey = (NodeId, VaultId);
-/// Lists those of `stripes` that no live set has made garbage. Returns false if the inventory's limit left some out.
+/// Adds those of `stripes` to the list that no live set has made garbage. Returns whether it has added them all. It may
+/// not, because the number of listed stripes without a holder is limited.
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
@@ -61,7 +62,8 @@ pub(crate) async fn enroll(
     listed.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
-/// Answers an `Enroll` call. `replica` is the calling node, or `None` for a device.
+/// Answers an `Enroll` call. It adds the call's stripes to the list, and may also report that they lack shards or ask
+/// for a comparison of lists. `replica` is the calling node, or `None` for a device.
 pub(crate) async fn answer_enroll(
     sync: &Arc<InventorySync>,
     replica: Option<NodeId>,
@@ -74,34 +76,49 @@ pub(crate) async fn answer_enroll(
     }
     let tag = VaultTag::from(&vault);
     let has_listed_all = enroll(sync, vault, stripes.clone()).await?;
-    if call.lacking {
+    let reports_missing_shards = call.lacking;
+    if reports_missing_shards {
         alert_repair(sync, tag, &stripes);
     }
-    if call.sums.is_empty() {
-        return Ok(wire::EnrollReply { differing: Vec::new(), is_whole: sync.inventory.is_whole() });
-    }
-
-    // The caller wants to compare lists. This node's list must be loaded, and have all the stripes just sent.
-    let still_filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
-    if !has_listed_all {
-        return Err(still_filling());
-    }
-    let own_sums = sync.inventory.list_checksums(tag).ok_or_else(still_filling)?;
-    let differing = differing_positions(&own_sums, &call.sums);
-    if let Some(replica) = replica {
-        if own_sums == call.sums {
-            // The call does not say whether the caller's list is whole.
-            let is_known_whole = false;
-            sync.inventory.record_agreement(tag, replica, is_known_whole);
-        }
-        // A new node needs each list only once, so it accepts it from one replica at a time.
-        let lacks_entire_list = differing.len() == own_sums.len();
-        let has_sent_stripes = !stripes.is_empty();
-        if lacks_entire_list && !sync.inventory.try_accept_sender(tag, replica, has_sent_stripes) {
+    let wants_comparison = !call.sums.is_empty();
+    let mut differing = Vec::new();
+    if wants_comparison {
+        if !has_listed_all {
             return Err(still_filling());
         }
+        differing = compare_lists(sync, tag, replica, &call)?;
     }
-    Ok(wire::EnrollReply { differing, is_whole: sync.inventory.is_whole() })
+    Ok(wire::EnrollReply { differing, is_whole: sync.inventory.is_reconciled() })
+}
+
+/// Returns the positions at which the caller's checksums differ from this node's. Fails if this node's list is not
+/// loaded yet, or if another replica is already sending it the entire list.
+fn compare_lists(
+    sync: &InventorySync,
+    tag: VaultTag,
+    replica: Option<NodeId>,
+    call: &wire::Enroll,
+) -> Result<Vec<u32>, wire::Error> {
+    let own_sums = sync.inventory.list_checksums(tag).ok_or_else(still_filling)?;
+    let differing = differing_positions(&own_sums, &call.sums);
+    let Some(replica) = replica else { return Ok(differing) };
+    if own_sums == call.sums {
+        // Only a reply can say whether a list is whole.
+        let is_known_whole = false;
+        sync.inventory.record_agreement(tag, replica, is_known_whole);
+    }
+    // A new node needs each list only once, so it accepts it from one replica at a time. A replica becomes that sender
+    // by sending stripes.
+    let lacks_entire_list = differing.len() == own_sums.len();
+    let has_sent_stripes = !call.stripes.is_empty();
+    if lacks_entire_list && !sync.inventory.try_accept_sender(tag, replica, has_sent_stripes) {
+        return Err(still_filling());
+    }
+    Ok(differing)
+}
+
+fn still_filling() -> wire::Error {
+    wire::Error::new(Code::Overloaded, "this node is still filling its inventory")
 }
 
 /// Handles a caller's report that `stripes` lack shards: repair checks the local ones, and the inventory asks all nodes
@@ -175,6 +192,7 @@ fn due_comparisons(
         view.table.members().filter(|record| record.leaving).map(|record| record.node()).collect();
     let mut due = Vec::new();
     for vault in replicated_vaults(view) {
+        // There are no checksums, of any vault, until the inventory is loaded.
         let Some(sums) = sync.inventory.list_checksums(VaultTag::from(&vault)) else { break };
         let list_checksum = sums.iter().fold(0, |combined, sum| combined ^ sum);
         for node in view.head_replicas(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {

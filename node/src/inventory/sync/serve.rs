@@ -21,6 +21,11 @@ use crate::store::{ShardInfo, VaultTag};
 /// Shards that are read from the store's table at once.
 const PAGE_SIZE: usize = 1024;
 
+/// The holdings that a call has asked for, and its reply with only the fields that say how far they reach.
+struct PartialReply {
+    holdings: Vec<Holding>,
+    reply: HoldingsReply,
+}
 /// Answers a `Holdings` call.
 pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
     let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();
@@ -29,15 +34,15 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
     if vaults.len() > MAX_VAULTS_PER_CALL || !vaults.is_sorted() || has_bad_range_count {
         return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
     }
-    // Old log records have no tag. Their vaults are looked up once after the start, for `vault_of`.
+    // Log records of an old format name no vault. Refuse until their vaults have been looked up, soon after the start.
     let are_vaults_known = sync.inventory.local_source.vaults_of_untagged_stripes.get().is_some();
     if !are_vaults_known {
         return Err(wire::Error::new(Code::Overloaded, "this node is still reading its store"));
     }
     let answer = sync.blocking(move |sync| {
-        let (reported, reply) = match &call.compare {
-            Some(ranges) => compare(sync, &vaults, ranges),
-            None => changes(sync, &vaults, &call),
+        let PartialReply { holdings: reported, reply } = match &call.compare {
+            Some(ranges) => report_differing_ranges(sync, &vaults, ranges),
+            None => report_changes(sync, &vaults, &call),
         };
         // Read the live sets last, so that the caller learns of each one that has removed one of these shards.
         let live_sets = live_set_numbers(sync, &vaults);
@@ -56,62 +61,64 @@ fn live_set_numbers(sync: &InventorySync, tags: &[VaultTag]) -> Vec<u64> {
     tags.iter().map(|tag| numbers.get(tag).copied().unwrap_or(0)).collect()
 }
 
-/// Returns the holdings of the stripes that have changed since the change number `call.since`. The reply says
-/// `has_forgotten` if that number is from another run of this node, or is too old.
-fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
-    let local = &sync.inventory.local_source;
-    let is_same_run = call.run == local.run_id;
-    let (changes, end) = sync.store.with_table(|table| {
+/// Reports the stripes that have changed since the change number `call.since`. The reply says `has_forgotten` if that
+/// number is from another run of this node, or is too old. Its `next` is the change number for the next call.
+fn report_changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> PartialReply {
+    let local_shards = &sync.inventory.local_source;
+    let is_same_run = call.run == local_shards.run_id;
+    let (changes, next_change_number) = sync.store.with_table(|table| {
         let changes = if is_same_run { table.changes().since(call.since) } else { None };
         (changes.map(|changes| Vec::from_iter(changes.take(MAX_STRIPES_PER_REPLY).copied())), table.changes().next())
     });
     let Some(changes) = changes else {
-        return (Vec::new(), HoldingsReply { next: end, has_forgotten: true, ..HoldingsReply::default() });
+        let reply = HoldingsReply { next: next_change_number, has_forgotten: true, ..HoldingsReply::default() };
+        return PartialReply { holdings: Vec::new(), reply };
     };
-    let stripes: BTreeMap<_, _> =
-        changes.iter().map(|change| (change.stripe, local.vault_of(&change.stripe, change.vault))).collect();
-    let wanted = stripes.into_iter().filter(|(_, vault)| vaults.binary_search(vault).is_ok());
-    let holding = |(stripe, vault)| Holding {
-        vault,
-        prefix: prefix(&stripe),
-        shards: HeldShards::from_live_shards(&sync.store.shards_of(&stripe)),
-    };
-    let next = call.since + changes.len() as u64;
-    (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
+    let vault_by_stripe: BTreeMap<_, _> =
+        changes.iter().map(|change| (change.stripe, local_shards.vault_of(&change.stripe, change.vault))).collect();
+    let mut holdings = Vec::new();
+    for (stripe, vault) in vault_by_stripe {
+        if vaults.binary_search(&vault).is_ok() {
+            // `None` tells the caller that this node no longer holds the stripe.
+            let shards = HeldShards::from_live_shards(&sync.store.shards_of(&stripe));
+            holdings.push(Holding { vault, prefix: prefix(&stripe), shards });
+        }
+    }
+    let first_unreported = call.since + changes.len() as u64;
+    let has_more = first_unreported < next_change_number;
+    PartialReply { holdings, reply: HoldingsReply { next: first_unreported, has_more, ..HoldingsReply::default() } }
 }
 
-/// Returns the holdings in the ranges whose checksums differ, until the reply is full. In the reply, `differing` has
+/// Reports the holdings in the ranges whose checksums differ, until the reply is full. In the reply, `differing` has
 /// the positions of those ranges, and `last` is the last prefix that was compared.
-fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
+fn report_differing_ranges(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> PartialReply {
     let mut reported = Vec::<Holding>::new();
     let mut reply = HoldingsReply::default();
     let mut local_holdings = holdings_from(sync, vaults, ranges.first).peekable();
-    for (((_, last_prefix), caller_checksum), position) in holdings::range_bounds(ranges).zip(&ranges.sums).zip(0..) {
-        let len_before_range = reported.len();
-        let mut checksum = 0_u64;
-        while let Some(holding) = local_holdings.next_if(|holding| holding.prefix <= last_prefix) {
-            if reported.len() == MAX_STRIPES_PER_REPLY {
-                if len_before_range == 0 {
-                    // This range alone overfills the reply, so send a part of it.
-                    reply.differing = vec![position];
-                    reply.last = reported[MAX_STRIPES_PER_REPLY - 1].prefix;
-                } else {
-                    // Leave this range for the next call.
-                    reported.truncate(len_before_range);
-                }
-                return (reported, reply);
+    let caller_checksums = &ranges.sums;
+    for (position, (_, range_end)) in holdings::range_bounds(ranges).take(caller_checksums.len()).enumerate() {
+        let free_slots = MAX_STRIPES_PER_REPLY - reported.len();
+        // Read one holding more than fits, to learn whether the range overfills the reply.
+        let in_range = std::iter::from_fn(|| local_holdings.next_if(|holding| holding.prefix <= range_end));
+        let mut in_range: Vec<Holding> = in_range.take(free_slots + 1).collect();
+        if in_range.len() > free_slots {
+            // Leave this range for the next call, unless it overfills even an empty reply. Then send its beginning.
+            if reported.is_empty() {
+                in_range.truncate(MAX_STRIPES_PER_REPLY);
+                reply.differing = vec![position as u32];
+                reply.last = in_range[MAX_STRIPES_PER_REPLY - 1].prefix;
+                reported = in_range;
             }
-            checksum = checksum.wrapping_add(holding_checksum(&holding));
-            reported.push(holding);
+            break;
         }
-        if checksum == *caller_checksum {
-            reported.truncate(len_before_range);
-        } else {
-            reply.differing.push(position);
+        let checksum = in_range.iter().map(holding_checksum).fold(0, u64::wrapping_add);
+        if checksum != caller_checksums[position] {
+            reply.differing.push(position as u32);
+            reported.extend(in_range);
         }
-        reply.last = last_prefix;
+        reply.last = range_end;
     }
-    (reported, reply)
+    PartialReply { holdings: reported, reply }
 }
 
 /// Returns the wrapping sum of the checksums of a holding's shards.
@@ -123,15 +130,15 @@ fn holding_checksum(holding: &Holding) -> u64 {
 
 /// Returns the stripes of these vaults that have live shards here, in order, from the prefix `first` on.
 fn holdings_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
-    // A page begins after this id. That skips no real stripe, since all but eight bytes of the id are zero.
+    // A page excludes the id `after`. That skips no stripe: ids are hashes, and none has only zeros after its prefix.
     let mut after = (first > 0).then(|| lowest_id_with_prefix(first));
     let pages = std::iter::from_fn(move || {
         let page = sync.store.stripe_page(after, PAGE_SIZE);
         after = Some(page.last()?.0);
-        let holding = |(stripe, held): &(_, smallvec::SmallVec<[ShardInfo; 1]>)| {
-            let vault = sync.inventory.local_source.vault_of(stripe, held[0].vault);
+        let holding = |(stripe, shards): &(_, smallvec::SmallVec<[ShardInfo; 1]>)| {
+            let vault = sync.inventory.local_source.vault_of(stripe, shards[0].vault);
             vaults.binary_search(&vault).ok()?;
-            Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::from_live_shards(held)?) })
+            Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::from_live_shards(shards)?) })
         };
         Some(Vec::from_iter(page.iter().filter_map(holding)))
     });

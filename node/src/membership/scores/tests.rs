@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::file::{FILE, decode};
 use super::*;
 
 #[test]

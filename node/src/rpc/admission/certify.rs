@@ -1,8 +1,10 @@
 //! Redeems one of this node's invites: issues the certificate, and records the consequences in the member table.
 //!
 //! An invite may have two *parts*, which admit a node and a vault of the same member. They are redeemed separately.
-//! There are two consequences, both signed *decisions*: the vault is assigned to that member as its *owner*, and the
-//! new node may replace an old one that is down.
+//! There are two consequences, both signed *decisions*:
+//!
+//! - The vault is assigned to its *owner*, which is recorded as the member's zone and, if it has one yet, its node.
+//! - The new node may *replace* an old one that is down, which takes the old one off the ring.
 //!
 //! A *returning* vault is one that the cluster knows already, as when its owner sets up a new computer. It keeps its
 //! certificate.
@@ -16,7 +18,7 @@ use potluck_proto::key::PublicKey;
 use potluck_proto::records::admin_record::{RecordedDecision, VaultOwner};
 use potluck_proto::wire::{self, reply};
 
-use super::{Admission, internal_error, is_down, issuer};
+use super::{Admission, internal_error, is_down, require_issuer};
 use crate::config::zone;
 use crate::context::Subsystem;
 use crate::identity;
@@ -53,8 +55,9 @@ pub(super) struct Redemption {
 
 /// Redeems an invite, and replies with the certificate and the member table.
 pub(super) async fn admit(admission: &Arc<Admission>, request: Redemption) -> Result<reply::Kind, wire::Error> {
-    if admission.ctx.identity.usable_cluster_key().is_none() {
-        // A delegate that was off may have lost its right to invite meanwhile.
+    let has_cluster_key = admission.ctx.identity.usable_cluster_key().is_some();
+    if !has_cluster_key {
+        // This node then invites by a delegated right, which may have been revoked while it was off.
         admission.membership.wait_until_caught_up().await;
     }
     let old_node = node_to_replace(admission, &request).await?;
@@ -99,9 +102,11 @@ fn redeem_and_record(
 ) -> Result<Vec<u8>, wire::Error> {
     let view = admission.membership.view();
     let now_ms = admission.ctx.now_ms();
-    let issuer = issuer(admission, &view.table)?;
+    let issuer = require_issuer(admission, &view.table)?;
     let kind = request.applicant.invite_kind();
-    if kind == InviteKind::Node && view.table.record(&request.key.into()).is_none() {
+    let is_new_member = kind == InviteKind::Node && view.table.record(&request.key.into()).is_none();
+    if is_new_member {
+        // This fails if the member table has reached its size limit.
         view.table.exchange().check_can_admit()?;
     }
     let cert = admission.invites.redeem(request.hash, kind, request.key, now_ms / 1000, |invite, all_invites| {
@@ -169,13 +174,17 @@ fn resulting_decisions(
     old_node: Option<NodeId>,
 ) -> Vec<RecordedDecision> {
     let mut decisions = Vec::new();
-    if let Some((_, vault, owner)) = admission.invites.owners().into_iter().find(|(hash, ..)| *hash == request.hash)
+    // The invite implies an owner once its vault is admitted. That owner has a node once the node is admitted too.
+    let implied_owner = admission.invites.owners().into_iter().find(|(invite_hash, ..)| *invite_hash == request.hash);
+    let mut was_vault_assigned = false;
+    if let Some((_, vault, owner)) = implied_owner
         && should_assign(view, vault, &owner, request.applicant, old_node)
     {
         decisions.push(RecordedDecision::AssignVault(vault, owner));
+        was_vault_assigned = true;
     }
     // A returning vault's old node is replaced only if the vault has just been assigned to a new one.
-    let may_replace = request.applicant != Applicant::ReturningVault || !decisions.is_empty();
+    let may_replace = request.applicant != Applicant::ReturningVault || was_vault_assigned;
     if may_replace && let Some(record) = old_node.and_then(|node| view.table.record(&node)) {
         decisions.push(RecordedDecision::NodeReplaced(record.node(), record.generation));
     }
@@ -197,9 +206,11 @@ fn should_assign(
         None => !is_returning || has_new_node,
         // The owner gets a first node.
         Some(VaultOwner { node: None, .. }) => has_new_node,
-        // The owner of a returning vault replaces a node that is down.
+        // The owner has a node already. Only a returning vault changes it, and only if that node is down.
         Some(VaultOwner { node: recorded_node, .. }) => {
-            is_returning && *recorded_node == old_node && has_new_node && new_owner.node != *recorded_node
+            let is_recorded_node_down = *recorded_node == old_node;
+            let has_different_node = has_new_node && new_owner.node != *recorded_node;
+            is_returning && is_recorded_node_down && has_different_node
         }
     }
 }

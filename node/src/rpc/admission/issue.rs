@@ -2,6 +2,8 @@
 //!
 //! An invite for only a node or only a vault has a long token, which contains a secret. An invite for both has a short
 //! token, and is stored as two *parts*, one for the node and one for the vault. A member's nodes share a *zone*.
+//!
+//! The operator issues most invites. A member who has lost a node gets one for its *successor* without the operator.
 
 use std::sync::Arc;
 
@@ -13,11 +15,11 @@ use potluck_proto::invite::{
 use potluck_proto::wire::{self, Code, admin};
 use rand::Rng;
 
-use super::{Admission, internal_error, is_down, issuer};
+use super::{Admission, internal_error, is_down, require_issuer};
 use crate::config::zone;
 use crate::context::Subsystem;
 use crate::membership::View;
-use crate::membership::invites::{Invite, InviteHash};
+use crate::membership::invites::{Invite, InviteHash, Invites};
 
 /// The longest validity of an invite.
 const MAX_VALIDITY_S: u64 = 366 * 86_400;
@@ -25,14 +27,27 @@ const MAX_VALIDITY_S: u64 = 366 * 86_400;
 /// How long the invite for a lost node's successor is valid after each request for it.
 const SUCCESSOR_VALIDITY_S: u64 = 86_400;
 
+/// Fails unless this node has the right to invite, and the member table is below its size limit.
+fn check_may_invite(admission: &Admission, view: &View) -> Result<(), wire::Error> {
+    require_issuer(admission, &view.table)?;
+    view.table.exchange().check_can_admit()
+}
+
+/// Runs `save` on a blocking thread, and reports any failure as an internal error.
+async fn save_invites(
+    admission: &Arc<Admission>,
+    save: impl FnOnce(&Invites) -> std::io::Result<()> + Send + 'static,
+) -> Result<(), wire::Error> {
+    let result = admission.blocking(move |admission| save(&admission.invites)).await.map_err(internal_error)?;
+    result.map_err(internal_error)
+}
 /// Issues an invite for the operator.
 pub(in crate::rpc) async fn issue_invite(
     admission: &Arc<Admission>,
     mut call: admin::Invite,
 ) -> Result<wire::AdminReply, wire::Error> {
     let view = admission.membership.view();
-    issuer(admission, &view.table)?;
-    view.table.exchange().check_can_admit()?;
+    check_may_invite(admission, &view)?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
@@ -45,13 +60,13 @@ pub(in crate::rpc) async fn issue_invite(
             call.zone = record.cert.zone().into();
         }
     }
+    // The operator gives a member's name. Translate it into the zone under which the table knows that member.
     call.zone = view.table.admin_records().zone_of(&call.zone).into();
     let mut secret = [0; SECRET_LEN];
     admission.ctx.rng().fill_bytes(&mut secret);
     let now_s = admission.ctx.now_ms() / 1000;
     let (token, parts) = build_invite(&view, &call, replaced_node, secret, now_s);
-    let saved = admission.blocking(move |admission| admission.invites.add(&parts, now_s));
-    saved.await.map_err(internal_error)?.map_err(internal_error)?;
+    save_invites(admission, move |invites| invites.add(&parts, now_s)).await?;
     Ok(wire::AdminReply { token, ..Default::default() })
 }
 
@@ -78,7 +93,8 @@ fn build_invite(
         let hash = InviteHash::of_short_token(token.public_key());
         return (token.to_string(), vec![new_part(hash, InviteKind::Node), new_part(hash, InviteKind::Vault)]);
     }
-    let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
+    let admits_only_vault = call.vault;
+    let kind = if admits_only_vault { InviteKind::Vault } else { InviteKind::Node };
     let mut addresses = view.peer(&view.me).map(|peer| peer.addresses).unwrap_or_default();
     addresses.truncate(TOKEN_ADDRESS_LIMIT);
     let token = InviteToken { kind, cluster: view.table.cluster(), inviter: view.me, secret, expires_s, addresses };
@@ -100,16 +116,15 @@ fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
 
 /// Issues the invite for a node that replaces one which the owner of `vault` has reported lost.
 ///
-/// Until another node of that member runs, each request gets the same token. So it admits only one node, however often
-/// it is requested. It admits no further vault, which would have no quota.
+/// Every request gets the same token until the successor runs, so repeated requests cannot admit several nodes. The
+/// token admits no further vault, because no operator has set a quota for one.
 pub(in crate::rpc) async fn invite_successor(
     admission: &Arc<Admission>,
     vault: VaultId,
 ) -> Result<wire::AdminReply, wire::Error> {
     let view = admission.membership.view();
     let now_ms = admission.ctx.now_ms();
-    issuer(admission, &view.table)?;
-    view.table.exchange().check_can_admit()?;
+    check_may_invite(admission, &view)?;
     let (Some(lost_record), Some(cert)) =
         (view.table.losses().replaceable_node(&vault, now_ms), view.table.vault(&vault))
     else {
@@ -128,9 +143,9 @@ pub(in crate::rpc) async fn invite_successor(
     let now_s = now_ms / 1000;
     let node_invite =
         Invite::new(hash, InviteKind::Node, zone, lost_record.cert.capacity_limit(), now_s + SUCCESSOR_VALIDITY_S);
-    let cert = cert.clone();
-    let added = admission.blocking(move |admission| admission.invites.add_successor(node_invite, &cert, now_s));
-    added.await.map_err(internal_error)?.map_err(internal_error)?;
+    // The existing vault takes the place of the invite's vault part, so that the successor is linked to its owner.
+    let vault_cert = cert.clone();
+    save_invites(admission, move |invites| invites.add_successor(node_invite, &vault_cert, now_s)).await?;
     Ok(wire::AdminReply { token: token.to_string(), ..Default::default() })
 }
 

@@ -2,6 +2,7 @@
 //!
 //! A leaving node must become *empty* by handing all its shards to others. Nothing here moves a shard:
 //! `repair/departure.rs` does that. A stripe's *width* is its number of shards, each of which needs its own node.
+//! A vault's owner can *recode* its data, which stores it again in narrower stripes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code};
 
 use crate::context::Subsystem;
+use crate::membership::View;
 use crate::repair::policy::moves::{has_no_owner, holders_needed_to_drop};
 use crate::rpc::{Rpc, report};
 use crate::store::{ShardInfo, ShardState, VaultTag};
@@ -55,17 +57,15 @@ pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Erro
 
 /// Cancels a departure. It does no harm to a node that is not leaving.
 pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
-    match rpc.repair.stay().await {
-        Ok(true) => Ok(wire::AdminReply::default()),
-        Ok(false) => {
-            let message = "this node has left already, and cannot come back: join with a new invite and a new folder";
-            Err(wire::Error::new(Code::BadRequest, message))
-        }
-        Err(error) => {
-            let message = format!("this node cannot write to its disk that it stays, so nothing has changed ({error})");
-            Err(wire::Error::new(Code::Internal, message))
-        }
+    let is_staying = rpc.repair.stay().await.map_err(|error| {
+        let message = format!("this node cannot write to its disk that it stays, so nothing has changed ({error})");
+        wire::Error::new(Code::Internal, message)
+    })?;
+    if !is_staying {
+        let message = "this node has left already, and cannot come back: join with a new invite and a new folder";
+        return Err(wire::Error::new(Code::BadRequest, message));
     }
+    Ok(wire::AdminReply::default())
 }
 
 /// Returns a reply whose text names anything that would keep this node from becoming empty.
@@ -120,44 +120,69 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
 /// Returns how many other nodes a group's stripes need before this node may give up its shards. `nodes_with_space` is
 /// the number of other nodes on the ring that are not full.
 fn nodes_needed(table: &MemberTable, group: &StripeGroup, nodes_with_space: usize) -> usize {
-    match holders_needed_to_drop(group.scheme, nodes_with_space) {
+    let Some(min_holders) = holders_needed_to_drop(group.scheme, nodes_with_space) else {
         // There is a node for each shard, so the stripes keep their full width.
-        None => group.scheme.n(),
-        // The stripes cannot keep enough parity, but nobody remains to recode them. They do not hold up the departure.
-        Some(min_holders) if min_holders > nodes_with_space && has_no_owner(table, group.vault) => 1,
-        // The stripes do without some parity shards, but must keep this many.
-        Some(min_holders) => min_holders,
+        return group.scheme.n();
+    };
+    // The stripes must do without some parity shards. If even that is not enough and no owner remains to recode them,
+    // they must not hold up the departure, so any one node will do.
+    let cannot_be_fixed = min_holders > nodes_with_space && has_no_owner(table, group.vault);
+    if cannot_be_fixed { 1 } else { min_holders }
+}
+
+/// How many nodes the ring has besides this one.
+struct OtherNodeCounts {
+    total: usize,
+    /// Those that are not full. Repair chooses each stripe's width by this number, even while some of them are down.
+    with_space: usize,
+    /// Those that are up and not full, and so can take a shard right now.
+    available_now: usize,
+}
+
+impl OtherNodeCounts {
+    fn new(view: &View) -> Self {
+        let other_nodes = view.ring.nodes().iter().filter(|node| **node != view.me);
+        let nodes_with_space = other_nodes.clone().filter(|node| view.table.takes_shards(node));
+        Self {
+            total: other_nodes.count(),
+            with_space: nodes_with_space.clone().count(),
+            available_now: nodes_with_space.filter(|node| view.is_up(node)).count(),
+        }
     }
 }
 
 /// Returns a warning if some stripes need more nodes than there are destinations.
 fn width_warning(rpc: &Rpc, groups: &[StripeGroup], destinations: Destinations) -> Option<String> {
     let view = rpc.membership.view();
-    let other_nodes = || view.ring.nodes().iter().filter(|node| **node != view.me);
-    let nodes_with_space = other_nodes().filter(|node| view.table.takes_shards(node)).count();
+    let others = OtherNodeCounts::new(&view);
     let (destination_count, qualifier) = match destinations {
-        Destinations::AvailableNow => (
-            other_nodes().filter(|node| view.is_up(node) && view.table.takes_shards(node)).count(),
-            " up and with room",
-        ),
-        Destinations::WholeRing => (other_nodes().count(), ""),
+        Destinations::AvailableNow => (others.available_now, " up and with room"),
+        Destinations::WholeRing => (others.total, ""),
     };
-    let needed = |group: &StripeGroup| nodes_needed(&view.table, group, nodes_with_space);
-    let too_wide_count: usize =
-        groups.iter().filter(|group| needed(group) > destination_count).map(|group| group.stripe_count).sum();
+    let mut too_wide_count = 0;
+    let mut widest = 0;
+    let mut vaults_to_recode = BTreeSet::new();
+    for group in groups {
+        let needed = nodes_needed(&view.table, group, others.with_space);
+        widest = widest.max(needed);
+        if needed > destination_count {
+            too_wide_count += group.stripe_count;
+        }
+        // Recoding is advised only for stripes that would not fit even if all nodes were up.
+        if needed > others.with_space {
+            vaults_to_recode.insert(group.vault);
+        }
+    }
     if too_wide_count == 0 {
         return None;
     }
-    let widest = groups.iter().map(needed).max()?;
-    // Recoding is advised only for stripes that would not fit even if all nodes were up.
-    let vaults_to_recode =
-        BTreeSet::from_iter(groups.iter().filter(|group| needed(group) > nodes_with_space).map(|group| group.vault));
-    let mentions_trash = destinations == Destinations::AvailableNow && nodes_with_space < other_nodes().count();
+
+    let mentions_trash = destinations == Destinations::AvailableNow && others.with_space < others.total;
     Some(format!(
         "Without this node {destination_count} remain{qualifier}, but {too_wide_count} of the stripes here need as many as {widest} nodes: \
-             some of their shards have no other place, and this node cannot become empty before enough other nodes \
-             join{}{}",
-        advice_to_narrow(&view.table, &vaults_to_recode, nodes_with_space),
+         some of their shards have no other place, and this node cannot become empty before enough other nodes \
+         join{}{}",
+        advice_to_narrow(&view.table, &vaults_to_recode, others.with_space),
         if mentions_trash { WAIT_FOR_TRASH } else { "" }
     ))
 }
@@ -197,11 +222,12 @@ async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let capacity_of = |(node, report): &(NodeId, wire::StatusReply)| {
         Some(report.used.saturating_add(free_shard_space(view.table.record(node)?, Some(report))))
     };
+    // `shards_fit` gives each node at most one shard of a stripe, so a single small node can limit all the others.
     if shards_fit(reports.iter().filter_map(capacity_of), width as usize, total_bytes) {
         return None;
     }
-    // Try again without the full nodes. With fewer nodes than shards, a stripe omits some parity. For example, stripes
-    // of four shards cannot grow if one of four nodes is full, but may fit on the other three.
+    // Try again without the full nodes. With fewer nodes than shards, stripes omit some parity and so need less space.
+    // For example, stripes of four shards cannot grow if one of four nodes is full, but may fit on the other three.
     let reports_with_space = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
     let fits_without_full_nodes = shards_fit(reports_with_space.filter_map(capacity_of), width as usize, total_bytes);
     (!fits_without_full_nodes).then(|| {

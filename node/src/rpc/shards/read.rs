@@ -1,8 +1,12 @@
 //! The calls that read a range of a shard, or its header.
 //!
-//! A read returns the shard as it is on disk, even if it is damaged, because the reader verifies every byte anyway. A
-//! device reads only its own vault's stripes, except for *gifts*: data that another member has shared with it. A stripe
-//! is *condemned* once its vault's live set omits it and the grace period has passed.
+//! A read returns the shard as it is on disk, even if it is damaged, because the reader verifies every byte anyway.
+//!
+//! A device reads only its own vault's stripes (`Visibility::OnlyVault`). Nodes may read any stripe, and so may the
+//! recipients of *gifts*, data that another member has shared (`Visibility::AllVaults`).
+//!
+//! A pruned stripe stays readable for its owner for as long as it is on disk. Its gifts end at once, and nodes are
+//! refused once it is in the trash.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +31,7 @@ pub(in crate::rpc) async fn get(
     call: wire::GetShard,
 ) -> Result<ServiceResponse, wire::Error> {
     let visibility = Visibility::of_caller(caller, Rights::READ)?;
-    let is_device = visibility != Visibility::AllVaults;
+    let is_device = matches!(visibility, Visibility::OnlyVault(_));
     if is_device {
         rpc.throttle.note_client_activity();
     }
@@ -41,10 +45,8 @@ fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
     if live_sets.was_trashed_as_garbage(stripe) || live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe)) {
         return true;
     }
-    rpc.store
-        .impaired_shards(stripe)
-        .iter()
-        .any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
+    let damaged_shards = rpc.store.impaired_shards(stripe);
+    damaged_shards.iter().any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
 }
 
 /// Like `get`, for the recipient of a gift.
@@ -89,7 +91,9 @@ fn read_intact(
     if is_hidden(rpc, &stripe, visibility)? {
         return Err(store_error(StoreError::NotFound));
     }
-    if visibility == Visibility::AllVaults && rpc.vaults.live_sets.was_trashed_as_garbage(&stripe) {
+    // Only the owner may read garbage, to undo a deletion. Repair must not spread it again.
+    let is_owner = matches!(visibility, Visibility::OnlyVault(_));
+    if !is_owner && rpc.vaults.live_sets.was_trashed_as_garbage(&stripe) {
         return Err(condemned_error());
     }
     if call.header_only {

@@ -9,23 +9,25 @@ use bytes::Bytes;
 use potluck_net::{Caller, PeerRole};
 use potluck_proto::cert::Rights;
 use potluck_proto::coding::block_tree;
-use potluck_proto::id::VaultId;
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::stripe::{SignedHeader, StripeHeader};
 use potluck_proto::wire::{self, Code};
 
 use super::{condemned_error, run_blocking, store_error};
-use crate::rpc::{Rpc, quota, require_rights};
+use crate::rpc::{Authorized, Rpc, quota, require_rights};
 use crate::storage::trash;
 use crate::store::StoreError;
 use crate::store::segments::format::shard_record_len;
-use crate::vaults::live_sets::task::check_claimed_live_set;
+use crate::vaults::live_sets::calls::check_claimed_live_set;
 
 /// A shard of at least this size belongs to an upload that occupies the uplink for a while.
 const LARGE_SHARD_BYTES: usize = 512 << 10;
 
-/// Like `store_error`, but tells the sender to retry if space can be reclaimed.
+/// Converts a failure to store `bytes`. If the store is full only until it has reclaimed space, the sender is told to
+/// retry.
 fn put_error(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
-    if !matches!(error, StoreError::Full) || !rpc.store.can_accept(bytes) {
+    let will_fit_after_reclaiming = matches!(error, StoreError::Full) && rpc.store.can_accept(bytes);
+    if !will_fit_after_reclaiming {
         return store_error(error);
     }
     rpc.storage.space_wanted.notify_one();
@@ -73,18 +75,14 @@ pub(in crate::rpc) async fn put(
     if sender.is_device() && payload.len() >= LARGE_SHARD_BYTES && rpc.ctx.endpoint.is_on_lan(caller.key) {
         rpc.helper_budget.record_lan_upload();
     }
-    let mut checked_header = None;
     if let Some(vault) = sender.uploading_vault() {
         rpc.throttle.note_client_activity();
-        // The header and the call each name a live set. The vault must have reached both.
-        let header_live_set = StripeHeader::born_of(&call.header).unwrap_or(0);
-        check_claimed_live_set(&rpc.vaults, vault, header_live_set.max(call.live_set)).await?;
-    } else if let PeerRole::Node(cert) = &caller.role {
-        // No quota limits repair, but other nodes must confirm that this is a repair.
-        let header = read_header_from_node(rpc, &call).await?;
-        quota::confirm_repair(rpc, &header, cert.node()).await?;
-        checked_header = Some(header);
+        check_named_live_sets(rpc, vault, &call).await?;
     }
+    let repair_header = match (sender, &caller.role) {
+        (Sender::Repair, PeerRole::Node(cert)) => Some(authorize_repair(rpc, &call, cert.node()).await?),
+        _ => None,
+    };
     let disk_bytes = shard_record_len(call.header.len(), payload.len());
     trash::wait_for_space(&rpc.storage, disk_bytes).await;
     let is_new = run_blocking(rpc, move |rpc| {
@@ -92,7 +90,7 @@ pub(in crate::rpc) async fn put(
         if call.is_precaution && !rpc.store.can_spare(disk_bytes) {
             return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
         }
-        let header = match checked_header {
+        let header = match repair_header {
             Some(header) => header,
             None => read_header(rpc, call.header.clone(), sender.uploading_vault())?,
         };
@@ -102,12 +100,27 @@ pub(in crate::rpc) async fn put(
     Ok(wire::PutShardReply { already: !is_new })
 }
 
+/// Fails unless the vault has reached the live sets that the header and the call name. A higher number would protect
+/// the stripe from future prunes.
+async fn check_named_live_sets(rpc: &Arc<Rpc>, vault: VaultId, call: &wire::PutShard) -> Result<(), wire::Error> {
+    let live_set_at_creation = StripeHeader::born_of(&call.header).unwrap_or(0);
+    check_claimed_live_set(&rpc.vaults, vault, live_set_at_creation.max(call.live_set)).await
+}
+
+/// Checks the header of a shard that `node` sends as a repair, and returns it. No quota limits repair, so if the vault
+/// is full, other nodes are asked whether the stripe really exists.
+async fn authorize_repair(rpc: &Arc<Rpc>, call: &wire::PutShard, node: NodeId) -> Result<SignedHeader, wire::Error> {
+    let header = read_header_from_node(rpc, call).await?;
+    quota::confirm_repair(rpc, &header, node).await?;
+    Ok(header)
+}
 /// Fails unless the caller is a node, or a device that may write.
 async fn identify_sender(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::PutShard) -> Result<Sender, wire::Error> {
+    let is_from_helper = call.helped;
     match require_rights(caller, Rights::WRITE)? {
-        Some(cert) => Ok(Sender::Device(cert.vault())),
-        None if call.helped => Ok(Sender::Helper(read_header_from_node(rpc, call).await?.vault)),
-        None => Ok(Sender::Repair),
+        Authorized::Device(cert) => Ok(Sender::Device(cert.vault())),
+        Authorized::Node if is_from_helper => Ok(Sender::Helper(read_header_from_node(rpc, call).await?.vault)),
+        Authorized::Node => Ok(Sender::Repair),
     }
 }
 
@@ -128,6 +141,33 @@ fn verify_and_store(
     let index = call.index as usize;
     let is_repair = matches!(sender, Sender::Repair);
     let admission_reason = quota::check(rpc, header, index, is_repair)?;
+    let tree = verify_shard(header, index, payload)?;
+    // Refuse a condemned stripe only from a node. A device may be about to commit, and will first ask the nodes to keep
+    // the stripes that it needs.
+    if !sender.is_device() && rpc.vaults.live_sets.condemns(header, call.live_set) {
+        return Err(condemned_error());
+    }
+    // Have repair wait for the rest of a large upload that the device is going to commit. Only a stripe's first shard
+    // here does that, so that a resent shard does not postpone repair again.
+    let will_be_committed = call.enrolls;
+    if will_be_committed && payload.len() >= LARGE_SHARD_BYTES && rpc.store.shards_of(&header.id()).is_empty() {
+        rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
+    }
+    let result = rpc.store.put(header, index, payload, &tree, call.live_set);
+    let is_new = result.map_err(|error| put_error(rpc, error, shard_record_len(call.header.len(), payload.len())))?;
+    if is_new {
+        // If the shard was admitted as a repair, this keeps it from using up the space that a full vault has left.
+        quota::after_put(rpc, header, admission_reason);
+    }
+    // If the put has named a newer live set, the stripe is no longer condemned.
+    if !rpc.vaults.live_sets.condemns_local_shards(header) {
+        rpc.vaults.live_sets.clear_condemned(&header.id());
+    }
+    Ok(is_new)
+}
+
+/// Checks a shard against its stripe's header, and returns its hash tree.
+fn verify_shard(header: &SignedHeader, index: usize, payload: &Bytes) -> Result<block_tree::BlockTree, wire::Error> {
     let Some(expected_hash) = header.shards.get(index) else {
         return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
     };
@@ -138,29 +178,8 @@ fn verify_and_store(
     if hash != *expected_hash {
         return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
     }
-    // Refuse a condemned stripe only from a node. A device may be about to commit, and will first ask the nodes to keep
-    // the stripes that it needs.
-    if !sender.is_device() && rpc.vaults.live_sets.condemns(header, call.live_set) {
-        return Err(condemned_error());
-    }
-    // `enrolls` means that the device will name the stripe with its next head. Have repair wait for the rest of such an
-    // upload if it is large. Only a stripe's first shard here does that, so that a resent shard does not postpone
-    // repair again.
-    if call.enrolls && payload.len() >= LARGE_SHARD_BYTES && rpc.store.shards_of(&header.id()).is_empty() {
-        rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
-    }
-    let result = rpc.store.put(header, index, payload, &tree, call.live_set);
-    let is_new = result.map_err(|error| put_error(rpc, error, shard_record_len(call.header.len(), payload.len())))?;
-    if is_new {
-        quota::after_put(rpc, header, admission_reason);
-    }
-    // If the put has named a newer live set, the stripe is no longer condemned.
-    if !rpc.vaults.live_sets.condemns_local_shards(header) {
-        rpc.vaults.live_sets.clear_condemned(&header.id());
-    }
-    Ok(is_new)
+    Ok(tree)
 }
-
 /// Decodes and checks a stripe's header. `writer` is the vault of the uploading device, or `None` for a node.
 pub(in crate::rpc) fn read_header(
     rpc: &Rpc,
@@ -174,6 +193,9 @@ pub(in crate::rpc) fn read_header(
 
 /// Fails unless the caller may store this stripe. A device (`writer` is its vault) may store its own vault's stripes,
 /// signed by any of its unrevoked devices. A node (`None`) may pass on the stripes of any vault in the cluster.
+///
+/// The holder of the cluster key can *end* a vault. Devices are refused as soon as the member table says so. Repair
+/// goes on until this node's countdown is over and it collects the vault as garbage.
 fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
     let view = rpc.membership.view();
     if view.table.vault(&header.vault).is_none() {

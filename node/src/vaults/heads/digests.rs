@@ -1,13 +1,12 @@
-//! Avoids the periodic head exchanges between a vault's head replicas that would change nothing.
+//! Compares digests with the other head replicas, so that the periodic exchange of heads covers only vaults that
+//! differ.
 //!
 //! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply carries a
-//! *fingerprint* of each vault's heads, and only the vaults that differ are exchanged. A node that lies here only
-//! withholds its heads, which it always could. A replica that is still catching up with the others (*unsettled*) skips
-//! no exchange.
+//! *fingerprint* of each vault's heads. A node that lies here only withholds its heads, which it always could.
 //!
-//! Each call also carries the caller's *step counter*, which rises as it accepts heads. The reply's `memory` has the
-//! last value that the peer remembers. If that is one which the caller never reached, its data directory was rolled
-//! back (see `steps`).
+//! The same call lets the caller detect that its data directory was restored from an older copy. It sends its *step
+//! counter*, which rises as it accepts heads, and the peer replies with the last value that it remembers. `steps` then
+//! checks that the caller really had that value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,39 +39,41 @@ pub(super) fn fingerprint(vault: &VaultId, replica: &Replica) -> u64 {
 }
 
 /// Returns one hash over the fingerprints of several vaults.
-fn digest(by_vault: &BTreeMap<VaultId, u64>) -> Bytes {
+fn digest(fingerprints: &BTreeMap<VaultId, u64>) -> Bytes {
     Bytes::copy_from_slice(
-        &Digest::of(&Vec::from_iter(by_vault.values().flat_map(|fingerprint| fingerprint.to_le_bytes()))).0[..16],
+        &Digest::of(&Vec::from_iter(fingerprints.values().flat_map(|fingerprint| fingerprint.to_le_bytes()))).0[..16],
     )
 }
 
 impl HeadReplicas {
     /// Returns the fingerprints of the vaults that both nodes replicate.
-    async fn fingerprints(&self, both: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
+    async fn shared_fingerprints(&self, nodes: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
         let slots = self.slots.lock().clone();
-        let mut by_vault = BTreeMap::new();
+        let mut fingerprints = BTreeMap::new();
         for (vault, slot) in slots {
             let replica = slot.lock().await;
-            if both.iter().all(|node| replica.list().contains(node)) {
-                by_vault.insert(vault, fingerprint(&vault, &replica));
+            if nodes.iter().all(|node| replica.list().contains(node)) {
+                fingerprints.insert(vault, fingerprint(&vault, &replica));
             }
         }
-        by_vault
+        fingerprints
     }
 
     /// Answers a peer's digest: either "same", or the fingerprints of all shared vaults.
     pub(super) async fn answer_digest(&self, caller: NodeId, call: &wire::ExchangeHeads) -> wire::HeadsReply {
-        let by_vault = self.fingerprints([self.membership.view().me, caller]).await;
-        let is_same = digest(&by_vault) == call.digest;
+        let fingerprints = self.shared_fingerprints([self.membership.view().me, caller]).await;
+        let is_same = digest(&fingerprints) == call.digest;
         self.last_comparisons
             .lock()
             .entry(caller)
-            .and_modify(|last| last.matching_peer_digest = is_same.then(|| digest(&by_vault)));
-        let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
+            .and_modify(|last| last.matching_peer_digest = is_same.then(|| digest(&fingerprints)));
+        let remembered_step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
+        let fingerprints_to_send = if is_same { Vec::new() } else { fingerprints.into_values().collect() };
         wire::HeadsReply {
             is_same,
-            marks: if is_same { Vec::new() } else { by_vault.into_values().collect() },
-            memory: Some(wire::Memory { step, forgotten: false }),
+            marks: fingerprints_to_send,
+            // `forgotten` describes a single vault's replica, so it has no meaning in this reply.
+            memory: Some(wire::Memory { step: remembered_step, forgotten: false }),
             ..Default::default()
         }
     }
@@ -86,15 +87,15 @@ impl HeadReplicas {
 
     /// Returns the vaults on which this node and a peer agree, or `None` if they share none or the call fails.
     async fn compare_with(&self, endpoint: &Endpoint, view: &View, node: NodeId) -> Option<AgreedVaults> {
-        let by_vault = self.fingerprints([view.me, node]).await;
-        if by_vault.is_empty() {
+        let fingerprints = self.shared_fingerprints([view.me, node]).await;
+        if fingerprints.is_empty() {
             return None;
         }
         let peer = view.peer(&node)?;
-        let own_digest = digest(&by_vault);
+        let own_digest = digest(&fingerprints);
         let sent_steps = self.steps.lock().own().to_wire();
         if self.can_skip_call(node, &own_digest, sent_steps) {
-            return Some(by_vault.into_keys().map(|vault| (node, vault)).collect());
+            return Some(fingerprints.into_keys().map(|vault| (node, vault)).collect());
         }
         let call = request::Kind::ExchangeHeads(wire::ExchangeHeads {
             digest: own_digest,
@@ -104,11 +105,13 @@ impl HeadReplicas {
         let Ok((reply::Kind::Heads(reply), _)) = endpoint.call(&peer, call, Vec::new(), EXCHANGE_TIMEOUT).await else {
             return None;
         };
-        self.steps.lock().record_peer_report(node, reply.memory.map_or(0, |memory| memory.step));
+        let step_remembered_by_peer = reply.memory.map_or(0, |memory| memory.step);
+        self.steps.lock().record_peer_report(node, step_remembered_by_peer);
         self.last_comparisons.lock().insert(node, LastComparison { sent_steps, matching_peer_digest: None });
         let peer_fingerprints = BTreeSet::from_iter(reply.marks);
-        let agreed =
-            by_vault.into_iter().filter(|(_, fingerprint)| reply.is_same || peer_fingerprints.contains(fingerprint));
+        let agreed = fingerprints
+            .into_iter()
+            .filter(|(_, fingerprint)| reply.is_same || peer_fingerprints.contains(fingerprint));
         Some(agreed.map(|(vault, _)| (node, vault)).collect())
     }
 

@@ -1,10 +1,12 @@
 //! Reads the head replicas and the step counters from the store's log when the node starts.
 //!
-//! Each is a *fact*, a keyed record in the log. A replica's key is its vault's id. The step counters, which detect a
-//! rollback (see `steps`), have this node's own id as their key.
+//! Each is a *fact*, a keyed record in the log. A replica's key is its vault's id. Every replica starts *unsettled*: it
+//! may have missed heads while the node was off, so it asks the other replicas before it counts in quorums. If the log
+//! is damaged, it may even have lost heads that it has acknowledged. It is then also marked as *forgotten*, so that
+//! others do not rely on it.
 //!
-//! If the log is damaged, a replica may have lost heads that it has acknowledged. It is then marked as *forgotten*, so
-//! that it fetches them from the other replicas before it counts in quorums.
+//! The *step counters* have this node's own id as their key. One rises as this node accepts heads, and the others are
+//! the last values that peers have sent. With them, nodes detect a data directory that was restored from an older copy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,8 +24,12 @@ use crate::store::segments::format::RecordKind;
 pub(super) fn load_replicas(store: &SegmentStore, view: &View) -> io::Result<BTreeMap<VaultId, Replica>> {
     let me = view.me;
     let mut replicas = BTreeMap::new();
-    for vault in store.fact_keys(RecordKind::Head).into_iter().map(VaultId).filter(|key| key.0 != me.0) {
-        replicas.insert(vault, load_replica(store, vault, me)?);
+    for key in store.fact_keys(RecordKind::Head) {
+        let is_step_counter_key = key == me.0;
+        if !is_step_counter_key {
+            let vault = VaultId(key);
+            replicas.insert(vault, load_replica(store, vault, me)?);
+        }
     }
     let has_lost_records = !store.recovery_report().incomplete_segments.is_empty();
     if has_lost_records {
@@ -65,8 +71,8 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let report = store.recovery_report();
     let fact = store.with_table(|table| table.fact(RecordKind::Head, vault.0));
     let Some(location) = fact.map(|fact| fact.location) else { return true };
-    // `lacking` lists the segments that have lost records, in order. `gaps` has the positions of damage within
-    // segments.
+    // `incomplete_segments` has the log's files that have lost records, in order. `gaps` has the positions of all
+    // damage. Damage in any other file has cost no record, and so does not count.
     let has_loss_in_later_segment =
         report.incomplete_segments.last().is_some_and(|segment| *segment > location.segment);
     let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.incomplete_segments.contains(&gap.segment));
@@ -81,7 +87,8 @@ fn lost_replica(me: NodeId) -> Replica {
     replica
 }
 
-/// Loads the step counters from the store, and persists the first step of this run, which is `leap` steps further on.
+/// Loads the step counters, advances this node's own by the random amount `leap`, and persists them. The leap keeps an
+/// older copy from repeating the values that peers remember.
 pub(super) fn load_step_counters(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<StepCounters> {
     let saved = match store.read_fact(RecordKind::Head, me.0) {
         Ok(bytes) => Some(bytes),

@@ -5,8 +5,8 @@
 //! past lists to have every acknowledged head. A settled replica repeats the exchange once a minute, which is a
 //! *refresh*.
 //!
-//! A replica is *behind* if it had to settle although too many replicas were lost at once. Each round also saves the
-//! *step counter*, by which peers detect that this node's data directory was rolled back (see `steps`).
+//! Each round also handles a *rollback*: the data directory was restored from an older copy. To detect that, every call
+//! carries this node's *step counter*, and the peer replies with the last value that it remembers (see `steps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,6 +53,7 @@ enum Round {
 /// The state of a replica after a round.
 struct ReplicaStatus {
     is_settled: bool,
+    /// It has settled although so many replicas were lost at once that acknowledged heads may be missing.
     is_behind: bool,
 }
 
@@ -119,15 +120,16 @@ impl HeadReplicas {
 
     /// If a peer has revealed a rollback of the data directory, makes all replicas fetch their heads again.
     async fn handle_rollback(&self) {
-        let Some((steps, bytes)) = self.steps.lock().next_after_forgotten() else { return };
+        let Some((new_steps, encoded_counters)) = self.steps.lock().next_after_forgotten() else { return };
         tracing::warn!(
             "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
         );
-        // The shards that were stored after the copy was made are gone too. A new lineage id makes peers ask again
-        // which shards this node has.
-        self.store.renew_lineage(steps.to_wire().now);
+        // The shards that were stored after the copy was made are gone too. The store's lineage id tells peers whether
+        // it is still the store that they know, so a new id makes them ask again which shards it has.
+        let lineage_nonce = new_steps.to_wire().now;
+        self.store.renew_lineage(lineage_nonce);
         self.mark_forgotten().await;
-        self.persist_steps((steps, bytes)).await;
+        self.persist_steps((new_steps, encoded_counters)).await;
     }
 
     /// Updates one vault's replica, if this node has one. `agreed` has the peers that are known to have the same heads,
@@ -151,26 +153,33 @@ impl HeadReplicas {
             Self::update_list(view, &vault, &mut replica);
             (replica.settled(), replica.list().clone(), !replica.heads().is_empty())
         };
-        // Ask every replica at least once: the quorum that settled this one may lack the only node that knows of a
-        // rollback.
-        let is_uncontacted =
-            |node: NodeId| node != view.me && view.is_up(&node) && !self.contacted_nodes.lock().contains(&node);
-        let is_refresh_due = round == Round::Refresh || list.members().any(is_uncontacted);
-        // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node,
-        // because its shards still count as redundancy, and are useless without a head.
-        let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-        // So does a former replica that was pushed off the list by nodes that are too new to be trusted (vetted).
-        let is_displaced =
-            || has_heads && view.can_avoid_new_nodes() && list.members().any(|node| !view.is_vetted(&node));
+        let is_refresh_due = round == Round::Refresh || self.has_uncontacted_node(view, &list);
         // A replica that is stalled, waiting for a node that is down, pauses between its attempts.
-        let may_settle = !is_settled && (round == Round::Refresh || !self.stalls.lock().is_pausing(view, &vault));
-        if may_settle || (is_refresh_due && (list.contains(&view.me) || is_leaving || is_displaced())) {
+        let should_settle = !is_settled && (round == Round::Refresh || !self.stalls.lock().is_pausing(view, &vault));
+        if should_settle || (is_refresh_due && must_stay_fresh(view, &list, has_heads)) {
             let before = slot.lock().await.clone();
             VaultExchange { replicas: self, endpoint, view, vault, slot: &slot, before }.run(agreed).await;
         }
         let replica = slot.lock().await;
         Some(ReplicaStatus { is_settled: replica.settled(), is_behind: replica.behind() })
     }
+    /// Returns whether a node of the list is up and was not asked since the start. Each must be asked once, because the
+    /// quorum that has settled a replica may lack the only node that knows of a rollback.
+    fn has_uncontacted_node(&self, view: &View, list: &ReplicaList) -> bool {
+        list.members().any(|node| node != view.me && view.is_up(&node) && !self.contacted_nodes.lock().contains(&node))
+    }
+}
+
+/// Returns whether this node must keep refreshing its replica of a vault with this `list`. Any request creates a
+/// replica, but most of those outside the list are of no use.
+fn must_stay_fresh(view: &View, list: &ReplicaList, has_heads: bool) -> bool {
+    if list.contains(&view.me) {
+        return true;
+    }
+    // A leaving node's shards still count as redundancy, and are useless without a head.
+    let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
+    // A former replica stays in use if it was pushed off the list by nodes that are too new to be trusted (vetted).
+    is_leaving || (has_heads && view.can_avoid_new_nodes() && list.members().any(|node| !view.is_vetted(&node)))
 }
 
 /// One attempt to settle or refresh the replica of one vault.
@@ -237,8 +246,11 @@ impl VaultExchange<'_> {
             if self.before.settled() {
                 return Some(answers);
             }
-            let settles_only_if_all_answer = !self.would_settle(&answers, usize::MAX) && self.would_settle(&answers, 0);
-            if settles_only_if_all_answer {
+            // A list without a quorum is given up only if hardly any node that is up is silent, whether it is on a list
+            // or not. If that is all that prevents settling, ask those nodes too.
+            let settles_despite_silent_nodes = self.would_settle(&answers, usize::MAX);
+            let no_silent_nodes = 0;
+            if !settles_despite_silent_nodes && self.would_settle(&answers, no_silent_nodes) {
                 wanted.extend(self.view.others_up());
             }
         }
@@ -268,6 +280,7 @@ impl VaultExchange<'_> {
         let mut replica = self.slot.lock().await;
         let mut changed = replica.clone();
         let result = changed.learn(heads);
+        // Keep the guests' heads that the new ones supersede, since devices can still ask for them.
         changed.keep_superseded(&replica, (self.replicas.clock)());
         if changed != *replica {
             self.replicas.persist(vault, &changed).await.ok()?;
@@ -293,7 +306,8 @@ impl VaultExchange<'_> {
         let Self { replicas, view, vault, .. } = *self;
         let mut replica = self.slot.lock().await;
         let requirements = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
-        if requirements(&replica) != requirements(&self.before) || replicas.steps.lock().has_forgotten() {
+        let has_pending_rollback = || replicas.steps.lock().has_forgotten();
+        if requirements(&replica) != requirements(&self.before) || has_pending_rollback() {
             // The replica has changed meanwhile, and needs answers from more nodes.
             return;
         }
@@ -318,8 +332,8 @@ impl VaultExchange<'_> {
         }
     }
 
-    /// Fetches the vault's earlier heads from these nodes. Nodes that are not vetted yet are skipped if enough others
-    /// are.
+    /// Fetches the vault's earlier heads from these nodes. It skips those that are too new to be trusted, if the
+    /// cluster has enough others.
     async fn fetch_history(&self, nodes: impl Iterator<Item = NodeId>) {
         let Self { replicas, endpoint, view, vault, .. } = *self;
         let skips_new_nodes = view.can_avoid_new_nodes();
@@ -365,7 +379,8 @@ impl VaultExchange<'_> {
         let mut replies = Vec::new();
         while let Some(result) = calls.next().await {
             let Some((node, reply)) = result else { continue };
-            replicas.steps.lock().record_peer_report(node, reply.memory.map_or(0, |memory| memory.step));
+            let step_remembered_by_peer = reply.memory.map_or(0, |memory| memory.step);
+            replicas.steps.lock().record_peer_report(node, step_remembered_by_peer);
             let Some(answer) = ReplicaAnswer::read(&reply) else { continue };
             replies.push(PeerReply { node, answer, heads: replicas.valid_heads(view, &vault, &reply.heads) });
         }

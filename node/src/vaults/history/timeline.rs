@@ -1,12 +1,14 @@
 //! The earlier heads of one vault (its *timeline*), from which the owner can get back deleted or overwritten data. It
 //! is limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
-//! Over the budget, heads are dropped by two rules, which use only this node's clock:
+//! Over the budget, heads are dropped. A head's *span* is the time from its device's previous head to the next one. For
+//! example, of heads at 1:00, 2:00 and 9:00, the second has a span of eight hours. Dropping it would leave a gap of
+//! that length. Two rules apply, which use only this node's clock:
 //!
-//! - Half of the budget protects the recent heads that span the most time, from the previous to the next head of their
-//!   device. So a device that floods the vault with commits cannot push out the earlier heads.
-//! - Of the other heads, those go first whose loss leaves the smallest gap for its age. So the timeline gets sparser
-//!   with age.
+//! - Half of the budget protects the recent heads with the longest spans. A device that floods the vault with commits
+//!   makes only short spans, and so cannot push out the earlier heads.
+//! - Of the other heads, those go first whose span is shortest relative to their age. So the timeline gets sparser with
+//!   age.
 //!
 //! Each prune publishes a numbered *live set*, the list of stripes that are still needed. A head expires once a later
 //! live set has had its data deleted.
@@ -37,15 +39,17 @@ const VERSION: u16 = 1;
 struct TimelineEntry {
     head: Bytes,
     device: DeviceId,
-    /// The number of the live set that the head names.
+    /// The number of the newest live set that the head's writer knew.
     live_set: u64,
-    /// A guest has signed the head.
+    /// The head is from a guest, a device that may only add snapshots.
     is_from_guest: bool,
-    /// When its device's previous head, this head, and its device's next head arrived, in milliseconds since 1970.
+    /// When its device's previous head arrived. Like the next two times, this is in milliseconds since 1970.
     previous_arrival_ms: u64,
+    /// When this head arrived.
     arrival_ms: u64,
+    /// When its device's next head arrived, or `NOT_YET`.
     superseded_ms: u64,
-    /// The node's running time when the grace period of a later live set ended, or `NOT_YET`.
+    /// When the grace period of a later live set ended, or `NOT_YET`. This is by the total time that the node has run.
     garbage_since_running_ms: u64,
 }
 
@@ -92,7 +96,7 @@ impl Timeline {
     fn shrink(&mut self, now_ms: u64) {
         let mut is_protected = self.protected_entries(now_ms);
         while self.bytes() > MAX_BYTES / 8 * 7 {
-            let values = self.coverage_values(now_ms);
+            let values = self.keep_values(now_ms);
             // Of equal values, the newest head goes.
             let candidates = (0..self.0.len()).rev().filter(|index| !is_protected[*index]);
             let Some(index) = candidates.min_by(|left, right| values[*left].total_cmp(&values[*right])) else { return };
@@ -101,9 +105,9 @@ impl Timeline {
         }
     }
 
-    /// Returns the value of each head: the gap that dropping it would leave, from the previous to the next head of its
-    /// device, relative to the gap's age and the head's size.
-    fn coverage_values(&self, now_ms: u64) -> Vec<f64> {
+    /// Returns how much each head is worth keeping: the gap that dropping it would leave now, divided by that gap's age
+    /// and by the head's size.
+    fn keep_values(&self, now_ms: u64) -> Vec<f64> {
         let mut gaps = vec![0..now_ms; self.0.len()];
         let mut last_index_of_device = BTreeMap::new();
         for (index, entry) in self.0.iter().enumerate() {
@@ -120,11 +124,12 @@ impl Timeline {
         values.collect()
     }
 
-    /// Returns, for each entry, whether it is among the recent heads that were current for longest.
+    /// Returns, for each entry, whether it is among the recent heads with the longest spans.
     fn protected_entries(&self, now_ms: u64) -> Vec<bool> {
         let is_recent = |(_, entry): &(usize, &TimelineEntry)| now_ms.saturating_sub(entry.superseded_ms) < RECENT_MS;
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
-        // Sort by the time per KiB, rounded to a power of two, so that the older of two similar heads stays.
+        // Sort by the span per KiB, longest first. It is rounded to a power of two and the sort is stable, so of two
+        // similar heads the older one comes first.
         recent.sort_by_key(|(_, entry)| {
             let span_ms = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
             Reverse((span_ms / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
@@ -144,7 +149,11 @@ impl Timeline {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
             let is_garbage = entry.live_set < effective_live_set;
-            let since_ms = if is_garbage { entry.garbage_since_running_ms.min(running_ms) } else { NOT_YET };
+            let since_ms = match entry.garbage_since_running_ms {
+                _ if !is_garbage => NOT_YET,
+                NOT_YET => running_ms,
+                recorded_ms => recorded_ms.min(running_ms),
+            };
             let stays = since_ms == NOT_YET || Duration::from_millis(running_ms - since_ms) < trash_time;
             has_changed |= entry.garbage_since_running_ms != since_ms || !stays;
             entry.garbage_since_running_ms = since_ms;
@@ -181,6 +190,7 @@ impl Timeline {
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
 
+    /// Reads the result of `encode`. The labels in its error messages are older than the fields' names.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let verified = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
         let (_, bytes) = verified.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;

@@ -10,7 +10,8 @@
 //! it, and 6 omits it. The node then *raises* its `last_needed` to 5. The stripe becomes garbage once the node has
 //! followed a live set above 5 for the whole grace period.
 //!
-//! A live set is *applied* once the node has checked all its stripes against it, and saved their raised numbers.
+//! A live set is *applied* once the node has checked all its stripes against it: it has saved the raised numbers, and
+//! moved the garbage to the trash. It is applied again whenever a grace period ends, since that makes more garbage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +24,13 @@ use potluck_proto::live_set::LiveSet;
 /// The value of `grace_ended_through` for a vault without a grace period.
 const NO_GRACE_PERIOD: u64 = u64::MAX;
 
-/// The tags that precede `grace_ended_through` in a stored record. Version 0.3 wrote the second, and no dates.
-const TAG_WITH_DATES: &[u8; 8] = b"potwaits";
-const TAG_WITHOUT_DATES: &[u8; 8] = b"potdelay";
+/// The tags that precede `grace_ended_through` in a stored record. Version 0.3 wrote the second, and did not store when
+/// each grace period began.
+const TAG_WITH_STARTS: &[u8; 8] = b"potwaits";
+const TAG_WITHOUT_STARTS: &[u8; 8] = b"potdelay";
 
 /// The maximum number of live sets with their own start of the grace period. Further ones wait as long as the newest.
-const MAX_DATES: usize = 512;
+const MAX_GRACE_PERIODS: usize = 512;
 
 /// A vault's newest live set, and how far this node has applied it.
 #[derive(Debug, Clone)]
@@ -36,7 +38,7 @@ pub(crate) struct FollowedLiveSet {
     /// The stripe that contains the live set.
     pub(crate) stripe: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
-    /// All local shards that it makes garbage are in the trash.
+    /// It is applied, and no grace period has ended since.
     pub(crate) is_applied: bool,
     /// The bytes of shards that were in their grace period when it was last applied.
     pub(crate) bytes_in_grace_period: u64,
@@ -54,18 +56,31 @@ pub(crate) struct FollowedLiveSet {
 /// The running grace period of one live set.
 #[derive(Debug, Clone)]
 struct GracePeriod {
-    live_set: u64,
+    live_set_number: u64,
     /// When this node began to follow the live set, by the wall clock and by its running time.
     since: DualTimestamp,
 }
+
 /// The raise of `last_needed` that is still to be saved for the stripes that a new live set omits.
 #[derive(Debug, Clone)]
 struct PendingRaise {
-    /// The last live set that was applied. The stripes that it omitted already have their number.
-    applied: Option<Arc<LiveSet>>,
+    /// The last live set that was applied at least once. The stripes that it omitted already have their number.
+    previously_applied: Option<Arc<LiveSet>>,
     last_needed: u64,
 }
 
+/// A value that changes whenever the liveness of some stripe may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LivenessVersion {
+    live_set_stripe: StripeId,
+    grace_ended_through: u64,
+}
+
+/// Returns whether `live_set` omits a stripe, and is newer than its `last_needed` number.
+pub(super) fn omits(live_set: &LiveSet, stripe: &StripeId, last_needed: u64) -> bool {
+    // `is_unreferenced` takes the numbers of the stripe's upload and of its last reuse. `last_needed` covers both.
+    live_set.is_unreferenced(stripe, last_needed, last_needed)
+}
 /// Whether a vault still needs a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Liveness {
@@ -79,14 +94,14 @@ impl FollowedLiveSet {
     /// Begins to follow a live set, in place of the `previous` one. `stripe` contains the live set.
     pub(crate) fn follow(previous: Option<&Self>, stripe: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
         let number = live_set.number();
-        // A different live set with the same number must wait for a whole grace period of its own, so `last_needed` is
-        // at least the number of the previous one.
+        // Two devices that prune at once can publish different live sets with the same number. The later one must wait
+        // for a whole grace period of its own, so `last_needed` is at least the number of the previous one.
         let last_needed = number.saturating_sub(1).max(previous.map_or(0, |previous| previous.live_set.number()));
-        let applied = previous.and_then(Self::last_applied_live_set).cloned();
+        let previously_applied = previous.and_then(Self::last_applied_live_set).cloned();
         let mut grace_periods = previous.map(|previous| previous.grace_periods.clone()).unwrap_or_default();
-        grace_periods.retain(|period| period.live_set < number);
-        grace_periods.truncate(MAX_DATES - 1);
-        grace_periods.push(GracePeriod { live_set: number, since: now });
+        grace_periods.retain(|period| period.live_set_number < number);
+        grace_periods.truncate(MAX_GRACE_PERIODS - 1);
+        grace_periods.push(GracePeriod { live_set_number: number, since: now });
         Self {
             stripe,
             live_set: Arc::new(live_set),
@@ -95,20 +110,19 @@ impl FollowedLiveSet {
             grace_ended_through: previous.map_or(0, Self::newest_past_grace_period),
             grace_ended_elsewhere_through: previous.map_or(0, |previous| previous.grace_ended_elsewhere_through),
             grace_periods,
-            pending_raise: Some(PendingRaise { applied, last_needed }),
+            pending_raise: Some(PendingRaise { previously_applied, last_needed }),
         }
     }
 
     /// Returns the newest live set whose raised numbers are on disk.
     fn last_applied_live_set(&self) -> Option<&Arc<LiveSet>> {
         match &self.pending_raise {
-            Some(raise) => raise.applied.as_ref(),
+            Some(raise) => raise.previously_applied.as_ref(),
             None => Some(&self.live_set),
         }
     }
 
-    /// Returns the number of the newest live set whose grace period is over. Without a grace period, that is the
-    /// followed one.
+    /// Returns `grace_ended_through` as a real live set number: without a grace period, that of the followed live set.
     pub(crate) fn newest_past_grace_period(&self) -> u64 {
         self.grace_ended_through.min(self.live_set.number())
     }
@@ -118,25 +132,30 @@ impl FollowedLiveSet {
         self.grace_ended_through < self.live_set.number()
     }
 
-    /// Ends the grace periods that have lasted for `length`, and those of the live sets up to `waived_through`.
+    /// Ends the grace periods that have lasted for `length`. It also ends those of the live sets up to
+    /// `waived_through`, as when the owner has asked for an immediate prune.
     ///
-    /// A period's start may lack its wall clock time, or lie in the future. Returns whether such a start was corrected,
-    /// which must then be saved.
+    /// Returns whether `correct_starts` has changed anything, which must then be saved.
     pub(crate) fn advance_grace_period(&mut self, length: Duration, waived_through: u64, now: DualTimestamp) -> bool {
-        let mut has_corrected_start = false;
-        let mut ended_through = waived_through;
-        for period in &mut self.grace_periods {
-            has_corrected_start |= period.since.backfill(now);
-            if period.since.has_elapsed(length, now) {
-                ended_through = ended_through.max(period.live_set);
-            }
-        }
+        let has_corrected_start = self.correct_starts(now);
+        let elapsed_periods = self.grace_periods.iter().filter(|period| period.since.has_elapsed(length, now));
+        let ended_through = elapsed_periods.map(|period| period.live_set_number).fold(waived_through, u64::max);
         let ended_through = if length.is_zero() { NO_GRACE_PERIOD } else { ended_through.min(self.live_set.number()) };
         if ended_through > self.grace_ended_through {
             self.grace_ended_through = ended_through;
             self.is_applied = false;
         }
-        self.grace_periods.retain(|period| period.live_set > self.grace_ended_through);
+        self.grace_periods.retain(|period| period.live_set_number > self.grace_ended_through);
+        has_corrected_start
+    }
+
+    /// Corrects each period's start that lacks its wall clock time, or lies in the future. Returns whether there was
+    /// one.
+    fn correct_starts(&mut self, now: DualTimestamp) -> bool {
+        let mut has_corrected_start = false;
+        for period in &mut self.grace_periods {
+            has_corrected_start |= period.since.backfill(now);
+        }
         has_corrected_start
     }
 
@@ -145,9 +164,8 @@ impl FollowedLiveSet {
         self.grace_periods.last().map_or(Duration::ZERO, |period| period.since.remaining(length, now))
     }
 
-    /// Returns a value that changes whenever the liveness of some stripe may change.
-    pub(crate) fn version(&self) -> (StripeId, u64) {
-        (self.stripe, self.grace_ended_through)
+    pub(crate) fn version(&self) -> LivenessVersion {
+        LivenessVersion { live_set_stripe: self.stripe, grace_ended_through: self.grace_ended_through }
     }
 
     /// Records that the live set is applied to all local stripes.
@@ -159,22 +177,27 @@ impl FollowedLiveSet {
 
     /// Returns whether the vault needs a stripe with this `last_needed` number.
     pub(crate) fn liveness(&self, stripe: &StripeId, last_needed: u64) -> Liveness {
-        // `is_unreferenced` takes the numbers of the stripe's upload and of its last reuse. `last_needed` covers both.
-        let omits_stripe = |live_set: &LiveSet| live_set.is_unreferenced(stripe, last_needed, last_needed);
-        if !omits_stripe(&self.live_set) {
+        if !omits(&self.live_set, stripe, last_needed) {
             return Liveness::Needed;
         }
-        // Apply the raise that is not saved yet, unless the last applied live set omitted the stripe too.
-        let last_needed = match &self.pending_raise {
-            Some(raise) if !raise.applied.as_deref().is_some_and(omits_stripe) => raise.last_needed,
-            _ => last_needed,
-        };
+        // A stripe that is newly omitted gets the raised number, even before that is saved.
+        let mut last_needed = last_needed;
+        if let Some(raise) = &self.pending_raise {
+            let was_omitted_before = raise
+                .previously_applied
+                .as_deref()
+                .is_some_and(|previously_applied| omits(previously_applied, stripe, last_needed));
+            if !was_omitted_before {
+                last_needed = raise.last_needed;
+            }
+        }
         if last_needed < self.grace_ended_through { Liveness::Garbage } else { Liveness::InGracePeriod(last_needed) }
     }
 
     /// Returns the record for the store. Layout: FORMAT.md, "History".
     ///
-    /// Returns `None` if a restart from the record would skip raising some `last_needed` numbers.
+    /// Returns `None` while a pending raise still keeps stripes from being garbage. The record has no place for the
+    /// raise, so a restart from it would end their grace period early. The caller then leaves the older record on disk.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let would_lose_raise =
             self.pending_raise.as_ref().is_some_and(|raise| raise.last_needed >= self.grace_ended_through);
@@ -184,32 +207,34 @@ impl FollowedLiveSet {
         let mut encoder = Encoder::new();
         encoder.raw(self.stripe.as_bytes());
         if self.is_in_grace_period() {
-            encoder.raw(TAG_WITH_DATES).u64(self.grace_ended_through).varint(self.grace_periods.len() as u64);
+            encoder.raw(TAG_WITH_STARTS).u64(self.grace_ended_through).varint(self.grace_periods.len() as u64);
             for period in &self.grace_periods {
-                period.since.encode(encoder.u64(period.live_set));
+                period.since.encode(encoder.u64(period.live_set_number));
             }
         }
         encoder.raw(&self.live_set.encode());
         Some(encoder.into_bytes())
     }
 
-    /// Reads a record of `encode`, or of version 0.3. The labels in error messages call a live set a "sweep".
+    /// Reads a record of `encode`, or of version 0.3. The labels in error messages are older than the fields' names.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let stripe: StripeId = decoder.id("list")?;
         let after_id = &bytes[stripe.0.len()..];
-        let has_dates = after_id.starts_with(TAG_WITH_DATES);
-        let is_legacy = after_id.starts_with(TAG_WITHOUT_DATES);
+        let has_starts = after_id.starts_with(TAG_WITH_STARTS);
+        let is_legacy = after_id.starts_with(TAG_WITHOUT_STARTS);
         let mut grace_ended_through = NO_GRACE_PERIOD;
-        if has_dates || is_legacy {
-            decoder.raw("mark", TAG_WITH_DATES.len())?;
+        if has_starts || is_legacy {
+            decoder.raw("mark", TAG_WITH_STARTS.len())?;
             grace_ended_through = decoder.u64("ripe")?;
         }
         let mut grace_periods = Vec::new();
-        if has_dates {
-            for _ in 0..decoder.count("dates", MAX_DATES)? {
-                grace_periods
-                    .push(GracePeriod { live_set: decoder.u64("sweep")?, since: DualTimestamp::decode(&mut decoder)? });
+        if has_starts {
+            for _ in 0..decoder.count("dates", MAX_GRACE_PERIODS)? {
+                grace_periods.push(GracePeriod {
+                    live_set_number: decoder.u64("sweep")?,
+                    since: DualTimestamp::decode(&mut decoder)?,
+                });
             }
         }
         let live_set = Arc::new(LiveSet::decode(decoder.raw("sweep", decoder.left())?)?);
@@ -217,7 +242,7 @@ impl FollowedLiveSet {
             // The start is unknown. `advance_grace_period` corrects one in the future to "now", which restarts the
             // period.
             let since = DualTimestamp { wall_ms: None, running_ms: u64::MAX };
-            grace_periods.push(GracePeriod { live_set: live_set.number(), since });
+            grace_periods.push(GracePeriod { live_set_number: live_set.number(), since });
         }
         // The bytes in their grace period are not stored, so the live set is applied again to count them.
         Ok(Self {
@@ -333,7 +358,7 @@ mod tests {
 
     #[test]
     fn a_live_set_that_waited_in_version_0_3_waits_for_a_whole_delay() {
-        let record = [&STRIPE.0[..], TAG_WITHOUT_DATES, &2_u64.to_le_bytes(), &LiveSet::new(5, &[]).encode()].concat();
+        let record = [&STRIPE.0[..], TAG_WITHOUT_STARTS, &2_u64.to_le_bytes(), &LiveSet::new(5, &[]).encode()].concat();
         let mut followed = FollowedLiveSet::decode(&record).unwrap();
         let delay_elapsed = [100, 109, 110].map(|running_ms| {
             followed.advance_grace_period(Duration::from_millis(10), 0, DualTimestamp { wall_ms: None, running_ms });

@@ -12,8 +12,8 @@
 //!   `touched`.
 //!
 //! The vault has the file `a` in the stripe `OLD`. The `WRITER` device copies it to `b` and adds `c` in the stripe
-//! `NEW`. The `PRUNER` removes `a` and prunes twice. Invariant: no stripe that an acknowledged state needs is ever
-//! deleted.
+//! `NEW`. The `PRUNER` removes `a` and prunes twice. Invariant: no stripe is ever deleted that the latest acknowledged
+//! versions of the vault need.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -28,7 +28,7 @@ use potluck_proto::placement::quorum::head_quorum;
 use potluck_proto::replica::{Replica, ReplicaList};
 use stateright::{Checker, Model, Property};
 
-use super::agreed_on;
+use super::agreement::agreed_on;
 
 const REPLICAS: usize = 3;
 
@@ -41,13 +41,25 @@ const PRUNER: usize = 1;
 
 const SAFETY_PROPERTY: &str = "what an acknowledged state needs is there";
 
-/// How many commits of each device a state includes. This determines its contents.
+/// A version of the vault: how many commits of each device it includes. This determines its contents.
 type CommitCounts = [u8; 2];
 
-/// A live set's number, and a bit for each stripe that it lists.
-type ModelLiveSet = (u8, u8);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct ModelLiveSet {
+    number: u8,
+    /// A bit for each stripe that it lists.
+    listed_mask: u8,
+}
 
-/// The stripes that a state needs.
+impl ModelLiveSet {
+    /// Stands for the time before the first prune.
+    const NONE: Self = Self { number: 0, listed_mask: 0 };
+}
+
+/// A version of the vault, and the live set that its head names.
+type ModelHead = (CommitCounts, ModelLiveSet);
+
+/// The stripes that a version of the vault needs.
 fn needed_stripes(commit_counts: CommitCounts) -> [bool; STRIPES] {
     let has_written = commit_counts[WRITER] > 0;
     let has_file_a = commit_counts[PRUNER] == 0;
@@ -56,7 +68,7 @@ fn needed_stripes(commit_counts: CommitCounts) -> [bool; STRIPES] {
 }
 
 /// Packs the stripes into a bit mask.
-fn bits(stripes: [bool; STRIPES]) -> u8 {
+fn to_mask(stripes: [bool; STRIPES]) -> u8 {
     stripes.iter().zip(0..).map(|(wanted, index)| u8::from(*wanted) << index).sum()
 }
 
@@ -65,25 +77,25 @@ fn stripe(number: usize) -> StripeId {
 }
 
 /// Calls the production rule.
-fn condemns((number, listed_mask): ModelLiveSet, stripe_index: usize, born: u8, touched: u8) -> bool {
+fn condemns(ModelLiveSet { number, listed_mask }: ModelLiveSet, stripe_index: usize, born: u8, touched: u8) -> bool {
     let listed: Vec<StripeId> = (0..STRIPES).filter(|index| listed_mask >> index & 1 == 1).map(stripe).collect();
     LiveSet::new(number.into(), &listed).is_unreferenced(&stripe(stripe_index), born.into(), touched.into())
 }
 
-/// Returns a real head for a model's state. The live set's mask stands in for its hash. Heads are cached, since signing
-/// is slow.
+/// Returns a real head for a version of the vault. The live set's mask stands in for its hash. Heads are cached, since
+/// signing is slow.
 fn head(commit_counts: CommitCounts, named_live_set: ModelLiveSet) -> SignedHead {
-    static HEADS: LazyLock<Mutex<BTreeMap<(CommitCounts, ModelLiveSet), SignedHead>>> = LazyLock::new(Mutex::default);
+    static HEADS: LazyLock<Mutex<BTreeMap<ModelHead, SignedHead>>> = LazyLock::new(Mutex::default);
     let make = || {
         let key = SecretKey::from_seed(&[2; 32]);
         let device = DeviceCert::issue(&SecretKey::from_seed(&[1; 32]), key.public().into(), Rights::ALL, 0, 0);
         let mut vector = VersionVector::default();
-        commit_counts
-            .iter()
-            .zip(1..)
-            .filter(|(commit_counts, _)| **commit_counts > 0)
-            .for_each(|(commit_counts, number)| vector.set(number, (*commit_counts).into()));
-        let (live_set_number, listed_mask) = named_live_set;
+        for (device_number, commit_count) in (1..).zip(commit_counts) {
+            if commit_count > 0 {
+                vector.set(device_number, commit_count.into());
+            }
+        }
+        let ModelLiveSet { number: live_set_number, listed_mask } = named_live_set;
         let live_set_hash = Digest([listed_mask; 32]);
         let cluster = ClusterId([3; 32]);
         let root = Vec::new();
@@ -94,8 +106,9 @@ fn head(commit_counts: CommitCounts, named_live_set: ModelLiveSet) -> SignedHead
 }
 
 /// The inverse of `head`.
-fn decode_head(head: &SignedHead) -> (CommitCounts, ModelLiveSet) {
-    ([1, 2].map(|number| head.vector.get(number) as u8), (head.live_set as u8, head.live_set_hash.0[0]))
+fn decode_head(head: &SignedHead) -> ModelHead {
+    let commit_counts = [1, 2].map(|device_number| head.vector.get(device_number) as u8);
+    (commit_counts, ModelLiveSet { number: head.live_set as u8, listed_mask: head.live_set_hash.0[0] })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -115,7 +128,7 @@ struct Device {
     /// The device has read heads that name another live set, so it must place a hold before it commits.
     needs_hold: bool,
     /// The head that is being written, and bit masks of the replicas that have accepted and refused it.
-    head: Option<(CommitCounts, ModelLiveSet)>,
+    head: Option<ModelHead>,
     accepted_by: u8,
     refused_by: u8,
     /// Commits and retries left.
@@ -141,23 +154,21 @@ impl Device {
     }
 }
 
+/// The state of the whole system, as the checker explores it.
 #[derive(Clone, Debug)]
 struct State {
     replicas: [Replica; REPLICAS],
     devices: [Device; 2],
+    /// The node's shard of each stripe.
     disk: [Shard; STRIPES],
+    /// The live set by which the node collects garbage.
     followed: ModelLiveSet,
-    acknowledged: Vec<(CommitCounts, ModelLiveSet)>,
+    /// The heads that a quorum has accepted.
+    acknowledged: Vec<ModelHead>,
 }
 
 /// Everything that distinguishes one state from another.
-type Key<'s> = (
-    Vec<Vec<(CommitCounts, ModelLiveSet)>>,
-    [Device; 2],
-    [Shard; STRIPES],
-    ModelLiveSet,
-    &'s [(CommitCounts, ModelLiveSet)],
-);
+type Key<'s> = (Vec<Vec<ModelHead>>, [Device; 2], [Shard; STRIPES], ModelLiveSet, &'s [ModelHead]);
 
 impl State {
     fn key(&self) -> Key<'_> {
@@ -165,6 +176,19 @@ impl State {
         (heads, self.devices, self.disk, self.followed, &self.acknowledged)
     }
 
+    /// Returns whether no acknowledged version of the vault builds on this one.
+    fn is_latest(&self, commit_counts: CommitCounts) -> bool {
+        let vector = |counts| head(counts, ModelLiveSet::NONE).vector.clone();
+        let is_newer = |other_counts| vector(other_counts).compare(&vector(commit_counts)) == Causality::After;
+        !self.acknowledged.iter().any(|(other_counts, _)| is_newer(*other_counts))
+    }
+
+    /// The safety property: the disk has each stripe that one of the latest acknowledged versions needs.
+    fn has_all_needed_stripes(&self) -> bool {
+        let is_on_disk = |stripe: usize| !matches!(self.disk[stripe], Shard::Absent | Shard::Deleted);
+        let is_readable = |counts| (0..STRIPES).all(|stripe| !needed_stripes(counts)[stripe] || is_on_disk(stripe));
+        self.acknowledged.iter().all(|(counts, _)| !self.is_latest(*counts) || is_readable(*counts))
+    }
     /// Sorts the replicas into a canonical order. They are symmetric, so one state stands for up to six.
     fn canonical(self) -> Self {
         let answered = |replica: usize| {
@@ -174,10 +198,11 @@ impl State {
         order.sort_by_cached_key(|&replica| {
             (self.replicas[replica].heads().iter().map(decode_head).collect::<Vec<_>>(), answered(replica))
         });
-        let renamed = |mask: u8| order.iter().zip(0..).map(|(replica, index)| (mask >> replica & 1) << index).sum();
+        let permute_mask =
+            |mask: u8| order.iter().zip(0..).map(|(replica, index)| (mask >> replica & 1) << index).sum();
         let devices = self.devices.map(|device| Device {
-            accepted_by: renamed(device.accepted_by),
-            refused_by: renamed(device.refused_by),
+            accepted_by: permute_mask(device.accepted_by),
+            refused_by: permute_mask(device.refused_by),
             ..device
         });
         let mut replicas = self.replicas.map(Some);
@@ -204,15 +229,15 @@ enum Action {
     /// The writer's data goes to the disk.
     Upload,
     /// A device reads the heads of two replicas.
-    Read(usize, [usize; 2]),
+    Read { device_index: usize, replicas: [usize; 2] },
     /// A device touches the needed stripes that its live set does not list.
-    Hold(usize),
+    Hold { device_index: usize },
     /// A device makes a head.
-    MakeHead(usize),
+    MakeHead { device_index: usize },
     /// A device sends its head to a replica.
-    Write(usize, usize),
-    /// The first replica learns the heads of the second.
-    Exchange(usize, usize),
+    Write { device_index: usize, replica: usize },
+    /// One replica learns the heads of another.
+    Exchange { receiver: usize, sender: usize },
     /// The node follows what two replicas agree on.
     Follow([usize; 2]),
     /// The node moves a stripe's shard to the trash, if the followed live set makes it garbage.
@@ -222,7 +247,7 @@ enum Action {
     /// The node restarts and forgets all live sets.
     Restart,
     /// A device is killed during a commit. Replicas that accepted its head keep it.
-    Kill(usize),
+    Kill { device_index: usize },
 }
 
 const PAIRS: [[usize; 2]; 3] = [[0, 1], [0, 2], [1, 2]];
@@ -241,7 +266,7 @@ enum Rules {
 /// Places a hold on each stripe that the device's next commit needs and its live set omits.
 fn place_holds(rules: Rules, state: &mut State, device_index: usize) {
     let device = &mut state.devices[device_index];
-    let (live_set_number, listed_mask) = device.named_live_set;
+    let ModelLiveSet { number: live_set_number, listed_mask } = device.named_live_set;
     let mut next_commit = device.commit_counts;
     next_commit[device_index] += 1;
     let is_needed_but_omitted = |stripe: &usize| needed_stripes(next_commit)[*stripe] && listed_mask >> stripe & 1 == 0;
@@ -284,22 +309,25 @@ fn write_head(state: &mut State, device_index: usize, replica: usize) -> Option<
     }
     Some(())
 }
+
 impl Model for Rules {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
         let device = |commits_left| Device { commits_left, retries_left: 1, ..Device::default() };
+        // Each replica starts caught up with the others, so that it accepts heads.
         let settled = || {
             let mut replica = Replica::default();
-            assert!(replica.settle(&ReplicaList::default(), false));
+            let is_behind = false;
+            assert!(replica.settle(&ReplicaList::default(), is_behind));
             replica
         };
         vec![State {
             replicas: [settled(), settled(), settled()],
             devices: [device(1), device(2)],
             disk: [Shard::Live { born: 0, touched: 0 }, Shard::Absent],
-            followed: (0, 0),
+            followed: ModelLiveSet::NONE,
             acknowledged: Vec::new(),
         }]
     }
@@ -311,23 +339,26 @@ impl Model for Rules {
         for (device_index, device) in state.devices.iter().enumerate().filter(|(_, device)| device.commits_left > 0) {
             match device.head {
                 Some(_) => {
-                    actions.push(Action::Kill(device_index));
-                    let left = |replica: &usize| (device.accepted_by | device.refused_by) >> replica & 1 == 0;
-                    actions.extend((0..REPLICAS).filter(left).map(|replica| Action::Write(device_index, replica)));
+                    actions.push(Action::Kill { device_index });
+                    let has_not_answered =
+                        |replica: &usize| (device.accepted_by | device.refused_by) >> replica & 1 == 0;
+                    actions.extend(
+                        (0..REPLICAS).filter(has_not_answered).map(|replica| Action::Write { device_index, replica }),
+                    );
                 }
                 None if device_index == WRITER && state.disk[NEW] == Shard::Absent => {}
                 None => {
-                    actions.extend(PAIRS.map(|pair| Action::Read(device_index, pair)));
+                    actions.extend(PAIRS.map(|replicas| Action::Read { device_index, replicas }));
                     actions.push(if device.needs_hold {
-                        Action::Hold(device_index)
+                        Action::Hold { device_index }
                     } else {
-                        Action::MakeHead(device_index)
+                        Action::MakeHead { device_index }
                     });
                 }
             }
         }
-        for (one, other) in (0..REPLICAS).flat_map(|one| (0..REPLICAS).map(move |other| (one, other))) {
-            actions.push(Action::Exchange(one, other));
+        for receiver in 0..REPLICAS {
+            actions.extend((0..REPLICAS).map(|sender| Action::Exchange { receiver, sender }));
         }
         actions.extend(PAIRS.map(Action::Follow));
         actions.push(Action::Restart);
@@ -338,10 +369,10 @@ impl Model for Rules {
         let mut next = state.clone();
         match action {
             Action::Upload => {
-                let born = state.devices[WRITER].named_live_set.0;
+                let born = state.devices[WRITER].named_live_set.number;
                 next.disk[NEW] = Shard::Live { born, touched: born };
             }
-            Action::Read(device_index, pair) => {
+            Action::Read { device_index, replicas: pair } => {
                 let device = &mut next.devices[device_index];
                 for (commit_counts, named_live_set) in
                     pair.iter().flat_map(|replica| state.replicas[*replica].heads().iter().map(decode_head))
@@ -351,29 +382,30 @@ impl Model for Rules {
                     device.commit_counts = [0, 1].map(|index| device.commit_counts[index].max(commit_counts[index]));
                 }
             }
-            Action::Hold(number) => place_holds(*self, &mut next, number),
-            Action::MakeHead(device_index) => {
+            Action::Hold { device_index } => place_holds(*self, &mut next, device_index),
+            Action::MakeHead { device_index } => {
                 let device = &mut next.devices[device_index];
                 device.commit_counts[device_index] += 1;
                 if device_index == PRUNER {
-                    device.named_live_set = (device.named_live_set.0 + 1, bits(needed_stripes(device.commit_counts)));
+                    let listed_mask = to_mask(needed_stripes(device.commit_counts));
+                    device.named_live_set = ModelLiveSet { number: device.named_live_set.number + 1, listed_mask };
                 }
                 device.head = Some((device.commit_counts, device.named_live_set));
             }
-            Action::Write(number, replica) => write_head(&mut next, number, replica)?,
-            Action::Kill(device_index) => next.devices[device_index] = state.devices[device_index].retry()?,
-            Action::Restart => next.followed = (0, 0),
-            Action::Exchange(one, other) => {
-                let heads: Vec<SignedHead> = state.replicas[other].heads().iter().cloned().collect();
-                next.replicas[one].learn(heads).unwrap();
+            Action::Write { device_index, replica } => write_head(&mut next, device_index, replica)?,
+            Action::Kill { device_index } => next.devices[device_index] = state.devices[device_index].retry()?,
+            Action::Restart => next.followed = ModelLiveSet::NONE,
+            Action::Exchange { receiver, sender } => {
+                let heads: Vec<SignedHead> = state.replicas[sender].heads().iter().cloned().collect();
+                next.replicas[receiver].learn(heads).unwrap();
             }
             Action::Follow(pair) => {
                 let named = pair.map(|replica| {
                     let heads = state.replicas[replica].heads().iter().map(|head| (head.live_set, head.live_set_hash));
                     if *self == Rules::NewestHeadOnly { heads.max().into_iter().collect() } else { heads.collect() }
                 });
-                let (live_set, list) = agreed_on(named, head_quorum(REPLICAS))?;
-                next.followed = next.followed.max((live_set as u8, list.0[0]));
+                let (number, StripeId(hash)) = agreed_on(named, head_quorum(REPLICAS))?;
+                next.followed = next.followed.max(ModelLiveSet { number: number as u8, listed_mask: hash[0] });
             }
             Action::Condemn(stripe) => match state.disk[stripe] {
                 Shard::Live { born, touched } if condemns(state.followed, stripe, born, touched) => {
@@ -391,23 +423,9 @@ impl Model for Rules {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(SAFETY_PROPERTY, |_, state: &State| {
-                let newest = |commit_counts: &CommitCounts| {
-                    let newer = |(other, _): &(CommitCounts, ModelLiveSet)| {
-                        head(*other, (0, 0)).vector.compare(&head(*commit_counts, (0, 0)).vector) == Causality::After
-                    };
-                    !state.acknowledged.iter().any(newer)
-                };
-                let needed = state.acknowledged.iter().filter(|(commit_counts, _)| newest(commit_counts)).flat_map(
-                    |(commit_counts, _)| {
-                        let needed_stripes = needed_stripes(*commit_counts);
-                        (0..STRIPES).filter(move |stripe| needed_stripes[*stripe])
-                    },
-                );
-                needed.into_iter().all(|stripe| !matches!(state.disk[stripe], Shard::Absent | Shard::Deleted))
-            }),
+            Property::always(SAFETY_PROPERTY, |_, state: &State| state.has_all_needed_stripes()),
             Property::sometimes("space comes back", |_, state: &State| state.disk[OLD] == Shard::Deleted),
-            Property::sometimes("all are through", |_, state: &State| state.acknowledged.len() == 3),
+            Property::sometimes("all three commits are acknowledged", |_, state: &State| state.acknowledged.len() == 3),
         ]
     }
 }

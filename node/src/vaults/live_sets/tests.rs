@@ -2,9 +2,11 @@
 
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::coding::block_tree;
+use potluck_proto::id::Digest;
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader};
 
+use super::collection::{ListStatus, list_status};
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 
@@ -52,7 +54,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     live_sets.follow(vaults[1], StripeId([8; 32]), LiveSet::new(1, &[]), DualTimestamp::default());
     live_sets.state.lock().followed.get_mut(&vaults[1]).unwrap().is_applied = true;
 
-    let undone: BTreeSet<VaultId> = live_sets.versions(true).into_keys().collect();
+    let undone: BTreeSet<VaultId> = live_sets.pending_versions().into_keys().collect();
     let before = disk.reads();
     let sorted = live_sets.collect_garbage(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
     let reads = disk.reads() - before;

@@ -2,6 +2,8 @@
 //!
 //! A member's contribution is its nodes' usable capacity, reduced by their uptime and audit results as seen from here.
 //! It determines the member's *share*, the space that the member may use. A member is identified by its nodes' zone.
+//!
+//! The wire and the stored samples call a vault's usage `taken`, and a member's contribution `earned`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,16 +25,15 @@ const MIN_STRIPES_FOR_AUDIT: f64 = 50.0;
 impl Vaults {
     /// Returns this node's usage report, or `None` while shares are off.
     pub(crate) fn usage_report(&self) -> Option<UsageReport> {
-        let UsageSample { taken: usage, earned: measured } = self.sample(&self.membership.view())?;
+        let UsageSample { taken: usage, earned: measured_contributions } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
-        // The history lets a contribution fall only slowly. `raised` is the part that remains only for that reason.
-        let mut smoothed = measured.clone();
-        history.raise_to_floors(&mut smoothed);
+        // A contribution may fall only slowly, so the history has a floor for each.
+        let mut smoothed_contributions = measured_contributions.clone();
+        history.raise_to_floors(&mut smoothed_contributions);
         let usage = usage.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily_growth(vault) });
-        let contributions = smoothed.into_iter().map(|(member, bytes)| Earned {
-            member,
-            bytes,
-            raised: bytes - measured.get(&member).unwrap_or(&0),
+        let contributions = smoothed_contributions.into_iter().map(|(member, bytes)| {
+            let bytes_added_by_floor = bytes - measured_contributions.get(&member).unwrap_or(&0);
+            Earned { member, bytes, raised: bytes_added_by_floor }
         });
         Some(UsageReport {
             taken: largest(usage.collect(), |entry| entry.bytes),
@@ -60,28 +61,32 @@ impl Vaults {
             return None;
         }
         let disks = view.capacity_model().disks();
-        // This node has one shard of each of its stripes. A peer should hold some of those stripes in proportion to its
-        // size.
-        let stripes_per_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
+        let local_stripes_per_cluster_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
         let own_uptime = self.own_record.uptime_percent().map(|percent| f64::from(percent) / 100.0);
         let mean_uptime = self.scores.mean_uptime(own_uptime);
         let mut contributions: BTreeMap<u64, u64> = BTreeMap::new();
         for record in view.table.members() {
-            let usable = disks.usable(&record.node());
-            let should_have_been_audited = usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT;
-            let credit = self.scores.credited_fraction(&record.node(), should_have_been_audited, mean_uptime);
-            let capacity =
-                if record.full { usable.min(capacity_of_full_node(record.used(), record.weight())) } else { usable };
+            // A stripe has at most one shard on a node, so a disk that is far larger than the others cannot be filled.
+            let usable_bytes = disks.usable(&record.node());
+            // A peer should hold a part of this node's stripes that is proportional to its size.
+            let expected_shared_stripes = usable_bytes as f64 * local_stripes_per_cluster_byte;
+            let should_have_been_audited = expected_shared_stripes >= MIN_STRIPES_FOR_AUDIT;
+            let reliability = self.scores.credited_fraction(&record.node(), should_have_been_audited, mean_uptime);
+            let capacity = if record.full {
+                usable_bytes.min(capacity_of_full_node(record.used(), record.weight()))
+            } else {
+                usable_bytes
+            };
             let sum = contributions.entry(member_hash(record.cert.zone())).or_default();
-            *sum = sum.saturating_add((capacity as f64 * credit) as u64);
+            *sum = sum.saturating_add((capacity as f64 * reliability) as u64);
         }
         let usage = view.table.vaults().map(|cert| (vault_prefix(&cert.vault()), self.charged_bytes(&cert.vault())));
         Some(UsageSample { taken: usage.filter(|(_, bytes)| *bytes > 0).collect(), earned: contributions })
     }
 }
 
-/// Returns the capacity with which a full node is credited. That goes by the bytes that it has `used`, whatever it has
-/// `offered`.
+/// Returns the capacity that counts for a full node. That goes by the bytes that it has `used`, because a node could
+/// otherwise earn a large share by offering much and claiming to be full.
 fn capacity_of_full_node(used: u64, offered: u64) -> u64 {
     // The node's record rounds its usage down to a sixteenth of its offer, so round up.
     let stored = used.saturating_add(offered / FILL_PARTS);

@@ -1,0 +1,72 @@
+//! Handles the live set numbers that devices send. Each prune publishes a *live set* with the next number, the list of
+//! the stripes that the vault still needs.
+//!
+//! After a prune, a device announces the new number, so that this node collects the garbage soon. A device also names a
+//! number with each stripe that it stores, and only a later live set can remove that stripe. So too high a number is
+//! refused.
+
+use std::sync::Arc;
+
+use potluck_proto::id::VaultId;
+use potluck_proto::wire;
+use potluck_proto::wire::Code;
+use tokio::time::Instant;
+
+use super::agreement::query_replicas;
+use super::claims::{QuorumAnswer, is_far_ahead};
+use crate::context::Subsystem;
+use crate::vaults::Vaults;
+
+/// Answers a `FollowLiveSet` call: accepts a device's hint of a new live set, and returns this node's progress.
+pub(crate) async fn answer_hint(
+    vaults: &Arc<Vaults>,
+    vault: VaultId,
+    number: u64,
+) -> Result<wire::FollowLiveSetReply, wire::Error> {
+    vaults.live_sets.hint(vault, number);
+    let progress = vaults.blocking(move |vaults| vaults.live_sets.progress(&vault)).await;
+    let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
+    let grace_period = vaults
+        .membership
+        .view()
+        .table
+        .vault_states()
+        .vault_policy(&vault)
+        .map(|vault_policy| vault_policy.grace_period)
+        .unwrap_or_default();
+    let now = vaults.timestamp();
+    Ok(wire::FollowLiveSetReply {
+        waits_s: vaults
+            .live_sets
+            .with_followed(&vault, |followed| followed.grace_period_left(grace_period, now))
+            .as_secs(),
+        ..progress
+    })
+}
+
+/// Fails if a device names a live set that its vault has not reached, according to a settled quorum of head replicas.
+/// They are asked only if the number is well ahead of the followed live set.
+pub(crate) async fn check_claimed_live_set(
+    vaults: &Arc<Vaults>,
+    vault: VaultId,
+    number: u64,
+) -> Result<(), wire::Error> {
+    if !is_far_ahead(number, vaults.live_sets.number(&vault)) {
+        return Ok(());
+    }
+    // If the cache is full, the claim is accepted unchecked.
+    let Some(answer) = vaults.live_sets.claims.entry(vault, Instant::now()) else { return Ok(()) };
+    let mut answer = answer.lock().await;
+    if !answer.is_fresh(Instant::now()) {
+        let newest = query_replicas(vaults, &vaults.membership.view(), vault).await.map(|agreed| agreed.number);
+        *answer = QuorumAnswer { at: Some(Instant::now()), newest };
+        if let Some(newest) = newest.filter(|newest| *newest > 0) {
+            vaults.live_sets.hint(vault, newest);
+        }
+    }
+    if !answer.refuses(number) {
+        return Ok(());
+    }
+    tracing::warn!(vault = %vault.short(), number, "a device names a sweep that its vault has not reached");
+    Err(wire::Error::new(Code::BadRequest, "the vault has not been pruned as often as this device says"))
+}
