@@ -50,10 +50,14 @@ impl SegmentStore {
             return Ok(false);
         }
 
+        // A writer may rely on the damaged shard that this one replaces, so its protection from garbage collection
+        // carries over. Recovery merges two damaged records of one shard in the same way.
+        let replaced = self.impaired_shards(&key.stripe).into_iter().find(|info| info.index == index);
         let record_header = RecordHeader {
             scheme: (header.scheme.k() as u8, header.scheme.m() as u8),
             vault: VaultTag::from(&header.vault),
-            protected_through_live_set: seen_live_set,
+            protected_through_live_set: replaced.map_or(0, |info| info.protected_through_live_set).max(seen_live_set),
+            complete: replaced.is_some_and(|info| info.complete),
             stripe_header_len: header.bytes().len() as u32,
             tree_len: tree.as_bytes().len() as u32,
             payload_len: shard.len() as u32,

@@ -169,7 +169,8 @@ impl Pair {
             vault: VaultTag::from(&header.vault),
         };
         let known = self.shards.get(&key_of(name));
-        let expected = known.map_or(fresh, |held| ShardInfo {
+        let replaced = known.or(self.damaged.get(&key_of(name)));
+        let expected = replaced.map_or(fresh, |held| ShardInfo {
             state: ShardState::Live,
             protected_through_live_set: held.protected_through_live_set.max(protected_through_live_set),
             ..*held
@@ -323,6 +324,24 @@ impl Pair {
         assert_eq!((store.lost_count(), store.write_failures()), (self.rotted, 0));
         store.with_table(LogTable::check);
     }
+}
+
+#[test]
+fn a_put_over_a_damaged_shard_keeps_its_protection() {
+    let shard = (0, 2);
+    let mut pair = Pair::new();
+    for call in [
+        Call::Put(shard, 1),
+        Call::Complete(shard),
+        Call::Rot(shard),
+        Call::Put(shard, 0),
+        Call::Rot(shard),
+        Call::Crash,
+    ] {
+        pair.call(&call);
+        pair.compare();
+    }
+    assert_eq!(pair.damaged[&key_of(shard)].protected_through_live_set, 1);
 }
 
 proptest! {
