@@ -26,16 +26,19 @@ impl ChunkLocations {
     /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
     pub(crate) fn has_searched_for(&self, state: &State, entries: &[&Entry]) -> bool {
+        // An incomplete search has no live set (see `ChunkSearch::mark_incomplete`).
         let is_complete = self.live_set.is_some();
         let mut wanted = entries.iter().flat_map(|entry| top_level_refs(entry));
-        is_complete && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
+        is_complete && self.live_set == state.live_set && wanted.all(|chunk| self.sought.contains(&chunk.id))
     }
 }
 
 /// A search in progress.
 struct ChunkSearch<'a> {
     reader: &'a Reader,
-    found: ChunkLocations,
+    /// The result so far. Its `sought` are the chunks that the caller's entries reference directly.
+    locations: ChunkLocations,
+    /// The chunks that have no location yet: sought ones, and those in the old chunk lists of the caller's entries.
     missing: HashSet<ChunkId>,
     /// The tree nodes that were searched. Snapshots share most of theirs.
     visited: HashSet<ChunkId>,
@@ -43,63 +46,76 @@ struct ChunkSearch<'a> {
     files_with_lists: Vec<Entry>,
 }
 
-/// A file's references, without the chunks that the search has found already.
-struct UnfoundRefs {
+/// The references in a file's chunk lists, without the data chunks that already have a location.
+struct ListedRefs {
     refs: Vec<ChunkRef>,
     /// False if one of the file's chunk lists is lost.
     is_complete: bool,
 }
 
 impl SnapshotList<'_> {
-    /// Finds the current locations of the chunks of `entries`, which come from an older state. Searches the files of
-    /// `state`, and then the snapshots that this device trusts.
+    /// Finds the current locations of the chunks of `entries`, which come from an older state. Searches the unfinished
+    /// uploads, the live files and their chunk lists, and finally the snapshots in this list.
     pub(crate) async fn find_chunks(self, state: &State, entries: &[&Entry]) -> Result<ChunkLocations, SessionError> {
         let sought: HashSet<ChunkId> =
-            entries.iter().flat_map(|entry| top_level_refs(entry)).map(|item| item.id).collect();
+            entries.iter().flat_map(|entry| top_level_refs(entry)).map(|chunk| chunk.id).collect();
         let reader = &self.session.reader(state);
         let missing = sought.clone();
-        let found = ChunkLocations { live_set: state.live_set, sought, by_id: HashMap::new() };
-        let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), files_with_lists: Vec::new() };
+        let locations = ChunkLocations { live_set: state.live_set, sought, by_id: HashMap::new() };
+        let mut search =
+            ChunkSearch { reader, locations, missing, visited: HashSet::new(), files_with_lists: Vec::new() };
         // Files that a mount is still writing are not among the live files yet.
-        for record in UnpublishedUpload::all(self.session, state).await? {
-            search.record_found(top_level_refs(&record.entry));
+        for upload in UnpublishedUpload::all(self.session, state).await? {
+            search.record_found(top_level_refs(&upload.entry));
         }
-        // Search the live files for the entries' direct references. Read an entry's old chunk lists only if that fails,
-        // because they may be deleted, and such a read is slow to fail.
         search.search_tree(&state.root).await?;
-        for entry in entries {
-            let is_located = search.found.entry(entry).is_some();
-            if !is_located {
-                let unfound = search.unfound_refs(entry).await?;
-                search.missing.extend(unfound.refs.iter().map(|chunk| chunk.id));
-            }
-        }
+        search.add_missing_from_old_lists(entries).await?;
         search.search_lists().await?;
         if !search.missing.is_empty() {
-            let (snapshots, unreadable) = self.readable(state).await?;
-            if unreadable.lost_entries > 0 {
-                search.mark_incomplete();
-            }
-            for listed in &snapshots {
-                let is_by_guest = listed.guest.is_some();
-                if !is_by_guest || self.trusts(listed) {
-                    search.search_tree(&listed.snapshot.files).await?;
-                }
-            }
+            search.search_snapshots(self, state).await?;
         }
-        Ok(search.found)
+        Ok(search.locations)
     }
 }
 
 impl ChunkSearch<'_> {
+    /// Extends the search to the chunks in the old chunk lists of those `entries` that are not located yet. The lists
+    /// of the other entries are not read, because they may be deleted, and such a read is slow to fail.
+    async fn add_missing_from_old_lists(&mut self, entries: &[&Entry]) -> Result<(), SessionError> {
+        for entry in entries {
+            let is_located = self.locations.entry(entry).is_some();
+            if !is_located {
+                let listed = self.refs_in_lists(entry).await?;
+                self.missing.extend(listed.refs.iter().map(|chunk| chunk.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches the trees of the snapshots, except for those of guests that this device does not trust.
+    async fn search_snapshots(&mut self, list: SnapshotList<'_>, state: &State) -> Result<(), SessionError> {
+        let (snapshots, unreadable) = list.readable(state).await?;
+        if unreadable.lost_entries > 0 {
+            self.mark_incomplete();
+        }
+        for listed in &snapshots {
+            let is_by_guest = listed.guest.is_some();
+            if !is_by_guest || list.trusts(listed) {
+                self.search_tree(&listed.snapshot.files).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Records that lost data could not be searched. A result without a live set is never reused for a later search.
     fn mark_incomplete(&mut self) {
-        self.found.live_set = None;
+        self.locations.live_set = None;
     }
-    /// Records the locations of those `items` that are still missing.
-    fn record_found(&mut self, items: &[ChunkRef]) {
-        for item in items.iter().filter(|item| self.missing.remove(&item.id)) {
-            self.found.by_id.insert(item.id, item.clone());
+
+    /// Records the locations of those `chunks` that are still missing.
+    fn record_found(&mut self, chunks: &[ChunkRef]) {
+        for chunk in chunks.iter().filter(|chunk| self.missing.remove(&chunk.id)) {
+            self.locations.by_id.insert(chunk.id, chunk.clone());
         }
     }
 
@@ -148,9 +164,9 @@ impl ChunkSearch<'_> {
             if self.missing.is_empty() {
                 break;
             }
-            let unfound = self.unfound_refs(&entry).await?;
-            self.record_found(&unfound.refs);
-            if !unfound.is_complete {
+            let listed = self.refs_in_lists(&entry).await?;
+            self.record_found(&listed.refs);
+            if !listed.is_complete {
                 self.mark_incomplete();
             }
         }
@@ -158,19 +174,19 @@ impl ChunkSearch<'_> {
     }
 
     /// Reads a file's chunk lists, and returns the references in them that have not been found.
-    async fn unfound_refs(&self, entry: &Entry) -> Result<UnfoundRefs, SessionError> {
+    async fn refs_in_lists(&self, entry: &Entry) -> Result<ListedRefs, SessionError> {
         let mut references = ContentRefs::of(entry);
-        let mut unfound = UnfoundRefs { refs: Vec::new(), is_complete: true };
+        let mut listed = ListedRefs { refs: Vec::new(), is_complete: true };
         loop {
             // A reference of depth 0 points to file data, and a deeper one to a chunk list, which is never skipped.
-            let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
+            let is_found = |chunk: &ChunkRef, depth| depth == 0 && self.locations.by_id.contains_key(&chunk.id);
             let read = references.next_unless(self.reader, &self.reader.shared.keys, is_found).await;
             let Some(next_ref) = unless_lost(read.map_err(SessionError::from))? else {
-                unfound.is_complete = false;
+                listed.is_complete = false;
                 continue;
             };
-            let Some((item, _)) = next_ref else { return Ok(unfound) };
-            unfound.refs.push(item);
+            let Some((chunk, _)) = next_ref else { return Ok(listed) };
+            listed.refs.push(chunk);
         }
     }
 }

@@ -35,8 +35,8 @@ const FACTS_BATCH_LEN: usize = 1024;
 /// The nodes are asked about all stripes if there are no more than this. That takes a second at most.
 const CHECK_ALL_LIMIT: usize = 1024;
 
-/// How often a job that has found a fault restarts on a newer state. The limit keeps a thief from hiding a fault by
-/// pruning repeatedly.
+/// How often a check that has found a fault may restart on a newer state (see `newer_state_if_pruned`). Without a
+/// limit, a thief who prunes repeatedly could keep it restarting, so that it never reports the fault.
 pub(crate) const MAX_RESTARTS: usize = 3;
 
 /// A handle for finding the stripes that a state needs, and for loading live sets.
@@ -70,8 +70,9 @@ impl<'a> StripeLiveness<'a> {
     /// stripes that only older states need, so a fault in those is meaningless. Returns `None` also if the newest state
     /// cannot be read.
     pub(crate) async fn newer_state_if_pruned(self, state: &State) -> Option<State> {
-        if self.session.copies().has_only_folders() {
-            // The session reads local folders instead of a cluster, so no prune can interfere.
+        let reads_only_local_folders = self.session.copies().has_only_folders();
+        if reads_only_local_folders {
+            // Without a cluster, no prune can interfere.
             return None;
         }
         let newest = self.session.state().await.ok()?;
@@ -80,6 +81,7 @@ impl<'a> StripeLiveness<'a> {
             return None;
         }
         let is_newer = newest.vector.compare(&state.vector) == Causality::After;
+        // Version vectors order the states.
         // Each prune publishes a new live set. If the newest state's is unknown, assume that it is new.
         let may_be_pruned = newest.live_set.is_none() || newest.live_set != state.live_set;
         (is_newer && may_be_pruned).then_some(newest)
@@ -101,7 +103,7 @@ impl<'a> StripeLiveness<'a> {
             let lost_metadata = survey
                 .footprint
                 .iter()
-                .filter(|(stripe, used)| used.has_metadata && missing.stripes.contains_key(stripe));
+                .filter(|(stripe, stripe_usage)| stripe_usage.has_metadata && missing.stripes.contains_key(stripe));
             let has_new_suspects = self.session.inner.fetcher.mark_suspect(lost_metadata.map(|(stripe, _)| *stripe));
             if has_new_suspects {
                 // Free the first survey's memory before building the second.
@@ -128,10 +130,13 @@ impl<'a> StripeLiveness<'a> {
         let cluster = self.session.cluster();
         let should_check_all =
             footprint.iter().len() <= CHECK_ALL_LIMIT || cluster.auditor().has_lost_data(self.session.vault_id()).await;
-        let to_check =
-            footprint.iter().filter(|(_, used)| should_check_all || used.has_metadata).map(|(stripe, _)| *stripe);
+        let to_check = footprint
+            .iter()
+            .filter(|(_, stripe_usage)| should_check_all || stripe_usage.has_metadata)
+            .map(|(stripe, _)| *stripe);
         cluster.auditor().find_missing_on_reachable(&Vec::from_iter(to_check)).await
     }
+
     /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
     /// header.
     pub(crate) async fn for_each_stripe(
@@ -141,10 +146,10 @@ impl<'a> StripeLiveness<'a> {
     ) {
         let catalog = self.session.inner.fetcher.catalog();
         let mut without_facts = Vec::new();
-        for (stripe, used) in needed.footprint.iter() {
+        for (stripe, stripe_usage) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
             match catalog.facts(stripe).filter(|_| !needed.on_no_node.contains(stripe)) {
-                Some(facts) => visit(*stripe, used.bytes(), Some(facts)),
+                Some(facts) => visit(*stripe, stripe_usage.bytes(), Some(facts)),
                 None => without_facts.push(*stripe),
             }
         }
@@ -175,19 +180,20 @@ impl<'a> StripeLiveness<'a> {
         headers.buffer_unordered(MAX_HEADER_LOOKUPS).boxed()
     }
 
-    /// Returns the `survey_state` stripes that a live set may let nodes delete: those that it does not list, and that
-    /// are not known to be newer.
+    /// Returns those of the `needed` stripes that a live set may let nodes delete: those that it does not list, and
+    /// that are not known to be newer.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
-        // A stripe's `born` is the number of the newest live set when it was written. Only later live sets can free it.
+        // A stripe records the number of the newest live set at the time of its writing. Only later live sets can free
+        // it.
         let live_set_at_write = |stripe: &StripeId| {
             self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.live_set_at_write)
         };
         needed.filter(|stripe| !live_set.contains(stripe) && live_set_at_write(stripe) < live_set.number()).collect()
     }
 
-    /// Returns the live set that a head names by its number and hash; the hash alone identifies it. If it is new to the
-    /// catalog, the catalog drops the stripes that it omits.
-    pub(crate) async fn live_set_of(self, (_number, hash): (u64, Digest)) -> Result<LiveSet, SessionError> {
+    /// Returns the live set with this hash. A live set that is new to the catalog is saved there, and evicts the
+    /// stripes that it omits.
+    pub(crate) async fn live_set_of(self, hash: Digest) -> Result<LiveSet, SessionError> {
         match self.session.inner.fetcher.catalog().live_set(&hash) {
             Some(live_set) => Ok(live_set),
             None => self.save_live_set_and_evict(hash, self.fetch_live_set(hash).await?).await,

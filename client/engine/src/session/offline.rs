@@ -1,19 +1,15 @@
-//! Lets a mount work without the cluster, from the *offline state*: this computer's last commit of live files, or a
-//! newer state whose *metadata* (its tree nodes and chunk lists) is all in the catalog.
+//! Lets a mount work without the cluster, from the *offline state*: a state of the vault whose heads are saved on this
+//! computer, and whose commits and metadata (tree nodes and chunk lists) the catalog keeps.
 //!
-//! The heads of that state are saved next to the disk cache. The catalog holds its commits and metadata, and keeps them
-//! even when a live set drops their stripes. The heads are saved at these times:
+//! The first aim is never to show less than the user has saved here, and the second is to have all the metadata. So
+//! there are two files of heads:
 //!
-//! - when a mount first reads the vault (`save_initial_heads`);
-//! - after a commit of live files (`advance_offline_state`), and before a mount forgets the changes that it has
-//!   committed (`save_own_commit`). To keep commits fast, the file is not synced;
-//! - when all metadata of a state has been fetched (`save_durable_heads`). They then also go into a second file, which
-//!   survives a power cut.
+//! - The newest heads are saved when a mount first reads the vault, and after each commit of live files, even if some
+//!   metadata is still missing. To keep commits fast, this file is not synced.
+//! - The durable heads are saved once all metadata of a state has been fetched. This file survives a power cut.
 //!
 //! A mount's *staging* is the local folder with its uncommitted changes. Their *base* is the state on which they were
-//! made.
-//!
-//! All of this is a cache: losing it loses no data. See LOCAL-STATE.md, "Disk cache", for the layout.
+//! made. All that this module saves is a cache. See LOCAL-STATE.md, "Disk cache", for the layout.
 
 mod metadata;
 pub(crate) mod pins;
@@ -45,6 +41,7 @@ const CACHE_INDEX_FILE: &str = "index";
 
 /// The usual source of metadata. In a mount's session, which has a disk cache, it tries the catalog before the cluster.
 const CATALOG_THEN_CLUSTER: MetadataSource = MetadataSource::Cluster;
+
 /// The reason shown to users why a cached state may be stale.
 const CACHED_STATE_REASON: &str = "it is the last that this machine has read";
 
@@ -109,7 +106,7 @@ fn replace_unsynced(path: &Path, contents: &[u8]) -> io::Result<()> {
 impl Offline<'_> {
     /// Returns the offline state, or `None` if the cache no longer has it.
     pub async fn last_state(self) -> Option<State> {
-        for heads in self.offline_heads() {
+        for heads in self.saved_heads_newest_first() {
             if let Ok(state) = self.state_from_heads(heads, CATALOG_THEN_CLUSTER).await {
                 return Some(state);
             }
@@ -136,7 +133,7 @@ impl Offline<'_> {
 
     /// Returns the sets of heads that a mount can start from, the newest first. After a power cut, the durable heads
     /// may be the newer ones.
-    fn offline_heads(self) -> Vec<Vec<SignedHead>> {
+    fn saved_heads_newest_first(self) -> Vec<Vec<SignedHead>> {
         let newest = self.saved_heads(NEWEST_HEADS_FILE);
         let durable = self.saved_heads(DURABLE_HEADS_FILE);
         match (newest, durable) {
@@ -145,11 +142,12 @@ impl Offline<'_> {
         }
     }
 
-    /// Returns whether this session keeps the offline state up to date. A computer that has never mounted has none, and
-    /// a backup-only device needs one only for its own mount.
+    /// Returns whether this session keeps the offline state up to date. A mount's session does. So do the other
+    /// sessions on a computer that has ever mounted the vault, except for a guest's, whose head is not a whole state.
     pub(crate) fn maintains_offline_state(self) -> bool {
+        let is_mounting = self.session.inner.fetcher.has_disk_cache();
         let has_ever_mounted = || self.cache_file(CACHE_INDEX_FILE).exists();
-        self.session.inner.fetcher.has_disk_cache() || (!self.session.is_guest() && has_ever_mounted())
+        is_mounting || (!self.session.is_guest() && has_ever_mounted())
     }
 
     /// Enables the encrypted disk cache for up to `bytes` of file contents, in `cache/` of the vault's folder, and
@@ -162,7 +160,7 @@ impl Offline<'_> {
         self.session.inner.fetcher.enable_disk_cache(&self.cache_folder(), bytes)
     }
 
-    /// Like `enable_disk_cache`, with the limit of the last mount. Does nothing if there is no cache.
+    /// Like `cache_on_disk`, with the limit of the last mount. Does nothing if there is no cache.
     pub fn reopen_cache(self) -> io::Result<()> {
         last_limit(&self.cache_folder()).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
     }
@@ -221,7 +219,7 @@ impl Offline<'_> {
     }
 
     /// Returns whether `file` should be updated to these heads.
-    fn is_behind(self, file: &str, heads: &[SignedHead]) -> bool {
+    fn is_file_outdated(self, file: &str, heads: &[SignedHead]) -> bool {
         let is_current =
             |saved: Vec<SignedHead>| is_newer(&saved, heads) || encode_heads(&saved) == encode_heads(heads);
         !heads.is_empty() && !self.saved_heads(file).is_some_and(is_current)
@@ -232,7 +230,7 @@ impl Offline<'_> {
         let save = || {
             let lock = durable::open(&self.cache_file("heads.lock"))?;
             lock.lock()?;
-            if !self.is_behind(NEWEST_HEADS_FILE, heads) {
+            if !self.is_file_outdated(NEWEST_HEADS_FILE, heads) {
                 return Ok(());
             }
             // A staging of version 0.6 uses the offline state as its base, so record that base before replacing it.
@@ -251,10 +249,11 @@ impl Offline<'_> {
         let save = move || {
             let catalog = session.inner.fetcher.catalog();
             let synced = catalog.sync();
+            // Save the newest heads even if the sync has failed. Only the durable heads depend on it.
             session.offline().save_heads(&heads);
             synced?;
             // After a fault, such as a full disk, the catalog may lack some of the metadata.
-            if catalog.first_fault().is_some() || !session.offline().is_behind(DURABLE_HEADS_FILE, &heads) {
+            if catalog.first_fault().is_some() || !session.offline().is_file_outdated(DURABLE_HEADS_FILE, &heads) {
                 return Ok(());
             }
             durable::replace(&session.offline().cache_file(DURABLE_HEADS_FILE), &encode_heads(&heads))
@@ -282,7 +281,7 @@ impl Offline<'_> {
         heads: Vec<SignedHead>,
         source: MetadataSource,
     ) -> Result<(State, StateOrigin), SessionError> {
-        // Marking the heads as stale keeps the code below from contacting any replica.
+        // No replica was asked, which is a case of too few answers. Without a quorum, building the state contacts none.
         let stale = Some(StaleReason::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
         let heads = Heads { heads, stale, may_have_lost_commits: false, rollback: None, drops_unreadable: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;

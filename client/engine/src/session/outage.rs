@@ -2,6 +2,9 @@
 //!
 //! An *outage* is a period in which too few nodes are reachable. By default a session does not wait; long jobs opt in
 //! through the `Connection` handle.
+//!
+//! A node counts as *reachable* unless it is down or a call to it has failed recently. It is *responsive*, which is
+//! stricter, only if its last call succeeded, however long ago that was.
 
 use std::time::Duration;
 
@@ -22,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Failures are retried for this long after an outage, because reconnecting takes time.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(30);
 
-/// A handle for the session's connection to the cluster: outages, the clock check and the member table.
+/// A handle for the session's connection to the cluster. This file has its methods for outages.
 #[derive(Clone, Copy)]
 pub struct Connection<'a> {
     pub(in crate::session) session: &'a Session,
@@ -46,10 +49,19 @@ pub(super) struct OutagePolicy {
 struct RetrySettings {
     /// How long an operation is retried after its first failure.
     timeout: Duration,
-    /// Nodes needed to store anything. `None` for a reader, for which any one node will do.
-    needed: Option<usize>,
+    required_nodes: RequiredNodes,
     /// When too few nodes were last reachable.
     last_outage: Option<Instant>,
+}
+
+/// How many reachable nodes an operation needs.
+#[derive(Clone, Copy, Default)]
+enum RequiredNodes {
+    /// Any one node will do, as for a reader.
+    #[default]
+    AnyNode,
+    /// This many to store a stripe, and also a quorum of head replicas.
+    AtLeast(usize),
 }
 
 /// An operation's retry deadline, which its first failure sets.
@@ -61,10 +73,16 @@ impl OutagePolicy {
         Self { cluster, settings: Mutex::default() }
     }
 
-    /// Returns whether an operation that has just failed still has time for a retry.
+    /// Returns whether an operation that has just failed still has time for a retry. The first call starts its
+    /// `deadline`.
     pub(super) fn has_time(&self, deadline: &mut RetryDeadline) -> bool {
         let now = Instant::now();
-        !self.cluster.is_local_only() && now < *deadline.0.get_or_insert_with(|| now + self.settings.lock().timeout)
+        // A session that reads only local folders has no outages.
+        if self.cluster.is_local_only() {
+            return false;
+        }
+        let expires_at = *deadline.0.get_or_insert_with(|| now + self.settings.lock().timeout);
+        now < expires_at
     }
 
     /// Waits between two attempts, with jitter.
@@ -79,30 +97,35 @@ impl OutagePolicy {
 
     /// Returns whether `reached` nodes are too few for the operation.
     fn are_too_few(&self, reached: usize) -> bool {
-        let Some(needed) = self.settings.lock().needed else { return reached == 0 };
-        let all = self.cluster.members().ring().len();
-        let replicas = head_replicas(all);
+        let RequiredNodes::AtLeast(needed) = self.settings.lock().required_nodes else { return reached == 0 };
+        let node_count = self.cluster.members().ring().len();
+        let replica_count = head_replicas(node_count);
         // Assume that the same fraction of the head replicas is reachable as of all nodes, and compare that with a
         // quorum.
-        reached < needed || reached * replicas < head_quorum(replicas) * all
+        reached < needed || reached * replica_count < head_quorum(replica_count) * node_count
     }
 
-    /// Waits until an outage is over, and returns whether to retry the failed operation. A failure while enough nodes
-    /// are reachable has another cause and is not retried. Once a wait has timed out, later calls do not wait.
+    /// Returns whether an outage may have caused a failure although enough nodes are reachable now.
+    fn may_have_caused_failure(&self) -> bool {
+        let has_just_ended =
+            self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
+        // Timing out on many nodes can take so long that the first of them counts as reachable again.
+        let may_be_ongoing = self.are_too_few(self.cluster.count_responsive());
+        has_just_ended || may_be_ongoing
+    }
+
+    /// Waits until an outage is over, and returns whether to retry the failed operation. A failure that no outage
+    /// explains is not retried. Once a wait has timed out, later calls do not wait.
     pub(super) async fn wait_for_retry(&self, deadline: &mut RetryDeadline) -> bool {
         if !self.has_time(deadline) {
             return false;
         }
         if !self.is_ongoing() {
-            let has_just_ended =
-                self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
-            // Timing out on many nodes can take so long that the first of them no longer counts as unreachable. So also
-            // count only the nodes that are responsive.
-            let may_be_ongoing = self.are_too_few(self.cluster.count_responsive());
-            if has_just_ended || may_be_ongoing {
+            let should_retry = self.may_have_caused_failure();
+            if should_retry {
                 self.pause().await;
             }
-            return has_just_ended || may_be_ongoing;
+            return should_retry;
         }
         tracing::info!(reached = self.cluster.count_reachable(), "too few nodes can be reached: waiting for more");
         while self.is_ongoing() {
@@ -124,16 +147,18 @@ impl Connection<'_> {
         self.session.inner.endpoint.traffic()
     }
 
-    /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
-    pub fn retry_outages_for(self, outage: Duration) {
-        let needed = Some(self.session.scheme_choice().effective().degraded_minimum());
-        *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed, last_outage: None };
+    /// Retries reads, puts and commits for up to `timeout` while too few nodes are reachable to store anything.
+    pub fn retry_outages_for(self, timeout: Duration) {
+        let fewest_shards_per_stripe = self.session.scheme_choice().effective().degraded_minimum();
+        let required_nodes = RequiredNodes::AtLeast(fewest_shards_per_stripe);
+        *self.session.inner.outage.settings.lock() = RetrySettings { timeout, required_nodes, last_outage: None };
     }
 
     /// Like `retry_outages_for`, but waits only while no node at all is reachable. Even a few nodes may hold other data
     /// that the caller wants.
-    pub(crate) fn retry_total_outages_for(self, outage: Duration) {
-        *self.session.inner.outage.settings.lock() = RetrySettings { timeout: outage, needed: None, last_outage: None };
+    pub(crate) fn retry_total_outages_for(self, timeout: Duration) {
+        *self.session.inner.outage.settings.lock() =
+            RetrySettings { timeout, required_nodes: RequiredNodes::AnyNode, last_outage: None };
     }
 
     /// Refreshes the member table and returns the nodes that do not answer.

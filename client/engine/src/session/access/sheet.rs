@@ -1,10 +1,11 @@
 //! Picks the *bootstrap nodes*, which a new computer contacts first, and detects when a printed list of them is out of
 //! date.
 //!
-//! They are listed in device tokens and on the *recovery sheet*: the page with the recovery phrase that the user prints
-//! in order to recover the vault on another computer.
+//! They are listed in the token that sets up a guest device, and on the *recovery sheet*: the page with the recovery
+//! phrase that the user prints in order to recover the vault on another computer.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use potluck_proto::records::advertisement::is_global;
 use rand::seq::SliceRandom;
@@ -13,6 +14,20 @@ use super::vault_policy::VaultAccess;
 use crate::local::home;
 use crate::session::{Session, SessionError};
 use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
+
+/// How many usable nodes a sheet must list, if the cluster has that many, so that one of them may be down.
+const MIN_USABLE_NODES: usize = 2;
+
+/// The sort key of a candidate for a bootstrap node. Earlier fields weigh more, and `false` is preferred.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    /// A new computer has no rendezvous node yet through which to reach such a node.
+    is_behind_nat: bool,
+    is_down: bool,
+    is_not_known_public: bool,
+    /// An earlier candidate in the shuffled order is in the same zone.
+    repeats_zone: bool,
+}
 
 impl VaultAccess<'_> {
     /// Returns the recovery sheet. It contains the vault's secret, so show it only to the owner.
@@ -41,36 +56,29 @@ impl VaultAccess<'_> {
         let view = self.session.inner.cluster.members().view();
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.session.inner.with_rng(|rng| records.shuffle(rng));
-        // Include a node with a DNS name, since names outlast addresses.
+        // Among equally good nodes, prefer one with a DNS name, since names outlast addresses.
         if let Some(index_with_dns_name) =
             records.iter().position(|record| name_of(&view.table, &record.node()).is_some())
         {
             records.swap(0, index_with_dns_name);
         }
-        let mut zones = BTreeSet::new();
-        // Nodes behind NAT come last, because a new computer has no rendezvous node yet. Then prefer nodes that are up,
-        // nodes that are known to be publicly reachable, and the first node of each zone, for which `insert` returns
-        // true.
+        let mut seen_zones = BTreeSet::new();
+        // The closure runs once for each record, in the present order.
         records.sort_by_cached_key(|record| {
-            (
-                view.table.routes().reachability(&record.node()).is_behind_nat(),
-                !view.up.contains(&record.node()),
-                !view.table.routes().reachability(&record.node()).is_public(),
-                !zones.insert(record.cert.zone()),
-            )
+            let reachability = view.table.routes().reachability(&record.node());
+            let is_first_in_zone = seen_zones.insert(record.cert.zone());
+            Drawbacks {
+                is_behind_nat: reachability.is_behind_nat(),
+                is_down: !view.up.contains(&record.node()),
+                is_not_known_public: !reachability.is_public(),
+                repeats_zone: !is_first_in_zone,
+            }
         });
 
-        let nodes = records.iter().take(NODES_LIMIT).map(|record| {
-            // List the first address, and another one that differs in being public or private. If all addresses are
-            // private, list the second, which is the one that other nodes see.
-            let is_first_global = is_global(record.addresses[0].ip());
-            let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_first_global);
-            let other = other.or(record.addresses.get(1).filter(|_| !is_first_global));
-            SheetNode {
-                node: record.node(),
-                addresses: record.addresses.iter().take(1).chain(other).copied().collect(),
-                name: name_of(&view.table, &record.node()),
-            }
+        let nodes = records.iter().take(NODES_LIMIT).map(|record| SheetNode {
+            node: record.node(),
+            addresses: addresses_to_print(&record.addresses),
+            name: name_of(&view.table, &record.node()),
         });
         nodes.collect()
     }
@@ -78,8 +86,20 @@ impl VaultAccess<'_> {
     /// Saves which nodes the sheet lists, for `outdated_sheet`.
     pub(crate) fn remember_sheet(self, nodes: &[SheetNode]) -> Result<(), SessionError> {
         let sheet = nodes.to_vec();
-        self.session.change_profile(|profile| home::VaultSettings { sheet, ..profile })
+        self.session.change_profile(|settings| home::VaultSettings { sheet, ..settings })
     }
+}
+
+/// Returns a node's first address, and another one that differs in being public or private. If all addresses are
+/// private, returns the first two, because the second is the one that other nodes see.
+fn addresses_to_print(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    let Some((first, rest)) = addresses.split_first() else { return Vec::new() };
+    let is_first_public = is_global(first.ip());
+    let mut second = rest.iter().find(|address| is_global(address.ip()) != is_first_public);
+    if second.is_none() && !is_first_public {
+        second = rest.first();
+    }
+    std::iter::once(first).chain(second).copied().collect()
 }
 
 /// Returns why the last shown sheet is out of date, or `None` if it is current.
@@ -92,21 +112,26 @@ pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
         return None;
     }
 
-    let in_ring: Vec<&SheetNode> = printed_nodes.iter().filter(|printed| ring.contains(&printed.node)).collect();
+    let nodes_in_ring: Vec<&SheetNode> = printed_nodes.iter().filter(|printed| ring.contains(&printed.node)).collect();
     let has_printed_address = |printed: &&SheetNode| {
         let record = table.record(&printed.node);
         (printed.name.is_some() && printed.name == name_of(&table, &printed.node))
             || record.is_some_and(|record| printed.addresses.iter().any(|address| record.addresses.contains(address)))
     };
-    let current: Vec<&SheetNode> = in_ring.iter().copied().filter(has_printed_address).collect();
-    let current_count = current.len();
+    let current_nodes: Vec<&SheetNode> = nodes_in_ring.iter().copied().filter(has_printed_address).collect();
+    let current_count = current_nodes.len();
 
     // From another LAN, only a publicly reachable node is of any use, so the sheet must list two of those if the
     // cluster has them. If it has none, any nodes count.
     let is_public = |node: &_| table.routes().reachability(node).is_public();
-    let is_outdated = match table.members().filter(|record| is_public(&record.node())).count() {
-        0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || current_count < 2.min(ring.len()),
-        public_nodes => current.iter().filter(|printed| is_public(&printed.node)).count() < public_nodes.min(2),
+    let public_node_count = table.members().filter(|record| is_public(&record.node())).count();
+    let is_outdated = if public_node_count > 0 {
+        let current_public_count = current_nodes.iter().filter(|printed| is_public(&printed.node)).count();
+        current_public_count < MIN_USABLE_NODES.min(public_node_count)
+    } else {
+        let could_list_more_nodes = nodes_in_ring.len() < NODES_LIMIT.min(ring.len());
+        let has_too_few_current_addresses = current_count < MIN_USABLE_NODES.min(ring.len());
+        could_list_more_nodes || has_too_few_current_addresses
     };
     is_outdated.then(|| {
         format!(

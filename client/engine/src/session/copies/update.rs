@@ -1,14 +1,13 @@
-//! Brings a *copy* (a replica of a vault in a local folder) up to date with the cluster, repairs it, and restores to
-//! the cluster what only the copy still has.
+//! Brings a *copy* (a replica of a vault in a local folder) up to date with the cluster. Data moves in three ways:
 //!
-//! Each update saves a *state*, which is the vault's heads at that time. The new state is written last, and a stripe is
-//! deleted only after all states that need it. So every state in a copy can be restored, wherever an update was
-//! interrupted. The one exception is an explicit request to free space on a full disk, which may break the last state.
+//! - New and damaged stripes are fetched from the cluster into the copy.
+//! - Stripes that the cluster has lost are *restored* to it from the copy.
+//! - If that is not enough, lost chunks are *salvaged* from the copy into new stripes (`repair_vault`).
 //!
-//! Stripes that only earlier states need are *leftovers*. They are not deleted while the vault is missing data, since
-//! they may contain it.
-//!
-//! A session that `is_local_only` reads local folders and has no nodes. It can update a copy from those folders.
+//! Each update saves a `CopyState`, the vault's heads at that time. It is written last, and a stripe is deleted only
+//! after all states that need it. So every state in a copy stays readable, wherever an update was interrupted, unless
+//! the user asks to free space. Stripes that only earlier states need are *leftovers*. They are not deleted while the
+//! vault is missing data, since they may contain it.
 
 mod fetching;
 mod freeing;
@@ -50,6 +49,7 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// The time limit for `CopyFolder::last_state` that excludes no state.
 const ANY_TIME: u64 = u64::MAX;
+
 /// Why an operation on a copy has failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants only wrap")]
@@ -76,7 +76,7 @@ impl CopyUpdateError {
 pub struct CopyUpdateOptions {
     /// Read back all stripes instead of a sample.
     pub verify_all: bool,
-    /// Update the copy even if the vault has dropped lost data, which the copy may still have.
+    /// Update the copy even if the vault has abandoned lost data, which the copy may still have.
     pub accept_loss: bool,
     /// First delete all leftovers, however recent they are.
     pub free_space: bool,
@@ -135,7 +135,7 @@ struct StripePlan {
     /// Needed, and absent or damaged.
     to_fetch: BTreeSet<StripeId>,
     /// In the copy, but not needed.
-    unneeded: BTreeSet<StripeId>,
+    leftovers: BTreeSet<StripeId>,
 }
 
 /// A copy that is locked for an update.
@@ -144,6 +144,7 @@ struct OpenedCopy {
     last_state: CopyState,
     stripes: BTreeSet<StripeId>,
 }
+
 /// One run of an update.
 struct CopyUpdate<'a> {
     session: &'a Session,
@@ -162,8 +163,11 @@ pub(crate) async fn update(
     let update = CopyUpdate { session, copy, progress };
     let first = Box::pin(update_once(&update, options)).await;
     let may_repair_vault = match &first {
-        // The nodes do not accept a stripe back whose device is revoked, so its chunks need new stripes.
-        Ok(report) => (report.lost > 0 && report.leftovers > 0) || report.rejected > 0,
+        Ok(report) => {
+            let leftovers_may_have_lost_chunks = report.lost > 0 && report.leftovers > 0;
+            // The nodes do not accept a stripe back whose device is revoked, so its chunks need new stripes.
+            leftovers_may_have_lost_chunks || report.rejected > 0
+        }
         Err(why) => matches!(why, CopyUpdateError::Session(why) if is_loss(why)),
     };
     if !may_repair_vault || session.cluster().is_local_only() || session.may_remove().is_err() {
@@ -193,41 +197,29 @@ pub(crate) async fn update(
 
 /// Brings the copy to the vault's newest state.
 async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Result<CopyUpdateReport, CopyUpdateError> {
-    let session = update.session;
     let OpenedCopy { _lock, last_state, stripes: mut in_copy } = update.open_copy().await?;
-    let has_nodes = !session.cluster().is_local_only();
-    // The new state's time decides when its leftovers are deleted, so the clock must be right.
-    if has_nodes && session.connection().check_clock().await == ClockStatus::Uncertain {
-        return Err(
-            CopyError::NewestStateUncertain("this computer's clock differs from the nodes' clocks".into()).into()
-        );
-    }
-
+    update.check_clock().await?;
     let target = match update.load_target(&last_state).await {
-        Err(error @ CopyUpdateError::Session(_)) if has_nodes => {
+        Err(error @ CopyUpdateError::Session(_)) if update.has_nodes() => {
             // The copy cannot be updated, but it can still restore older stripes to the cluster.
             update.restore_last_state(in_copy, &last_state).await?;
             return Err(error);
         }
         target => target?,
     };
-    let has_dropped_lost_data =
-        !last_state.heads.is_empty() && dropped_loss_count(&target.heads) > dropped_loss_count(&last_state.heads);
-    if has_dropped_lost_data && !options.accept_loss {
+    let has_abandoned_data =
+        !last_state.heads.is_empty() && abandonment_count(&target.heads) > abandonment_count(&last_state.heads);
+    if has_abandoned_data && !options.accept_loss {
         return Err(CopyError::VaultGaveUpData(human::shell_word(update.copy.path())).into());
     }
 
     let mut report = CopyUpdateReport { needed_stripes: target.needed.len() as u64, ..CopyUpdateReport::default() };
     let plan = update.plan_stripes(&target, &in_copy, options, &mut report).await?;
-    // Delete leftovers first, because that may free the space for the new stripes. Do so only if the cluster has
-    // everything that the copy lacks.
-    if has_nodes
-        && target.copy_only_heads.is_empty()
-        && (plan.unneeded.is_empty() || update.can_fetch(&plan.to_fetch).await)
-    {
-        report.deleted = update.delete_leftovers(plan.unneeded, &target, &mut in_copy, options).await?;
-    }
-    if has_nodes {
+    if update.has_nodes() {
+        // Delete leftovers first, because that may free the space for the new stripes.
+        if update.may_delete_leftovers(&target, &plan).await {
+            report.deleted = update.delete_leftovers(plan.leftovers, &target, &mut in_copy, options).await?;
+        }
         let live_set = newest_live_set(&target.heads);
         update.restore_to_cluster(plan.intact, &target.copy_only_heads, live_set, &mut report).await?;
     }
@@ -256,8 +248,8 @@ fn newest_live_set(heads: &[SignedHead]) -> u64 {
     heads.iter().map(|head| head.live_set).max().unwrap_or(0)
 }
 
-/// Returns how often the vault has dropped lost data. Heads count that in a reserved slot of their version vector.
-fn dropped_loss_count(heads: &[SignedHead]) -> u64 {
+/// Returns how often the vault has abandoned lost data. Heads count that in a reserved slot of their version vector.
+fn abandonment_count(heads: &[SignedHead]) -> u64 {
     heads
         .iter()
         .filter(|head| !head.is_from_guest())
@@ -267,6 +259,26 @@ fn dropped_loss_count(heads: &[SignedHead]) -> u64 {
 }
 
 impl CopyUpdate<'_> {
+    /// Returns false if the session reads only local folders, from which it can update a copy too.
+    fn has_nodes(&self) -> bool {
+        !self.session.cluster().is_local_only()
+    }
+
+    /// Fails if the clock differs from the nodes', because the new state's time decides when leftovers are deleted.
+    async fn check_clock(&self) -> Result<(), CopyUpdateError> {
+        if self.has_nodes() && self.session.connection().check_clock().await == ClockStatus::Uncertain {
+            let why = "this computer's clock differs from the nodes' clocks";
+            return Err(CopyError::NewestStateUncertain(why.into()).into());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster has all heads, and all stripes that the copy lacks, so that no leftover is needed.
+    async fn may_delete_leftovers(&self, target: &UpdateTarget, plan: &StripePlan) -> bool {
+        let has_cluster_all_heads = target.copy_only_heads.is_empty();
+        has_cluster_all_heads && (plan.leftovers.is_empty() || self.can_fetch(&plan.to_fetch).await)
+    }
+
     /// Runs blocking work on the copy's disk, with a timeout in case the disk hangs.
     async fn run_on_disk<T: Send + 'static>(
         &self,
@@ -320,11 +332,11 @@ impl CopyUpdate<'_> {
         }
         let merged = self.merge_copy_heads(&cluster_heads.heads, last_state)?;
         session.inner.keyring.derive_keys_for(&merged.copy_only);
-        let seen = session.inner.folder.seen().map_err(SessionError::from)?;
+        let newest_seen_state = session.inner.folder.seen().map_err(SessionError::from)?;
         let heads = Heads { heads: merged.newest.iter().cloned().collect(), rollback: None, ..cluster_heads };
         // A rollback of the cluster does no harm if the copy has the heads that this device has seen before.
         if let Some(rollback) = cluster_heads.rollback
-            && heads.lacks(&seen)
+            && heads.lacks(&newest_seen_state)
         {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }.into());
         }
@@ -335,6 +347,7 @@ impl CopyUpdate<'_> {
     async fn load_target(&self, last_state: &CopyState) -> Result<UpdateTarget, CopyUpdateError> {
         let session = self.session;
         let (heads, copy_only_heads) = self.read_merged_heads(last_state).await?;
+        // The origin lists the heads that were merged, and the stripes that were read for that.
         let (state, origin) = session.history().state_and_origin(&heads, MetadataSource::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::NewestStateUncertain(why.clone()).into());
@@ -385,8 +398,8 @@ impl CopyUpdate<'_> {
         intact.retain(|stripe| !damaged.contains(stripe));
 
         let to_fetch = target.needed.difference(&intact).copied().collect();
-        let unneeded = in_copy.difference(&target.needed).copied().collect();
-        Ok(StripePlan { intact, damaged, to_fetch, unneeded })
+        let leftovers = in_copy.difference(&target.needed).copied().collect();
+        Ok(StripePlan { intact, damaged, to_fetch, leftovers })
     }
 
     /// Returns the damaged ones among these stripes. Reads a sample back, and then the others if `options.verify_all`
@@ -432,11 +445,11 @@ impl CopyUpdate<'_> {
         self.progress.total.fetch_add(stripes.iter().map(|stripe| footprint.bytes_in(stripe)).sum(), Ordering::Relaxed);
     }
 
-    /// Deletes the `unneeded` stripes that have expired, or more if the user has asked to free space. Removes them from
-    /// `in_copy`, and returns their number.
+    /// Deletes the `leftovers` that have expired, or more if the user has asked to free space. Removes them
+    /// from `in_copy`, and returns their number.
     async fn delete_leftovers(
         &self,
-        unneeded: BTreeSet<StripeId>,
+        leftovers: BTreeSet<StripeId>,
         target: &UpdateTarget,
         in_copy: &mut BTreeSet<StripeId>,
         options: CopyUpdateOptions,
@@ -446,9 +459,9 @@ impl CopyUpdate<'_> {
         let expired_until_ms = now_ms.saturating_sub(retention.as_millis() as u64);
         let deleted = if options.free_space {
             let absent = target.needed.difference(in_copy).copied().collect();
-            self.free_space(absent, unneeded).await?
+            self.free_space(absent, leftovers).await?
         } else {
-            self.run_on_disk(PASS_TIMEOUT, move |copy| copy.expire(expired_until_ms, &unneeded)).await?
+            self.run_on_disk(PASS_TIMEOUT, move |copy| copy.expire(expired_until_ms, &leftovers)).await?
         };
         let count_before = in_copy.len();
         for stripe in &deleted {
@@ -477,6 +490,7 @@ impl CopyUpdate<'_> {
         let leftovers = in_copy.difference(&needed);
         report.leftovers = leftovers.clone().count() as u64;
         let is_complete = lost.is_empty();
+        // This is `None` if it would not differ from the last state.
         let changed_state = last_state.next((heads, vault_records), leftovers, is_complete, self.session.now_ms());
 
         self.run_on_disk(PASS_TIMEOUT, move |copy| {

@@ -11,6 +11,7 @@
 use std::collections::HashMap;
 
 use potluck_proto::head::SignedHead;
+use potluck_proto::id::StripeId;
 
 use super::merge_store::MergeStore;
 use super::merging::LiveSetId;
@@ -37,7 +38,7 @@ pub struct LostState {
     blocks_merge: bool,
 }
 
-/// The owners' heads, sorted by whether their commits can be fetched.
+/// The owners' heads, split by whether their commits can be fetched.
 #[derive(Default)]
 struct OwnerHeads {
     readable: Vec<SignedHead>,
@@ -56,54 +57,65 @@ impl VaultHistory<'_> {
         }
         let heads = OwnerHeads::fetch_commits(self, newest.heads).await?;
 
-        // A trial merge in memory shows which stripes it needs but cannot read.
-        let mut merged = MergedState::default();
-        if heads.readable.len() > 1 {
-            let mut store = MergeStore::new(self.session, MetadataSource::default());
-            self.merge(&mut store, &mut merged, &heads.readable).await?;
-        }
-        let needed_stripes = merged.missing_stripes;
-        let blocks_merge = !needed_stripes.is_empty();
+        let stripes_blocking_merge = heads.stripes_blocking_merge(self).await?;
+        let blocks_merge = !stripes_blocking_merge.is_empty();
         let blocked_heads = if blocks_merge { &heads.readable[..] } else { &[] };
         let affected_heads = heads.lost.iter().chain(blocked_heads);
         let Some(committed_ms) = affected_heads.map(|head| head.created_ms).max() else { return Ok(None) };
 
-        // Ask the nodes again, and report no loss if they turn out to have the data after all.
-        let maintenance = self.session.maintenance();
-        let commit_probe = maintenance.probe_lost_objects(&heads.lost_commits).await;
-        let stripe_probe = self.session.cluster().auditor().find_missing(&needed_stripes).await;
-        let is_stripe_back = needed_stripes.iter().any(|stripe| !stripe_probe.stripes.contains_key(stripe));
-        let absent_nodes = commit_probe.unavailable_nodes.max(maintenance.with_lost_nodes(stripe_probe.silent).len());
-        if commit_probe.is_transient || is_stripe_back {
-            return Ok(None);
-        }
+        let Some(absent_nodes) = confirm_loss(self, &heads, &stripes_blocking_merge).await else { return Ok(None) };
         Ok(Some(LostState { committed_ms, absent_nodes, heads: heads.lost, blocks_merge }))
     }
 }
 
+/// Asks the nodes again for the lost commits and stripes. Returns the number of absent nodes that may have them, or
+/// `None` if the nodes turn out to have some of the data after all.
+async fn confirm_loss(history: VaultHistory<'_>, heads: &OwnerHeads, lost_stripes: &[StripeId]) -> Option<usize> {
+    let maintenance = history.session.maintenance();
+    let commit_probe = maintenance.probe_lost_objects(&heads.lost_commits).await;
+    let still_missing = history.session.cluster().auditor().find_missing(lost_stripes).await;
+    let is_commit_back = commit_probe.is_transient;
+    let is_stripe_back = lost_stripes.iter().any(|stripe| !still_missing.stripes.contains_key(stripe));
+    let silent_or_lost_nodes = maintenance.with_lost_nodes(still_missing.silent);
+    if is_commit_back || is_stripe_back {
+        return None;
+    }
+    Some(commit_probe.unavailable_nodes.max(silent_or_lost_nodes.len()))
+}
+
 impl OwnerHeads {
+    /// Merges the readable heads in memory as a trial, and returns the stripes that the merge needs but cannot read.
+    async fn stripes_blocking_merge(&self, history: VaultHistory<'_>) -> Result<Vec<StripeId>, SessionError> {
+        let mut merged = MergedState::default();
+        if self.readable.len() > 1 {
+            let mut store = MergeStore::new(history.session, MetadataSource::default());
+            history.merge(&mut store, &mut merged, &self.readable).await?;
+        }
+        Ok(merged.missing_stripes)
+    }
+
     /// Tries to fetch the commit of each owner's head. Guests' heads are ignored.
     async fn fetch_commits(history: VaultHistory<'_>, heads: Vec<SignedHead>) -> Result<Self, SessionError> {
         let session = history.session;
         let keys = &session.inner.keys;
         let store = MergeStore::new(session, MetadataSource::default());
-        let mut sorted = Self::default();
+        let mut owner_heads = Self::default();
         for head in heads.into_iter().filter(|head| !head.is_from_guest()) {
             let root = RootPointer::decrypt(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
-                Ok(_) => sorted.readable.push(head),
+                Ok(_) => owner_heads.readable.push(head),
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
                     // Notify the nodes that the stripe is needed and lacks shards. If all replicas were restored from
                     // older images, no inventory lists it.
                     let commit_stripe = [root.pointer.stripe].into_iter();
                     session.cluster().writer().enroll_lacking(session.vault_id(), commit_stripe, head.live_set).await;
-                    sorted.lost_commits.insert(root.pointer.into(), LossKind::Unreachable);
-                    sorted.lost.push(head);
+                    owner_heads.lost_commits.insert(root.pointer.into(), LossKind::Unreachable);
+                    owner_heads.lost.push(head);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(sorted)
+        Ok(owner_heads)
     }
 }
 
@@ -116,6 +128,7 @@ impl LostState {
     /// Whether the loss only keeps states from being merged, so that accepting it keeps all that can be read.
     #[must_use]
     pub fn only_blocks_merge(&self) -> bool {
+        // If no commit is lost, a blocked merge is the only other reason for a `LostState`.
         self.heads.is_empty()
     }
 
@@ -125,15 +138,15 @@ impl LostState {
         to_merge.drops_unreadable = self.blocks_merge;
     }
 
-    /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
-    /// lacks its files looks as if it had removed them.
+    /// Makes the next commit supersede the lost heads. This must follow all merges: a state whose version vector
+    /// includes a head, but which lacks that head's files, looks as if it had removed them.
     pub(in crate::session) fn supersede(&self, merged: &mut MergedState) {
         for head in &self.heads {
             merged.vector.join(&head.vector);
             merged.skipped_heads.insert(head.id());
             merged.live_set = merged.live_set.max(LiveSetId::named_by(head));
         }
-        // Make the commit protect its stripes, because the last live set may not list them.
+        // The last live set may omit this state's stripes, so the commit must ask the nodes not to delete them.
         merged.needs_prune_protection = true;
         // The user has accepted only this loss, so later merges must fail on unreadable data again.
         merged.drops_unreadable = false;

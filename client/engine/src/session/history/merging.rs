@@ -2,17 +2,13 @@
 //!
 //! The `store` argument decides where the result goes: into memory for a reader, into stripes for a writer.
 //!
-//! An *owner* is any device that is not a guest. Owners' heads are merged in three steps:
+//! An *owner* is any device that is not a guest. A state is *based on* the live set of the last prune that its writer
+//! knew. A *hold* makes the nodes keep a stripe that a live set omits.
 //!
-//! 1. `late_heads` finds the heads that lost a race against a prune. Such a *late* head was never acknowledged, and its
-//!    data may have been deleted. All others are *timely*.
-//! 2. The timely heads are merged, one by one (`trees`).
-//! 3. The late heads are merged if enough of their data is left, and skipped otherwise.
-//!
-//! Finally, `guests` copies the snapshots from the guests' heads.
-//!
-//! A state is *based on* the live set of the last prune that its writer knew. A *hold* makes the nodes keep a stripe
-//! that a live set omits.
+//! A commit can lose a race against a prune: A starts a backup based on live set 4, B publishes live set 5 without A's
+//! stripes, and then A's head arrives. Such a *late* head was never acknowledged, and its data may have been deleted.
+//! So the other, *timely* heads are merged first. A late head is then merged only if enough of its data is left.
+//! Finally, the snapshots are copied from the guests' heads.
 
 mod guests;
 mod late_heads;
@@ -51,6 +47,7 @@ const GUEST_PREFIX: &str = "by/";
 /// The merged state of several heads. The default is an empty vault.
 #[derive(Debug, Clone, Default)]
 pub(in crate::session) struct MergedState {
+    // The trees and the version vector of the result.
     pub(in crate::session) files: Root,
     pub(in crate::session) snapshots: Root,
     pub(in crate::session) vector: VersionVector,
@@ -66,6 +63,7 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) needs_prune_protection: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
+    // This and `drops_unreadable` are options that the caller sets before the merge.
     /// Late heads that were skipped because too little of their data is left, and heads whose loss the user has
     /// accepted.
     pub(in crate::session) skipped_heads: BTreeSet<HeadId>,
@@ -112,19 +110,24 @@ impl<'a> VaultHistory<'a> {
         guest_heads.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
         owner_heads.sort_by_key(|head| (Reverse(head.live_set), head.id()));
 
+        // A position is a state's live set and version vector. Together with the live sets that the nodes enforce, the
+        // positions decide which heads are late.
         let mut positions: Vec<StatePosition<'_>> =
             owner_heads.iter().map(|head| StatePosition::from_head(head)).collect();
-        if merged.live_set.number > 0 || !merged.parents.is_empty() {
+        let is_blank = merged.live_set.number == 0 && merged.parents.is_empty();
+        if !is_blank {
             positions.push(StatePosition { live_set: merged.live_set, vector: &merged.vector });
         }
-        let enforced = EnforcedLiveSets::announce_and_fetch(self.session, &positions).await;
-        let newest_live_set = enforced.newest(&positions).unwrap_or(merged.live_set);
-        let (late_heads, timely_heads): (Vec<_>, Vec<_>) =
-            owner_heads.into_iter().partition(|head| StatePosition::from_head(head).is_late(&positions, &enforced));
+        let enforced_live_sets = EnforcedLiveSets::announce_and_fetch(self.session, &positions).await;
+        let newest_live_set = enforced_live_sets.newest(&positions).unwrap_or(merged.live_set);
+        let (late_heads, timely_heads): (Vec<_>, Vec<_>) = owner_heads
+            .into_iter()
+            .partition(|head| StatePosition::from_head(head).is_late(&positions, &enforced_live_sets));
 
-        let TimelyMerge { mut last_trees, first_loss } = self.merge_timely_heads(store, merged, timely_heads).await?;
+        let TimelyMerge { mut last_tree_ids, first_loss } =
+            self.merge_timely_heads(store, merged, timely_heads).await?;
         for head in late_heads {
-            last_trees = self.merge_late_head(store, merged, head, newest_live_set).await?.unwrap_or(last_trees);
+            last_tree_ids = self.merge_late_head(store, merged, head, newest_live_set).await?.unwrap_or(last_tree_ids);
         }
         merged.live_set = newest_live_set;
         merged.owner_merge_error = first_loss.map(|error| error.to_string());
@@ -133,7 +136,7 @@ impl<'a> VaultHistory<'a> {
         for heads in guest_heads.chunk_by(|left, right| left.device.device() == right.device.device()) {
             self.merge_guest(store, merged, heads).await?;
         }
-        Ok(last_trees)
+        Ok(last_tree_ids)
     }
 
     /// Merges the timely heads in order. A writer fails on any error. A reader skips heads whose data is lost, and
@@ -144,12 +147,12 @@ impl<'a> VaultHistory<'a> {
         merged: &mut MergedState,
         heads: Vec<&SignedHead>,
     ) -> Result<TimelyMerge, SessionError> {
-        let mut last_trees = TreeIds::default();
+        let mut last_tree_ids = TreeIds::default();
         let mut first_loss = None;
         for head in heads {
             let readers_fallback = if merged.is_for_writer { None } else { Some(merged.clone()) };
             match (merged.merge_head(store, self.session, head).await, readers_fallback) {
-                (Ok(trees), _) => last_trees = trees,
+                (Ok(trees), _) => last_tree_ids = trees,
                 (Err(error), Some(fallback)) if is_loss(&error) => {
                     *merged = fallback;
                     if let SessionError::Read(
@@ -165,7 +168,7 @@ impl<'a> VaultHistory<'a> {
         }
         match first_loss {
             Some(error) if merged.parents.is_empty() => Err(error),
-            first_loss => Ok(TimelyMerge { last_trees, first_loss }),
+            first_loss => Ok(TimelyMerge { last_tree_ids, first_loss }),
         }
     }
 
@@ -177,12 +180,13 @@ impl<'a> VaultHistory<'a> {
         heads.iter().filter(is_replaced).cloned().collect()
     }
 
-    /// Bases a guest's state on the owners' newest live set, which may omit the guest's stripes.
+    /// Bases a guest's next commit on the owners' newest live set. A guest merges no owner's head, so it would
+    /// otherwise never learn of a prune. That live set may omit the guest's stripes, which then need holds.
     pub(in crate::session) async fn adopt_owners_live_set(self, merged: &mut MergedState, heads: &[SignedHead]) {
         let owners: Vec<StatePosition<'_>> =
             heads.iter().filter(|head| !head.is_from_guest()).map(StatePosition::from_head).collect();
-        let enforced = EnforcedLiveSets::announce_and_fetch(self.session, &owners).await;
-        let newest = enforced.newest(&owners).unwrap_or(merged.live_set);
+        let enforced_live_sets = EnforcedLiveSets::announce_and_fetch(self.session, &owners).await;
+        let newest = enforced_live_sets.newest(&owners).unwrap_or(merged.live_set);
         if newest != merged.live_set && newest.number >= merged.live_set.number {
             merged.live_set = newest;
             merged.needs_prune_protection = true;
@@ -209,8 +213,9 @@ impl<'a> VaultHistory<'a> {
             Ok(trees) => return Ok(Some(trees)),
             Err(error) => error,
         };
-        // A recent head with the newest live set number may only look late, because it merged two concurrent prunes
-        // before the nodes had chosen between them. Its data then still exists, and the error is temporary.
+        // Two concurrent prunes publish live sets with the same number, and the nodes then enforce one of them. A
+        // recent head that names the other one looks late, but its data may still exist, so the error is not taken as
+        // final.
         let may_be_timely = head.live_set == newest_live_set.number
             && self.session.now_ms() < head.created_ms.saturating_add(PRUNED_READABLE_MS);
         let is_data_gone = matches!(
@@ -244,7 +249,7 @@ impl<'a> VaultHistory<'a> {
         if !needed.unreadable.is_empty() {
             return Err(needed.unreadable.swap_remove(0).error);
         }
-        let listed = liveness.live_set_of(live_set.number_and_hash()).await?;
+        let listed = liveness.live_set_of(live_set.hash).await?;
         liveness.hold(needed.footprint.stripes().filter(|stripe| !listed.contains(stripe)), live_set.number).await
     }
 }
@@ -252,7 +257,7 @@ impl<'a> VaultHistory<'a> {
 /// The outcome of merging the timely heads.
 struct TimelyMerge {
     /// The tree ids of the head that was merged last.
-    last_trees: TreeIds,
+    last_tree_ids: TreeIds,
     /// The error of the first head that a reader skipped.
     first_loss: Option<SessionError>,
 }
@@ -283,6 +288,7 @@ impl MergedState {
 
     /// Whether this state was made from the head, or from one that includes it.
     pub(in crate::session) fn includes(&self, head: &SignedHead) -> bool {
+        // A guest's head never becomes a parent, so only the version vector tells.
         if head.is_from_guest() {
             return matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         }

@@ -4,8 +4,9 @@
 //! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas have caught up since nodes last
 //! joined or left. Only a settled quorum is certain to have every acknowledged head.
 //!
-//! A guest's new head replaces its last one on the replicas, but may lack its snapshots. So the replicas keep such
-//! *former* heads until an owner (a device that is not a guest) has merged them, and every state includes them.
+//! A guest's new head replaces its last one on the replicas, but lacks the earlier snapshots if the guest could not
+//! read them or was stolen. So the replicas keep such *former* heads until an owner (a device that is not a guest) has
+//! merged them, and every state includes them.
 //!
 //! The functions that return a state build on each other:
 //!
@@ -67,14 +68,14 @@ pub struct State {
     pub bytes: u64,
     /// If set, the cluster hides or has lost a newer state. Warn the user.
     pub rollback: Option<Rollback>,
-    /// Too many former head replicas were lost at once, so acknowledged commits may be lost for good.
+    /// Too many of the nodes that stored the heads were lost at once, so acknowledged commits may be lost for good.
     pub may_have_lost_commits: bool,
     /// Heads merged into this state. More than 1 means concurrent writes, which the next commit joins.
     pub head_count: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// The hash of the live set that all its merged heads name, or `None` if they differ. A later state with the same
-    /// live set may use its chunks, since no prune came between.
+    /// The hash of the live set that lists its stripes, or `None` if the live set may omit some, as when its heads name
+    /// different ones. A later state with the same live set may use its chunks, since no prune came between.
     pub(crate) live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
@@ -139,6 +140,16 @@ pub(in crate::session) struct Heads {
 }
 
 impl Heads {
+    /// Returns whether a quorum answered, settled or not.
+    fn has_quorum(&self) -> bool {
+        !matches!(self.stale, Some(StaleReason::TooFew { .. }))
+    }
+
+    /// Returns whether a settled quorum answered.
+    fn is_settled(&self) -> bool {
+        self.stale.is_none()
+    }
+
     /// Returns whether a commit of that state is missing from these heads.
     pub(in crate::session) fn lacks(&self, state: &SeenState) -> bool {
         matches!(combined_vector(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
@@ -172,14 +183,16 @@ impl<'a> VaultHistory<'a> {
     /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
     pub async fn confirmed_state(self) -> Result<State, SessionError> {
         let heads = self.read_heads().await?;
-        match (&heads.stale, &heads.rollback) {
-            (Some(stale @ StaleReason::TooFew { .. }), _) | (Some(stale), Some(_)) => {
-                Err(SessionError::NoQuorum(stale.clone()))
-            }
-            (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-            // An unsettled quorum is accepted too, provided that it has all that this device has seen.
-            _ => self.load_state(&heads).await,
+        // An unsettled quorum is accepted, provided that it has all that this device has seen.
+        if let Some(stale) = &heads.stale
+            && (!heads.has_quorum() || heads.rollback.is_some())
+        {
+            return Err(SessionError::NoQuorum(stale.clone()));
         }
+        if let Some(rollback) = &heads.rollback {
+            return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
+        }
+        self.load_state(&heads).await
     }
 
     /// Checks for a rollback on behalf of the device that makes this computer's nightly backups, which keeps its own
@@ -189,7 +202,7 @@ impl<'a> VaultHistory<'a> {
         let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
         let heads = self
             .check_against_seen(self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await, &seen);
-        heads.rollback.filter(|_| heads.stale.is_none())
+        if heads.is_settled() { heads.rollback } else { None }
     }
 
     /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
@@ -206,7 +219,8 @@ impl<'a> VaultHistory<'a> {
         reset_seen(&self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
     }
 
-    /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
+    /// Loads the state of these heads, and records it as seen if a settled quorum has it. Fails if there is neither a
+    /// head nor a settled quorum.
     pub(in crate::session) async fn load_state(self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
             && let Some(stale) = &heads.stale
@@ -219,8 +233,8 @@ impl<'a> VaultHistory<'a> {
         }
         // Let this computer open the vault offline, if it has no heads saved for that yet.
         self.session.offline().save_initial_heads(&state);
-        // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
-        if heads.stale.is_none()
+        // Without a settled quorum, a head may never have been acknowledged. Later reads need not show it then.
+        if heads.is_settled()
             && let Err(error) = self.record_as_seen(heads)
         {
             // Keep reading, even on a full disk. At worst a rollback is noticed later.
@@ -249,6 +263,7 @@ impl<'a> VaultHistory<'a> {
     /// Adopts rotated vault keys, and saves the member table with them so that an offline start has them too.
     fn adopt_rotated_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
         let before = self.session.inner.keys.newest_epoch().epoch;
+        // Loading the vault policy's list of devices also decrypts the keys that it has for this device.
         self.session.inner.keyring.load_roster()?;
         if self.session.inner.keys.newest_epoch().epoch != before {
             self.session.connection().save_members();
@@ -259,10 +274,11 @@ impl<'a> VaultHistory<'a> {
 
     /// Drops heads of other vaults and clusters, and sets `rollback` if the rest lack a commit of the `seen` state.
     fn check_against_seen(self, read: HeadsRead, seen: &SeenState) -> Heads {
-        let HeadsRead { mut heads, stale, may_have_lost_heads: behind } = read;
+        let HeadsRead { mut heads, stale, may_have_lost_heads } = read;
         let cluster = self.session.cluster_id();
         heads.retain(|head| head.vault() == self.session.vault_id() && head.cluster == cluster);
-        let heads = Heads { heads, stale, may_have_lost_commits: behind, rollback: None, drops_unreadable: false };
+        let heads =
+            Heads { heads, stale, may_have_lost_commits: may_have_lost_heads, rollback: None, drops_unreadable: false };
         Heads { rollback: heads.lacks(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
@@ -281,14 +297,13 @@ impl<'a> VaultHistory<'a> {
         let mut merged = MergedState { drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
         // Without a quorum, do not ask for the guests' former heads. The state is possibly stale anyway, and a second
         // request would wait as long as the first.
-        let has_quorum = !matches!(heads.stale, Some(StaleReason::TooFew { .. }));
-        let former_heads = if has_quorum { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
+        let former_heads = if heads.has_quorum() { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
         let all_heads = [&former_heads[..], &heads.heads].concat();
         self.merge(&mut store, &mut merged, &all_heads).await?;
         let origin = StateOrigin { heads: all_heads, stripes: std::mem::take(&mut *store.stripes.lock()) };
         let freshness = heads.freshness_of(&merged);
-        // Without a quorum, an older answer is expected and is not a rollback.
-        let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
+        // Without a settled quorum, an older answer is expected and is not a rollback.
+        let rollback = if heads.is_settled() { heads.rollback.clone() } else { None };
         let state = State {
             is_from_saved_heads: false,
             newest_heads: Arc::default(),

@@ -26,7 +26,7 @@ use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::sample::StripeSample;
 use crate::session::read::survey::TreeSurvey;
-use crate::session::read::traversal::{Traversal, TreeLabel, Visit, all_trees, chunk_fingerprint};
+use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit, all_trees, chunk_fingerprint};
 use crate::session::read::{READ_WINDOW, window_cost};
 use crate::session::{Progress, Reader, Session, SessionError, State, UnreadableItem, VaultLosses};
 use crate::vault::entry::ChunkRef;
@@ -93,7 +93,7 @@ pub struct CheckReport {
     pub unavailable_nodes: usize,
     /// The tree nodes, chunk lists and chunks that cannot be read, in the order found.
     pub unreadable_parts: Vec<UnreadableItem>,
-    /// The entries that snapshots and the live files have lost below unreadable parts.
+    /// The entries of snapshots and of the live files that are in subtrees that cannot be read.
     pub losses: VaultLosses,
 }
 
@@ -134,7 +134,7 @@ impl Maintenance<'_> {
         CheckRun { session: self.session, journal, scope, progress }.run(state.clone()).await
     }
 
-    /// Like `check`, but reads and proves only the stripes in `check_sample`.
+    /// Like `check`, but reads and proves only the stripes in `sample`.
     pub(crate) async fn check_sample(
         self,
         state: &State,
@@ -167,7 +167,7 @@ impl Maintenance<'_> {
         let asked = self.session.inner.cluster.members().view().all_members().len();
         let mut traversal = Traversal::of_all_trees(reader.keys(), state.root.clone(), state.snapshots.clone());
         let mut seen_chunks = Footprint::default();
-        let is_object = false;
+        let is_metadata = false;
         while let Some(visit) = traversal.next(&reader).await {
             let Visit::Chunk(path, chunk) = visit else { continue };
             let Ok(location) = chunk.pointer.sealed() else { continue };
@@ -175,9 +175,9 @@ impl Maintenance<'_> {
             if seen_chunks.covers(&location) {
                 continue;
             }
-            seen_chunks.add(&location, is_object);
+            seen_chunks.add(&location, is_metadata);
 
-            // Report each file only once.
+            // Report each file only once. For a chunk, `near` is the path of its file.
             let is_reported = report.unreadable_parts.last().is_some_and(|last| last.near == path);
             if is_reported {
                 continue;
@@ -275,27 +275,18 @@ impl<'a> CheckRun<'a> {
     async fn check_state(&self, state: &State) -> CheckReport {
         let trees = all_trees(&state.root, &state.snapshots);
         let mut reader = self.session.reader(state);
-        let proved_stripes = match self.scope {
+        let stripes_to_prove = match self.scope {
             CheckScope::Full { .. } => StripeSample::all(),
             CheckScope::SampleOnly(sample) => sample,
         };
-        reader.source = MetadataSource::Recheck(Arc::new((proved_stripes, self.journal.clone())));
-        // Survey the trees before the walk. That yields their footprint (the bytes that they use in each stripe), which
-        // the progress needs as its total, and the subtrees that have no stripe in the sample.
-        let TreeSurvey { footprint, unwanted_parts: skipped_subtrees, .. } = match self.scope {
-            CheckScope::Full { .. } => {
-                TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees.clone()).await }
-            }
-            CheckScope::SampleOnly(sample) => {
-                // As a side effect, this records in the catalog which trees the nodes have lost.
-                drop(self.session.liveness().survey_state(state).await);
-                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| sample.contains(stripe)).await
-            }
-        };
+        // Fetch the metadata in those stripes from the cluster once, even if the catalog has it.
+        reader.source = MetadataSource::recheck(stripes_to_prove, self.journal.clone());
+        let TreeSurvey { footprint, unwanted_parts: skipped_subtrees, .. } =
+            self.survey(state, &reader, trees.clone()).await;
         // Progress counts the bytes read, or the bytes proved if no contents are read.
         let contents = self.scope.contents_sample();
         let counted = footprint.iter().filter(|(stripe, _)| contents.is_none_or(|sample| sample.contains(stripe)));
-        self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
+        self.progress.total.store(counted.map(|(_, stripe_usage)| stripe_usage.bytes()).sum(), Ordering::Relaxed);
 
         let mut report = CheckReport::default();
         let traversal = Traversal::of_roots(reader.keys(), trees).with_visited(skipped_subtrees);
@@ -303,6 +294,21 @@ impl<'a> CheckRun<'a> {
         let silent_nodes = self.prove(stripes, &footprint, &mut report).await;
         report.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent_nodes).len();
         report
+    }
+
+    /// Surveys the trees before the walk. That yields their footprint (the bytes that they use in each stripe), which
+    /// the progress needs as its total, and the subtrees that the walk can skip because they have no stripe in the
+    /// sample.
+    async fn survey(&self, state: &State, reader: &Reader, trees: LabeledRoots) -> TreeSurvey {
+        match self.scope {
+            CheckScope::Full { .. } => TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees).await },
+            CheckScope::SampleOnly(sample) => {
+                // Only the side effect is needed: it finds the metadata that the nodes have lost but the catalog still
+                // has.
+                drop(self.session.liveness().survey_state(state).await);
+                reader.clone().with_catalog().survey_for(trees, &|stripe| sample.contains(stripe)).await
+            }
+        }
     }
 
     /// Walks the trees and reads their chunks. Returns the stripes to prove.
@@ -365,7 +371,7 @@ impl<'a> CheckRun<'a> {
         stripes_to_prove: &mut BTreeSet<StripeId>,
         report: &mut CheckReport,
     ) -> Option<(Bytes, ChunkRef)> {
-        // Objects merged in memory are not in any stripe yet.
+        // Tree nodes from an in-memory merge are not in any stripe yet.
         let stripe = visit.location().map(|location| location.stripe);
         if let Some(stripe) = stripe
             && !stripes_to_prove.contains(&stripe)

@@ -1,14 +1,13 @@
-//! Works out which snapshots and files are affected by unreadable *objects* (tree nodes and chunk lists), and drops
-//! those objects on request. A traversal reports each as an `UnreadableItem`.
+//! Works out which snapshots and files are affected by lost *objects* (tree nodes and chunk lists), and drops those
+//! objects on request. A guest's commit that cannot be read is a loss too, because its snapshots are then missing.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
 //! not: its live set would omit the hidden stripes, and they would be deleted. So it first drops the lost objects, and
 //! only with the owner's consent.
 //!
-//! An object is *unreachable* if too few of its shards can be fetched, and *damaged* if its bytes are invalid. Both
-//! count as a *loss*. A storage node is *unavailable* if it does not answer or was declared lost. Even an answer from
-//! every storage node does not prove a loss: a disk may be unplugged, or a newer program may have written a format
-//! that this one cannot read.
+//! A storage node is *unavailable* if it does not answer or was declared lost. Even an answer from every storage node
+//! does not prove a loss: a disk may be unplugged, or a newer program may have written a format that this one cannot
+//! read.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -28,7 +27,9 @@ use crate::vault::tree::{LostEntries, without_lost};
 /// Why an object is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum LossKind {
+    /// Too few of its shards can be fetched.
     Unreachable,
+    /// Its bytes are invalid.
     Damaged,
 }
 
@@ -68,17 +69,26 @@ pub struct TreeLoss {
     pub why: String,
     /// The parts to remove from the tree.
     missing: LostEntries,
-    /// The snapshot that owns the tree, if there is one.
-    snapshot: Option<ListedSnapshot>,
-    /// Set if the loss is a guest's commit whose entries were never merged into the snapshot list.
-    commit: Option<UnmergedCommit>,
+    location: LossLocation,
+}
+
+/// Where a loss is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum LossLocation {
+    LiveFiles,
+    /// The tree that lists the snapshots.
+    SnapshotTree,
+    /// The files of this snapshot.
+    Snapshot(Box<ListedSnapshot>),
+    /// A guest's commit, whose snapshots were never copied into the snapshot tree.
+    GuestCommit(Box<UnmergedCommit>),
 }
 
 impl TreeLoss {
     /// Returns whether the loss is a guest's commit, rather than a part of one of the vault's trees.
     #[must_use]
     pub fn is_commit(&self) -> bool {
-        self.commit.is_some()
+        matches!(self.location, LossLocation::GuestCommit(_))
     }
 
     fn of_commit(commit: &UnmergedCommit) -> Self {
@@ -88,8 +98,7 @@ impl TreeLoss {
             bytes: 0,
             why: commit.to_string(),
             missing: LostEntries::default(),
-            snapshot: None,
-            commit: Some(commit.clone()),
+            location: LossLocation::GuestCommit(Box::new(commit.clone())),
         }
     }
 }
@@ -151,19 +160,19 @@ impl Maintenance<'_> {
         state: &State,
         unreadable: &[UnreadableItem],
     ) -> Result<VaultLosses, SessionError> {
-        // A part without an `object` is a single entry or chunk. It hides nothing else, unless it is in the snapshot
-        // tree, where each entry leads to a whole tree.
-        let hides_subtree = |part: &UnreadableItem| part.object.is_some() || part.tree == TreeLabel::Snapshots;
-        let lost_parts: Vec<&UnreadableItem> =
-            unreadable.iter().filter(|part| hides_subtree(part) && is_loss(&part.error)).collect();
+        // An unreadable item that is not an object is a single entry or chunk. It hides nothing else, unless it is in
+        // the snapshot tree, where each entry leads to a whole tree.
+        let hides_subtree = |item: &UnreadableItem| item.object.is_some() || item.tree == TreeLabel::Snapshots;
+        let lost_items: Vec<&UnreadableItem> =
+            unreadable.iter().filter(|item| hides_subtree(item) && is_loss(&item.error)).collect();
         let lost_commits: Vec<TreeLoss> =
             state.unmerged_guests.iter().filter(|commit| commit.is_loss()).map(TreeLoss::of_commit).collect();
-        if lost_parts.is_empty() && lost_commits.is_empty() {
+        if lost_items.is_empty() && lost_commits.is_empty() {
             return Ok(VaultLosses::default());
         }
 
         let mut to_probe: HashMap<PendingPointer, LossKind> =
-            lost_parts.iter().filter_map(|part| Some((part.object?, LossKind::from_error(&part.error)))).collect();
+            lost_items.iter().filter_map(|item| Some((item.object?, LossKind::from_error(&item.error)))).collect();
         let lost_tree_objects = to_probe.keys().copied().collect::<HashSet<_>>();
         for commit in &state.unmerged_guests {
             if let UnmergedCause::Unreachable(object, _) = commit.cause {
@@ -173,8 +182,8 @@ impl Maintenance<'_> {
         let LossProbe { unavailable_nodes, is_transient } = self.probe_lost_objects(&to_probe).await;
 
         let mut losses = VaultLosses { all: lost_commits, unavailable_nodes, is_transient };
-        if let Some(first_part) = lost_parts.first() {
-            let why = message_without_advice(&first_part.error);
+        if let Some(first_item) = lost_items.first() {
+            let why = message_without_advice(&first_item.error);
             losses.all.extend(losses_per_tree(self.session, state, &lost_tree_objects, &why).await?);
         }
         Ok(losses)
@@ -198,15 +207,19 @@ impl Maintenance<'_> {
 
     /// Returns how many nodes were declared lost. `VaultLosses::unavailable_nodes` includes them.
     pub(crate) fn lost_node_count(self) -> usize {
-        self.with_lost_nodes(BTreeSet::new()).len()
+        self.declared_lost_nodes().len()
     }
 
     /// Adds the nodes that were declared lost to the `silent` ones, which did not answer. They too may come back.
     pub(in crate::session) fn with_lost_nodes(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let table = self.session.inner.cluster.members().view().table;
-        let records = table.records().map(|record| record.node());
-        silent.extend(records.filter(|node| table.status(node) == Some(MemberStatus::Lost)));
+        silent.extend(self.declared_lost_nodes());
         silent
+    }
+
+    fn declared_lost_nodes(self) -> BTreeSet<NodeId> {
+        let table = self.session.inner.cluster.members().view().table;
+        let nodes = table.records().map(|record| record.node());
+        nodes.filter(|node| table.status(node) == Some(MemberStatus::Lost)).collect()
     }
 }
 
@@ -220,15 +233,18 @@ async fn losses_per_tree(
 ) -> Result<Vec<TreeLoss>, SessionError> {
     let reader = session.reader(state).with_catalog();
     let (snapshots, _) = session.snapshot_list().readable(state).await?;
-    let top_trees =
-        [(TreeLabel::Files, state.root.clone(), None), (TreeLabel::Snapshots, state.snapshots.clone(), None)];
-    let snapshot_trees = snapshots
-        .into_iter()
-        .map(|listed| (TreeLabel::Snapshot(listed.id.clone().into()), listed.snapshot.files.clone(), Some(listed)));
+    let top_trees = [
+        (TreeLabel::Files, state.root.clone(), LossLocation::LiveFiles),
+        (TreeLabel::Snapshots, state.snapshots.clone(), LossLocation::SnapshotTree),
+    ];
+    let snapshot_trees = snapshots.into_iter().map(|listed| {
+        let label = TreeLabel::Snapshot(listed.id.clone().into());
+        (label, listed.snapshot.files.clone(), LossLocation::Snapshot(Box::new(listed)))
+    });
     // Snapshots share most of their subtrees, so those that were found intact are not read again.
     let mut intact_subtrees = HashSet::new();
     let mut losses = Vec::new();
-    for (label, root, snapshot) in top_trees.into_iter().chain(snapshot_trees) {
+    for (label, root, location) in top_trees.into_iter().chain(snapshot_trees) {
         let missing = LostEntries::of(&reader, &session.inner.keys, &root, lost_objects, &mut intact_subtrees).await?;
         if !missing.is_empty() {
             losses.push(TreeLoss {
@@ -237,8 +253,7 @@ async fn losses_per_tree(
                 bytes: missing.bytes,
                 why: why.to_string(),
                 missing,
-                snapshot,
-                commit: None,
+                location,
             });
         }
     }
@@ -257,10 +272,10 @@ pub(crate) async fn without_unreadable_parts(
     let mut traversal = Traversal::of_all_trees(&keys, None, None);
     traversal.add_snapshot(snapshot);
     while let Some(visit) = traversal.next(&writer.upload).await {
-        let Visit::Unreadable(part) = visit else { continue };
-        match part.object {
-            Some(object) if is_loss(&part.error) => _ = lost.insert(object),
-            _ => return Err(part.error),
+        let Visit::Unreadable(item) = visit else { continue };
+        match item.object {
+            Some(object) if is_loss(&item.error) => _ = lost.insert(object),
+            _ => return Err(item.error),
         }
     }
     let missing = LostEntries::of(&writer.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
@@ -275,32 +290,44 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     writer.session.may_remove()?;
     writer.apply_changes().await?;
     let keys = writer.session.inner.keys.clone();
-    for TreeLoss { tree, entries, missing, snapshot, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
-        match (tree, snapshot) {
-            (TreeLabel::Files, _) => {
+    for TreeLoss { entries, missing, location, .. } in &losses.all {
+        match location {
+            LossLocation::GuestCommit(_) => {}
+            LossLocation::LiveFiles => {
                 writer.working.files = without_lost(&mut writer.upload, &keys, &writer.working.files, missing).await?;
             }
-            // The loss is in the tree of snapshots itself.
-            (_, None) => {
+            LossLocation::SnapshotTree => {
                 writer.working.snapshots =
                     without_lost(&mut writer.upload, &keys, &writer.working.snapshots, missing).await?;
             }
-            (_, Some(snapshot)) => {
-                let files = without_lost(&mut writer.upload, &keys, &snapshot.snapshot.files, missing).await?;
-                let left_out = snapshot.snapshot.left_out + entries;
-                writer.replace_snapshot(snapshot, Snapshot { files, left_out, ..snapshot.snapshot.clone() }).await?;
+            LossLocation::Snapshot(listed) => {
+                let files = without_lost(&mut writer.upload, &keys, &listed.snapshot.files, missing).await?;
+                let left_out = listed.snapshot.left_out + entries;
+                writer.replace_snapshot(listed, Snapshot { files, left_out, ..listed.snapshot.clone() }).await?;
             }
         }
     }
-    let commits: Vec<&UnmergedCommit> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
-    let mut changes = writer.working.abandon_guest_commits(&commits);
-    // Guests whose snapshots belong in a dropped part of the snapshot tree can now be merged.
-    changes.extend(writer.working.reset_waiting_records());
-    writer.change_snapshots(changes).await?;
+    abandon_lost_guest_commits(writer, losses).await?;
     // A local copy of the vault may still have the dropped data, and must learn that the loss was accepted.
     writer.record_abandoned_data();
     writer.needs_commit = true;
-    // This flag keeps the commit from being skipped if a concurrent commit has the same tree ids.
+    // Dropping data can leave the tree ids as they were, just as moving data does. This flag keeps the commit from
+    // being skipped if a concurrent commit has the same tree ids.
     writer.has_moved_data = true;
+    Ok(())
+}
+
+/// Stops waiting for the guests' commits among the `losses`, and lets those guests be merged whose snapshots belong in
+/// a dropped part of the snapshot tree.
+async fn abandon_lost_guest_commits(writer: &mut Writer, losses: &VaultLosses) -> Result<(), SessionError> {
+    let mut commits: Vec<&UnmergedCommit> = Vec::new();
+    for loss in &losses.all {
+        if let LossLocation::GuestCommit(commit) = &loss.location {
+            commits.push(commit);
+        }
+    }
+    let mut changes = writer.working.abandon_guest_commits(&commits);
+    changes.extend(writer.working.reset_waiting_records());
+    writer.change_snapshots(changes).await?;
     Ok(())
 }

@@ -2,8 +2,8 @@
 //!
 //! A prune first *repacks* stripes that are mostly dead, meaning that little of their data is still referenced: it
 //! moves that data into new stripes. It then writes a live set, which lists the stripes to keep, and a head that names
-//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`), except for those that are newer
-//! than the live set.
+//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`). A stripe that is stamped with the
+//! live set's number or a higher one is exempt, because it was written after the list was drawn up.
 //!
 //! A prune also keeps the stripes of *gifts*, which are files that the user has shared with another member.
 //!
@@ -12,6 +12,7 @@
 
 mod endangered;
 mod forgotten;
+mod growth;
 mod holds;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -50,7 +51,7 @@ pub struct PrunePlan {
     pub bytes_on_nodes: u64,
     /// Mostly dead stripes to repack.
     sparse: HashSet<StripeId>,
-    /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
+    /// Stripes whose header no storage node has. The repack tries to rewrite the metadata that was in them.
     unknown_stripes: HashSet<StripeId>,
     /// Some of the needed data cannot be read now.
     pub(crate) lacks_data: bool,
@@ -77,33 +78,12 @@ pub struct PruneReport {
 }
 
 impl Maintenance<'_> {
-    /// Returns the bytes that backups have added within the last grace period, or 0 if the snapshots cannot be listed.
-    pub(crate) async fn growth_in_grace_period(self, state: &State) -> u64 {
-        self.recent_backup_sizes(state).await.into_iter().fold(0, u64::saturating_add)
-    }
-
-    /// Like `growth_in_grace_period`, but leaves out the largest backup, which may be the initial one.
-    pub(crate) async fn steady_growth(self, state: &State) -> u64 {
-        let mut added = self.recent_backup_sizes(state).await;
-        added.sort_unstable();
-        added.into_iter().rev().skip(1).fold(0, u64::saturating_add)
-    }
-
-    /// Returns the bytes added by each backup within the last grace period.
-    async fn recent_backup_sizes(self, state: &State) -> Vec<u64> {
-        let since_ms =
-            self.session.now_ms().saturating_sub(self.session.access().lock_status().grace_period.as_millis() as u64);
-        let (snapshots, _) = self.session.snapshot_list().readable(state).await.unwrap_or_default();
-        let recent = snapshots.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
-        recent.map(|listed| listed.snapshot.new_bytes).collect()
-    }
-
     /// Plans a prune. A stripe is repacked if more than `max_dead_fraction` (0 to 1) of it is dead.
     pub async fn plan_prune(self, state: &State, max_dead_fraction: f64) -> Result<PrunePlan, SessionError> {
         let needed = self.session.liveness().survey_state(state).await;
-        let mut plan = PrunePlan { losses: self.losses(state, &needed.unreadable).await?, ..PrunePlan::default() };
+        let losses = self.losses(state, &needed.unreadable).await?;
+        let mut plan = PrunePlan { losses, lacks_data: needed.lacks_data, ..PrunePlan::default() };
         let mut sparse = Vec::new();
-        plan.lacks_data = needed.lacks_data;
         // Stripes that still hold erased files are repacked, however little of them is dead.
         let erased: HashSet<StripeId> =
             Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
@@ -133,19 +113,26 @@ impl Maintenance<'_> {
         } else {
             self.session.capacity().repack_budget(self.growth_in_grace_period(state).await).await
         };
-        plan.postponed_bytes = sparse.iter().map(|sparse| sparse.dead).sum();
-        for SparseStripe { stripe, live, dead } in worth_moving(sparse, budget) {
-            plan.sparse.insert(stripe);
-            plan.bytes_to_move += live;
-            plan.freed_bytes += dead;
-            plan.postponed_bytes -= dead;
-        }
+        plan.select_for_repacking(sparse, budget);
         Ok(plan)
     }
 }
 
+impl PrunePlan {
+    /// Selects the `candidates` that free the most within `budget` moved bytes, and counts the others as postponed.
+    fn select_for_repacking(&mut self, candidates: Vec<SparseStripe>, budget: u64) {
+        self.postponed_bytes = candidates.iter().map(|candidate| candidate.dead).sum();
+        for SparseStripe { stripe, live, dead } in worth_moving(candidates, budget) {
+            self.sparse.insert(stripe);
+            self.bytes_to_move += live;
+            self.freed_bytes += dead;
+            self.postponed_bytes -= dead;
+        }
+    }
+}
+
 impl Writer {
-    /// Flushes, and returns the trees of the next commit with a reader for them.
+    /// Stores all pending changes in stripes, and returns the trees of the next commit with a reader for them.
     pub(in crate::session) async fn stored_trees(
         &mut self,
         progress: &Progress,
@@ -185,6 +172,7 @@ pub(crate) async fn prune_and_list_gifts(
     writer.session.may_remove()?;
     ensure_guests_merged(&mut writer, progress).await?;
 
+    // Stamp the repacked stripes with the coming live set's number, so that it cannot delete them.
     writer.upload.set_live_set(writer.working.live_set.number + 1);
     progress.total.store(plan.bytes_to_move, Ordering::Relaxed);
     let job = RepackJob { stripes: &plan.sparse, lost: &plan.unknown_stripes, until_ms: u64::MAX };
@@ -195,6 +183,7 @@ pub(crate) async fn prune_and_list_gifts(
     let number = writer.working.live_set.number + 1;
     writer.upload.set_live_set(number);
     let gifts = Box::pin(record::prune_gifts(&mut writer)).await?;
+    // Turn what a mount began to upload but never finished into files, so that the live set includes their data.
     Box::pin(unpublished::publish_abandoned_uploads(&mut writer)).await?;
     let mut needed_stripes = live_stripes(&mut writer, progress).await?;
     needed_stripes.extend(gifts.stripes());
@@ -208,16 +197,22 @@ async fn ensure_guests_merged(writer: &mut Writer, progress: &Progress) -> Resul
     refuse_newer(&writer.working.unmerged_guests, "a backup of another device")?;
     if writer.working.unmerged_guests.iter().any(|commit| commit.cause == UnmergedCause::Blocked) {
         // The lost part of the snapshot tree that blocked their merge may have been dropped since, so try again.
-        // Forgetting when the heads were read makes the checkpoint read and merge them again.
-        writer.heads_read_at = None;
-        writer.allows_lost_data = true;
-        writer.checkpoint(progress).await?;
-        writer.allows_lost_data = false;
+        merge_heads_again(writer, progress).await?;
     }
     match writer.working.unmerged_guests.first() {
         Some(commit) => Err(SessionError::UnmergedCommit(commit.to_string())),
         None => Ok(()),
     }
+}
+
+/// Commits with a fresh merge of all heads, tolerating lost data.
+async fn merge_heads_again(writer: &mut Writer, progress: &Progress) -> Result<(), SessionError> {
+    // Forgetting when the heads were read makes the checkpoint read and merge them again.
+    writer.heads_read_at = None;
+    writer.allows_lost_data = true;
+    writer.checkpoint(progress).await?;
+    writer.allows_lost_data = false;
+    Ok(())
 }
 
 /// Stores the live set with this `number`, and commits a head that names it. `moved` is passed on in the report.
@@ -238,11 +233,12 @@ async fn publish_live_set(
     writer.needs_commit = true;
     writer.has_moved_data = true;
     // This lock pauses the commits of gateways on this computer, which could otherwise win every race against ours.
-    let claim = writer.session.inner.folder.announce_prune();
+    let prune_lock = writer.session.inner.folder.announce_prune();
     writer.checkpoint(progress).await?;
-    drop(claim);
+    drop(prune_lock);
 
-    // The commit may have merged a concurrent prune, whose live set then replaces ours.
+    // That checkpoint has published the live set, unless it merged a concurrent prune whose live set replaces ours.
+    // Unlike `commit`, which closes the writer, it lets us see which one has won.
     let winner = writer.working.live_set;
     let session = writer.session.clone();
     let committed = writer.commit().await?;
@@ -263,25 +259,25 @@ pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Re
     drop(reader.survey(trees.clone()).await);
     let mut traversal = Traversal::of_roots(reader.keys(), trees);
     let mut stripes = BTreeSet::new();
-    let mut broken = Vec::new();
+    let mut unreadable_items = Vec::new();
     while let Some(visit) = traversal.next(&reader).await {
         match visit {
             Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => {
                 stripes.insert(pointer.sealed().map_err(VaultError::from)?.stripe);
             }
             Visit::Entry => {}
-            Visit::Unreadable(part) => broken.push(part),
+            Visit::Unreadable(part) => unreadable_items.push(part),
         }
     }
-    fail_unless_tolerated(writer, broken).await.map(|()| stripes)
+    fail_unless_tolerated(writer, unreadable_items).await.map(|()| stripes)
 }
 
 /// Fails on any unreadable part, because the stripes below it are unknown. A writer that accepts partial data
 /// (`allows_lost_data`) tolerates losses that appear permanent.
-async fn fail_unless_tolerated(writer: &Writer, broken: Vec<UnreadableItem>) -> Result<(), SessionError> {
+async fn fail_unless_tolerated(writer: &Writer, unreadable_items: Vec<UnreadableItem>) -> Result<(), SessionError> {
     let mut lost_objects = HashMap::new();
     let mut last_error = None;
-    for part in broken {
+    for part in unreadable_items {
         let is_tolerated = writer.allows_lost_data && is_loss(&part.error);
         match part.object {
             Some(object) if is_tolerated => _ = lost_objects.insert(object, LossKind::from_error(&part.error)),

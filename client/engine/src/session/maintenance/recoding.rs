@@ -7,9 +7,9 @@
 //! A *wide* scheme has a large k. It becomes weak when the cluster shrinks, because a node then holds several shards of
 //! a stripe, and its failure loses them all.
 //!
-//! The *goal* is the scheme for new data: the one that the user has *chosen*, or else the cluster's. Each device
-//! records the weakest and the widest scheme of the vault's data in its settings (its *profile*), so that it can warn
-//! about weak data without scanning the vault.
+//! The *goal* is the scheme for new data: the one that the user has chosen, or else the cluster's.
+
+mod weakest_scheme;
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -21,8 +21,6 @@ use potluck_proto::stripe::Scheme;
 use super::repack::RepackJob;
 use super::{Maintenance, repack};
 use crate::local::catalog::stripes::StripeFacts;
-use crate::local::home;
-use crate::session::write::scheme_choice::SchemeChoice;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, RepackReport, Session, SessionError, State};
 
@@ -62,6 +60,16 @@ struct ScannedStripe {
     live_bytes: u64,
 }
 
+/// Which weak stripes are selected for recoding.
+#[derive(Clone, Copy)]
+enum Selection {
+    All,
+    /// Those that are worth recoding unattended, with at most `budget` live bytes in total.
+    Automatic {
+        budget: u64,
+    },
+}
+
 /// The schemes of a vault's stripes, compared with the goal.
 struct SchemeScan {
     goal: Scheme,
@@ -84,27 +92,27 @@ impl SchemeScan {
         self.widest = self.widest.into_iter().chain(stripe.scheme).max_by_key(|scheme| scheme.k());
         let tolerated = self.tolerated_failures(stripe.scheme);
         let required = Some(self.goal.m());
-        // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures.
+        // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures. With k =
+        // 1 the shards are full copies, so having too many does no harm.
         let is_too_wide = stripe.scheme.is_some_and(|scheme| scheme.k() > 1 && scheme.n() > self.node_count);
         if tolerated < required || (is_too_wide && tolerated == required) {
             self.weak_stripes.push(stripe);
         }
     }
 
-    /// Selects the stripes to recode, weakest first. Without a `budget`, it selects all. With one, it selects those
-    /// that are worth recoding and fit.
-    fn select(mut self, budget: Option<u64>) -> WeakStripes {
+    /// Selects the stripes to recode, weakest first.
+    fn select(mut self, selection: Selection) -> WeakStripes {
         let mut candidates = std::mem::take(&mut self.weak_stripes);
         candidates.sort_unstable_by_key(|stripe| (self.tolerated_failures(stripe.scheme), stripe.id));
         let mut selected = WeakStripes { widest: self.widest, ..WeakStripes::default() };
         for stripe in candidates {
             let total_bytes = selected.bytes + stripe.live_bytes;
-            let is_selected = match (stripe.scheme, budget) {
-                (_, None) => true,
-                (Some(scheme), Some(budget)) => {
+            let is_selected = match (selection, stripe.scheme) {
+                (Selection::All, _) => true,
+                (Selection::Automatic { budget }, Some(scheme)) => {
                     is_worth_recoding(scheme, self.goal, self.node_count) && total_bytes <= budget
                 }
-                (None, Some(_)) => {
+                (Selection::Automatic { .. }, None) => {
                     selected.unreadable_parts += 1;
                     continue;
                 }
@@ -120,14 +128,20 @@ impl SchemeScan {
     }
 }
 
-/// Implements `Maintenance::find_weak_within`.
-async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>) -> Result<WeakStripes, SessionError> {
+/// Scans the schemes of all stripes that a state needs, and selects weak ones.
+async fn find_weak_stripes(
+    session: &Session,
+    state: &State,
+    selection: Selection,
+) -> Result<WeakStripes, SessionError> {
     // Another device may have chosen a new scheme.
     session.scheme_choice().adopt_recorded(state).await?;
     let needed = session.liveness().survey_state(state).await;
     let goal = session.scheme();
+    // Assume a cluster that is large enough for the goal, so that data with the goal's scheme is never weak.
     let node_count = session.cluster().members().ring().len().max(goal.n());
-    // The headers of new stripes may name a stronger scheme than the goal, to allow for a copy that repair adds later.
+    // New stripes may be signed with a stronger scheme than the goal. In a cluster of two, 1+1 is signed as 1+2, so
+    // that repair can add a third copy once a third node joins.
     let header_scheme = session.scheme_choice().header_scheme(goal);
 
     let mut scan = SchemeScan { goal, node_count, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
@@ -138,89 +152,18 @@ async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>
     let unreadable_parts = needed.unreadable.len() as u64;
     drop(needed);
 
-    // A stripe with the goal's scheme is not recoded, so then the stronger one does not hold for all data.
+    // A stripe that is signed with exactly the goal is not weak and stays, so the goal then remains the weakest scheme.
     let weakest_after_full_recode = if scan.has_goal_stripe { goal } else { header_scheme };
-    let mut weak = scan.select(budget);
+    let mut weak = scan.select(selection);
     weak.unreadable_parts += unreadable_parts;
     weak.weakest_remaining.get_or_insert(weakest_after_full_recode);
     Ok(weak)
 }
 
-impl SchemeChoice<'_> {
-    /// Returns a warning with advice if older data is known to have a weaker scheme and this device may recode it.
-    #[must_use]
-    pub fn weak_scheme_warning(self) -> Option<String> {
-        let weakest = self.recorded_weakest_scheme();
-        let scheme = self.session.scheme();
-        let nodes = self.session.cluster().members().ring().len();
-        let is_significant =
-            is_worth_recoding(weakest, scheme, nodes) || self.chosen().is_some_and(|chosen| weakest.m() < chosen.m());
-        if !is_significant || self.session.may_remove().is_err() {
-            return None;
-        }
-
-        let tolerance = match failures_tolerated(weakest, nodes) {
-            0 => "is lost with any node that holds a part of it".to_string(),
-            1 => "survives the loss of only one node".to_string(),
-            losses => format!("survives the loss of only {losses} nodes"),
-        };
-        Some(format!(
-            "some older data is coded {weakest} and {tolerance}: 'potluck vault recode --prune' converts it to \
-             {scheme}, like new data"
-        ))
-    }
-
-    /// Returns the smallest shard count among the vault's stripes, according to this device's settings.
-    #[must_use]
-    pub(crate) fn fewest_shards(self) -> usize {
-        let weakest = self.session.inner.profile().weakest_scheme_in_use.unwrap_or(self.session.scheme());
-        weakest.n().min(self.session.scheme().n())
-    }
-
-    /// Records that all data in the vault has this scheme or a stronger one.
-    pub fn set_coded(self, scheme: Scheme) -> Result<(), SessionError> {
-        self.session.change_profile(|profile| home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..profile })
-    }
-
-    /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
-    /// computer's scheduled backups.
-    pub(crate) fn record_recode(self, recoded: &WeakStripes) -> Result<(), SessionError> {
-        let scheme = recoded.weakest_remaining.unwrap_or(self.session.scheme());
-        self.session.folder().set_widest_scheme(recoded.widest.unwrap_or(scheme))?;
-        if let Some(nightly) = self.session.folder().nightly_device() {
-            nightly
-                .set_settings(&home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..nightly.settings()? })?;
-        }
-        self.set_coded(scheme)
-    }
-
-    /// Returns the weakest scheme of the vault's data that is recorded on this computer.
-    pub(crate) fn recorded_weakest_scheme(self) -> Scheme {
-        self.session
-            .folder()
-            .weakest_scheme(self.session.cluster().members().ring().len())
-            .unwrap_or(self.session.scheme())
-    }
-
-    /// Returns the weakest scheme in a state and its snapshots, or `None` if no stripe header is found.
-    pub(crate) async fn scan_weakest_scheme(self, state: &State) -> Result<Option<Scheme>, SessionError> {
-        let mut needed = self.session.liveness().survey_state(state).await;
-        let mut weakest = None::<Scheme>;
-        if let Some(part) = needed.unreadable.pop() {
-            return Err(part.error);
-        }
-        let mut visit_stripe = |_, _, facts: Option<StripeFacts>| {
-            weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
-        };
-        self.session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
-        Ok(weakest)
-    }
-}
-
 impl Maintenance<'_> {
     /// Finds the weak data of a state and its snapshots.
     pub async fn find_weak(self, state: &State) -> Result<WeakStripes, SessionError> {
-        find_weak_stripes(self.session, state, None).await
+        find_weak_stripes(self.session, state, Selection::All).await
     }
 
     /// Like `find_weak`. With a `budget` in bytes, it selects only data that is worth recoding automatically, weakest
@@ -230,7 +173,8 @@ impl Maintenance<'_> {
         state: &State,
         budget: Option<u64>,
     ) -> Result<WeakStripes, SessionError> {
-        find_weak_stripes(self.session, state, budget).await
+        let selection = budget.map_or(Selection::All, |budget| Selection::Automatic { budget });
+        find_weak_stripes(self.session, state, selection).await
     }
 }
 

@@ -11,7 +11,8 @@
 //! that were not committed are found through the deduplication index. Files, snapshots, their times and all ids stay
 //! the same.
 //!
-//! A *fingerprint* is a hash of a reference to a chunk or a subtree, including its location.
+//! A *fingerprint* is a hash of a reference to a chunk or a subtree, including its location. An *object* is a tree node
+//! or a chunk list.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -51,7 +52,7 @@ const REPOINT_INTERVAL: Duration = Duration::from_secs(CHECKPOINT_INTERVAL.as_se
 pub struct RepackReport {
     /// File chunks moved.
     pub chunks: u64,
-    /// Chunks and tree parts left in place because they are currently unreadable.
+    /// Chunks and objects left in place because they are currently unreadable.
     pub unreadable: u64,
     /// One of the errors.
     pub error: Option<SessionError>,
@@ -61,14 +62,14 @@ pub struct RepackReport {
 pub(super) struct RepackJob<'a> {
     /// The stripes whose live data is moved.
     pub(super) stripes: &'a HashSet<StripeId>,
-    /// Lost stripes. A tree node in one is readable only if an identical node is stored elsewhere.
+    /// Lost stripes. Objects in them are stored again if they can still be read, for example from the catalog.
     pub(super) lost: &'a HashSet<StripeId>,
     /// The time at which the rest is left to a later run, in milliseconds since 1970.
     pub(super) until_ms: u64,
 }
 
 impl<'a> RepackJob<'a> {
-    /// Returns the job that moves all that can be saved out of `lost` stripes, without a deadline.
+    /// Returns the job that moves both chunks and objects out of `lost` stripes, without a deadline.
     pub(super) fn for_lost(lost: &'a HashSet<StripeId>) -> Self {
         Self { stripes: lost, lost, until_ms: u64::MAX }
     }
@@ -77,13 +78,20 @@ impl<'a> RepackJob<'a> {
 /// Returns the new location of a chunk, if it has one.
 type NewLocation<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
 
+/// A chunk that is being fetched and sealed.
+struct PendingCopy {
+    chunk: ChunkRef,
+    old_location: Pointer,
+    task: MoveTask,
+}
+
 /// Copies the live chunks out of the stripes that are being emptied.
 #[derive(Default)]
 struct ChunkCopier {
     /// Healthy stripes that an interrupted run has stored. Copies in them are reused.
     reusable_stripes: HashSet<StripeId>,
-    /// The chunks being fetched and sealed, oldest first, each with its old location.
-    in_flight: VecDeque<(ChunkRef, Pointer, MoveTask)>,
+    /// The chunks being fetched and sealed, oldest first.
+    in_flight: VecDeque<PendingCopy>,
     bytes_in_flight: u64,
     /// The old locations of all copied chunks, as byte ranges in their stripes.
     copied: Footprint,
@@ -107,7 +115,7 @@ impl ChunkCopier {
         progress: &Progress,
     ) -> Result<(), SessionError> {
         let fingerprint = chunk_fingerprint(&chunk, CHUNK_DEPTH);
-        let is_in_flight = |(pending, _, _): &(ChunkRef, Pointer, MoveTask)| *pending == chunk;
+        let is_in_flight = |pending: &PendingCopy| pending.chunk == chunk;
         if self.copied.covers(&old_location)
             || self.failed.contains(&fingerprint)
             || self.in_flight.iter().any(is_in_flight)
@@ -118,7 +126,8 @@ impl ChunkCopier {
             Some(copy) => self.record_copy(&chunk, &old_location, copy, progress),
             None => {
                 self.bytes_in_flight += window_cost(chunk.size);
-                self.in_flight.push_back((chunk.clone(), old_location, upload.begin_moving(chunk)));
+                let task = upload.begin_moving(chunk.clone());
+                self.in_flight.push_back(PendingCopy { chunk, old_location, task });
             }
         }
         self.drain_to(MAX_BYTES_IN_FLIGHT, upload, progress).await
@@ -127,10 +136,10 @@ impl ChunkCopier {
     /// Appends the oldest chunks to the new stripe until at most `max_bytes` are in flight.
     async fn drain_to(&mut self, max_bytes: u64, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
         while self.bytes_in_flight > max_bytes
-            && let Some((chunk, old_location, moving)) = self.in_flight.pop_front()
+            && let Some(PendingCopy { chunk, old_location, task }) = self.in_flight.pop_front()
         {
             self.bytes_in_flight -= window_cost(chunk.size);
-            match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
+            match task.await.map_err(|error| SessionError::Internal(error.to_string()))? {
                 Ok(sealed) => {
                     self.record_copy(&chunk, &old_location, upload.pack_moved(&sealed, progress).await?, progress)
                 }
@@ -187,7 +196,7 @@ struct TreeRepointer<'a> {
     unreadable: UnreadableParts,
     /// When repointing pauses for a checkpoint, provided that an object has been stored.
     pause_at: Instant,
-    has_stored: bool,
+    has_made_progress: bool,
 }
 
 impl NodeStore for TreeRepointer<'_> {
@@ -200,7 +209,7 @@ impl NodeStore for TreeRepointer<'_> {
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        self.has_stored = true;
+        self.has_made_progress = true;
         self.upload.store(object).await
     }
 }
@@ -223,7 +232,7 @@ impl Relocate for TreeRepointer<'_> {
 
     // Whether to pause for a checkpoint.
     fn is_round_full(&self) -> bool {
-        self.has_stored && Instant::now() >= self.pause_at
+        self.has_made_progress && Instant::now() >= self.pause_at
     }
 
     // Counts an unreadable object, which stays where it is.
@@ -245,7 +254,7 @@ impl Relocate for TreeRepointer<'_> {
     }
 }
 
-/// Moves all live data out of the job's stripes, and any readable tree parts out of the lost stripes. Unreadable data
+/// Moves all live data out of the job's stripes, and any readable objects out of the lost stripes. Unreadable data
 /// stays where it is. Long runs make checkpoints, and `Writer::commit` commits the rest.
 pub(super) fn repack_stripes<'a>(
     writer: &'a mut Writer,
@@ -261,15 +270,8 @@ pub(super) fn repack_stripes<'a>(
         if job.stripes.is_empty() && job.lost.is_empty() {
             return Ok(RepackReport::default());
         }
-        let scheme = writer.upload.scheme();
-        let mut copier = ChunkCopier::default();
-        // Opening the index returns the stripes of interrupted uploads, with the shards that the nodes have proved.
-        for (stripe, audit) in dedup::open_index(writer).await? {
-            let is_healthy = audit.scheme == Some(scheme) && audit.shards.len() >= scheme.degraded_minimum();
-            if is_healthy && !job.stripes.contains(&stripe) {
-                copier.reusable_stripes.insert(stripe);
-            }
-        }
+        let reusable_stripes = find_reusable_stripes(writer, &job).await?;
+        let mut copier = ChunkCopier { reusable_stripes, ..ChunkCopier::default() };
 
         let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
         // Repoint to the remaining copies. After a complete run, also move all tree nodes and chunk lists out of the
@@ -289,6 +291,20 @@ pub(super) fn repack_stripes<'a>(
             ..copier.report
         })
     })
+}
+
+/// Returns the stripes of interrupted uploads that have the current scheme and as many shards as a new write needs.
+async fn find_reusable_stripes(writer: &mut Writer, job: &RepackJob<'_>) -> Result<HashSet<StripeId>, SessionError> {
+    let scheme = writer.upload.scheme();
+    let mut reusable = HashSet::new();
+    // Opening the deduplication index audits those stripes.
+    for (stripe, audit) in dedup::open_index(writer).await? {
+        let is_healthy = audit.scheme == Some(scheme) && audit.shards.len() >= scheme.degraded_minimum();
+        if is_healthy && !job.stripes.contains(&stripe) {
+            reusable.insert(stripe);
+        }
+    }
+    Ok(reusable)
 }
 
 /// Copies all live chunks out of the job's stripes. Returns false if the deadline passed first.
@@ -343,7 +359,7 @@ pub(super) async fn repoint_trees(
             unaffected_subtrees,
             unreadable: UnreadableParts::default(),
             pause_at,
-            has_stored: false,
+            has_made_progress: false,
         };
         let mut rewritten_nodes = Relocated::new();
         let new_files = tree::relocate(&mut repointer, reader.keys(), &files, &mut rewritten_nodes).await?;

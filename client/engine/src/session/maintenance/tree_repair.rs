@@ -59,7 +59,7 @@ impl TreeRepairReport {
 
 /// Returns how many bytes of a footprint lie in these stripes.
 fn bytes_among(footprint: &Footprint, stripes: &HashSet<StripeId>) -> u64 {
-    footprint.iter().filter(|(stripe, _)| stripes.contains(*stripe)).map(|(_, used)| used.bytes()).sum()
+    footprint.iter().filter(|(stripe, _)| stripes.contains(*stripe)).map(|(_, stripe_usage)| stripe_usage.bytes()).sum()
 }
 
 /// Shortens an id to save memory in a large set. A collision only postpones one chunk to the next run.
@@ -113,9 +113,11 @@ impl DuplicateSearch {
         let candidates = std::mem::take(&mut self.unverified);
         self.unverified_bytes = 0;
         // The results are needed at once, which gives these reads the highest priority.
-        let no_lead = 0;
+        let bytes_until_needed = 0;
         let reads = Vec::from_iter(
-            candidates.iter().map(|candidate| session.inner.fetcher.fetch_without_caching(candidate, no_lead)),
+            candidates
+                .iter()
+                .map(|candidate| session.inner.fetcher.fetch_without_caching(candidate, bytes_until_needed)),
         );
         let results = join_all(reads).await;
         for (candidate, result) in candidates.iter().zip(results) {
@@ -154,6 +156,7 @@ pub(crate) fn repair_from_copy<'a>(
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
     Box::pin(async move {
+        // Rewriting existing snapshots takes the same right as pruning.
         writer.session.may_remove()?;
         // Cache the rewritten tree nodes in the catalog.
         writer.upload.enable_catalog_recording();
@@ -170,13 +173,9 @@ pub(crate) fn repair_from_copy<'a>(
 
         // The writer too must read lost tree nodes from the catalog, but only while it repairs.
         writer.upload.source = MetadataSource::Salvage;
-        let repaired = async {
-            let without_duplicate = repoint_to_duplicates(writer, &lost, &reader, trees, progress).await?;
-            upload_from_copy(writer, without_duplicate, &lost, &reader, copied, progress).await
-        }
-        .await;
+        let replaced = replace_lost_chunks(writer, &lost, &reader, trees, copied, progress).await;
         writer.upload.source = MetadataSource::Catalog;
-        repaired?;
+        replaced?;
         writer.checkpoint(progress).await?;
 
         let (_, trees) = writer.stored_trees(progress).await?;
@@ -184,6 +183,19 @@ pub(crate) fn repair_from_copy<'a>(
         let damaged = damaged_trees(writer, &lost, &reader).await?;
         Ok(TreeRepairReport { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
     })
+}
+
+/// Points the trees to duplicates of the lost chunks, and uploads the remaining ones from the copy.
+async fn replace_lost_chunks(
+    writer: &mut Writer,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+    trees: LabeledRoots,
+    copied: CopiedData,
+    progress: &Progress,
+) -> Result<(), SessionError> {
+    let without_duplicate = repoint_to_duplicates(writer, lost, reader, trees, progress).await?;
+    upload_from_copy(writer, without_duplicate, lost, reader, copied, progress).await
 }
 
 /// Asks the nodes which stripes are lost, among those of the `footprint` and those that hold the `unreadable` parts.
@@ -226,30 +238,29 @@ async fn repoint_to_duplicates(
 ) -> Result<HashSet<u64>, SessionError> {
     let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
     let mut traversal = Traversal::of_roots(reader.keys(), trees);
-    loop {
-        let visit = if search.missing_ids.is_empty() { None } else { traversal.next(reader).await };
-        let is_done = visit.is_none();
-        if let Some(Visit::Chunk(_, chunk)) = visit
+    while !search.missing_ids.is_empty()
+        && let Some(visit) = traversal.next(reader).await
+    {
+        if let Visit::Chunk(_, chunk) = visit
             && chunk.pointer.sealed().is_ok_and(|location| !lost.contains(&location.stripe))
         {
             search.consider(chunk);
         }
-        if !is_done && search.unverified_bytes < READ_WINDOW {
-            continue;
-        }
-        search.verify(&writer.session, progress).await;
-        if is_done || is_checkpoint_due(writer, search.locations.len()) {
-            repoint_chunks(writer, lost, std::mem::take(&mut search.locations), progress).await?;
-            if is_done {
-                return Ok(search.missing_ids);
+        if search.unverified_bytes >= READ_WINDOW {
+            search.verify(&writer.session, progress).await;
+            if is_checkpoint_due(writer, search.locations.len()) {
+                repoint_chunks(writer, lost, std::mem::take(&mut search.locations), progress).await?;
+                writer.try_checkpoint(progress).await?;
             }
-            writer.try_checkpoint(progress).await?;
         }
     }
+    search.verify(&writer.session, progress).await;
+    repoint_chunks(writer, lost, search.locations, progress).await?;
+    Ok(search.missing_ids)
 }
 
 /// Uploads the chunks with the `missing_ids` id prefixes from a copy. They are packed into new stripes, because the
-/// nodes would not keep the copy's stripes as they are.
+/// nodes would not keep a stripe that a prune has omitted or that a revoked device has signed.
 async fn upload_from_copy(
     writer: &mut Writer,
     mut missing_ids: HashSet<u64>,
@@ -260,30 +271,46 @@ async fn upload_from_copy(
 ) -> Result<(), SessionError> {
     let mut traversal = Traversal::of_roots(reader.keys(), copied.trees);
     let mut locations = HashMap::new();
-    loop {
-        let visit = if missing_ids.is_empty() { None } else { traversal.next(reader).await };
-        let is_done = visit.is_none();
-        if let Some(Visit::Chunk(_, chunk)) = visit
+    while !missing_ids.is_empty()
+        && let Some(visit) = traversal.next(reader).await
+    {
+        if let Visit::Chunk(_, chunk) = visit
             && missing_ids.contains(&id_prefix(&chunk.id))
             && chunk.pointer.sealed().is_ok_and(|location| copied.stripes.contains(&location.stripe))
         {
             let id = chunk.id;
-            match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
-                Ok(sealed) => {
-                    // As with repair on the nodes, the quota must not block this.
-                    writer.upload.ignore_quota();
-                    locations.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
-                    missing_ids.remove(&id_prefix(&id));
-                }
-                Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
+            if let Some(location) = store_again(writer, chunk, progress).await? {
+                locations.insert(id, location);
+                missing_ids.remove(&id_prefix(&id));
             }
         }
-        if !locations.is_empty() && (is_done || is_checkpoint_due(writer, locations.len())) {
+        if !locations.is_empty() && is_checkpoint_due(writer, locations.len()) {
             repoint_chunks(writer, lost, std::mem::take(&mut locations), progress).await?;
             writer.try_checkpoint(progress).await?;
         }
-        if is_done {
-            return Ok(());
+    }
+    if !locations.is_empty() {
+        repoint_chunks(writer, lost, locations, progress).await?;
+        writer.try_checkpoint(progress).await?;
+    }
+    Ok(())
+}
+
+/// Reads a chunk and packs it into a new stripe. Returns its new location, or `None` if it cannot be read.
+async fn store_again(
+    writer: &mut Writer,
+    chunk: ChunkRef,
+    progress: &Progress,
+) -> Result<Option<PendingPointer>, SessionError> {
+    match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
+        Ok(encrypted) => {
+            // As with repair on the nodes, the quota must not block this.
+            writer.upload.ignore_quota();
+            Ok(Some(writer.upload.pack_moved(&encrypted, progress).await?))
+        }
+        Err(error) => {
+            tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either");
+            Ok(None)
         }
     }
 }

@@ -4,14 +4,14 @@
 //! newer version is kept next to it under another name. A *file group* (a SQLite database with its journals, or a Git
 //! repository) is treated as one file.
 //!
-//! Normally the old entries are added to the newest state. After a theft the undo is *rebased*: the new entries are
-//! added to the old state instead. The reason is that a tree's id hashes its contents but not their locations in
-//! stripes, so a thief's tree may look unchanged while its pointers lead nowhere.
+//! Normally the writer starts from the newest state and adds the old entries. After a theft it starts from the old
+//! state and adds the new entries instead. The reason is that a tree's id hashes its contents but not their locations
+//! in stripes, so a thief's tree may look unchanged while its pointers lead nowhere.
 //!
-//! Past states come from the *commit log*, the earlier heads that the nodes keep. Each *moment* in it is one commit.
-//! Throughout, `then` is the state at the chosen time, and `now` is the newest state. This file restores the live
-//! files, `groups` the file groups, and `snapshots` the snapshots.
+//! Past states come from the *commit log*, the earlier heads that the nodes keep. An undo to Wednesday with
+//! `deleted_since_ms` on Monday restores the files that existed on Wednesday, and also those deleted from Monday on.
 
+mod after_theft;
 mod availability;
 mod groups;
 mod snapshots;
@@ -21,18 +21,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::Serialize;
 
+use self::after_theft::writer_from_old_state;
 use self::availability::AvailabilityCache;
 use self::groups::IfChanged;
 use super::{Maintenance, pruning};
-use crate::local::home;
-use crate::session::gifts::record;
-use crate::session::gifts::record::GiftRecord;
-use crate::session::history::merging::MergedState;
-use crate::session::history::quorum::{QUORUM_TIMEOUT, read_quorum_heads};
-use crate::session::write::writer;
 use crate::session::{
-    CommitLog, Differences, ListedSnapshot, LostState, Progress, PrunePlan, Reader, Session, SessionError, State,
-    Writer,
+    CommitLog, Differences, ListedSnapshot, Progress, PrunePlan, Reader, Session, SessionError, State, Writer,
 };
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::name_with_suffix;
@@ -91,15 +85,39 @@ impl ListedSnapshot {
     }
 }
 
+/// How an undo combines the old state with the newest one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UndoMode {
+    /// Adds what is missing to the newest state.
+    RestoreMissing,
+    /// Also gives changed files their old contents back.
+    Revert,
+    /// Has the same result as `Revert`, but starts from the old state and adds what is newer. This is for after a
+    /// theft.
+    RebuildFromOld,
+}
+
+impl UndoMode {
+    fn choose(options: &UndoOptions, log: &CommitLog, old_state: &State) -> Self {
+        // Starting from the old state is possible only if its data has not been pruned.
+        let is_unpruned =
+            log.commits().iter().any(|commit| commit.time_ms == old_state.committed_ms && !commit.is_pruned);
+        if options.distrust && is_unpruned {
+            Self::RebuildFromOld
+        } else if options.distrust || options.revert {
+            Self::Revert
+        } else {
+            Self::RestoreMissing
+        }
+    }
+}
+
 /// One run of an undo.
 struct UndoRun<'a> {
     session: &'a Session,
     writer: Writer,
     availability: AvailabilityCache<'a>,
-    /// The writer started from the old state instead of the newest one.
-    is_rebased: bool,
-    /// Changed files get their old contents back.
-    reverts: bool,
+    mode: UndoMode,
     report: UndoReport,
 }
 
@@ -113,118 +131,83 @@ impl Maintenance<'_> {
 async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> Result<UndoReport, SessionError> {
     session.may_remove()?;
     let first_ms = log.begins_ms().ok_or(SessionError::NoHistory(None))?;
-    let since_ms = options.restore_to_ms.max(first_ms);
-    let then = log.state_at(since_ms).await?;
-    let mut report = UndoReport::default();
-    // Rebasing is possible only if the old state's data has not been pruned.
-    let is_rebased =
-        options.distrust && log.commits().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_pruned);
-    let (writer, now) = if is_rebased {
-        let (writer, now) = rebased_writer(session, log, since_ms).await?;
-        report.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
-        (writer, now.unwrap_or_else(|| State { root: None, snapshots: None, ..then.clone() }))
+    let restore_to_ms = options.restore_to_ms.max(first_ms);
+    let old_state = log.state_at(restore_to_ms).await?;
+    let mut report = UndoReport { state_ms: old_state.committed_ms, ..UndoReport::default() };
+    let mode = UndoMode::choose(options, log, &old_state);
+    let (writer, newest_state) = if mode == UndoMode::RebuildFromOld {
+        let (writer, newest_state) = writer_from_old_state(session, log, restore_to_ms).await?;
+        report.unreadable += u64::from(newest_state.as_ref().is_none_or(State::lacks_commits));
+        (writer, newest_state.unwrap_or_else(|| State { root: None, snapshots: None, ..old_state.clone() }))
     } else {
         let writer = session.writer().await?;
-        let now = writer.base().clone();
-        (writer, now)
+        let newest_state = writer.base().clone();
+        (writer, newest_state)
     };
-    report.state_ms = then.committed_ms;
-    let mut run = UndoRun {
-        session,
-        writer,
-        availability: AvailabilityCache::new(session),
-        is_rebased,
-        reverts: options.revert || options.distrust,
-        report,
-    };
-    let deleted_since_ms = options.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
+    let mut run = UndoRun { session, writer, availability: AvailabilityCache::new(session), mode, report };
+    let deleted_since_ms = options.deleted_since_ms.unwrap_or(restore_to_ms).clamp(first_ms, restore_to_ms);
     let states = states_since(log, deleted_since_ms).await;
-    run.restore_snapshots(log, &then, &states, &now).await?;
-    run.restore_files(&then, &now).await?;
-    run.restore_intermediate_files(&states, &now).await?;
+    run.restore_snapshots(log, &old_state, &states, &newest_state).await?;
+    run.restore_files(&old_state, &newest_state).await?;
+    run.restore_intermediate_files(&states, &newest_state).await?;
     run.commit().await
 }
 
 /// Returns the readable states from `time_ms` on, beginning with the one that was current at that time.
 async fn states_since(log: &CommitLog, time_ms: u64) -> Vec<State> {
-    let later_moments = log.commits().iter().filter(|moment| moment.time_ms > time_ms);
+    let later_commits = log.commits().iter().filter(|commit| commit.time_ms > time_ms);
     let mut states = Vec::from_iter(log.state_at(time_ms).await);
-    states.extend(log.states_of_commits(later_moments.collect()).await);
+    states.extend(log.states_of_commits(later_commits.collect()).await);
     states
 }
 
-/// Returns a writer that supersedes all heads with the state at `time_ms`, and the newest state if it is readable.
-/// Gifts that have ended since then stay ended.
-async fn rebased_writer(
-    session: &Session,
-    log: &CommitLog,
-    time_ms: u64,
-) -> Result<(Writer, Option<State>), SessionError> {
-    let heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
-    let weakest_scheme = session.inner.profile().weakest_scheme_in_use;
-    let now = session.history().state_of(&heads).await.ok();
-    // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just
-    // committed.
-    let mut writer = writer::writer_abandoning(session, &LostState::from_heads(heads.heads)).await?;
-    if writer.base.head_count > 0 {
-        return Err(SessionError::Contended { attempts: 1 });
-    }
-    // Opening that writer treated the vault as empty, which reset this device's record of the vault's weakest scheme.
-    session.change_profile(|profile| home::VaultSettings { weakest_scheme_in_use: weakest_scheme, ..profile })?;
-    let mut old = MergedState::default();
-    session.history().merge(&mut writer.upload, &mut old, &log.heads_at(time_ms)?).await?;
-    writer.working.files = old.files;
-    writer.working.snapshots = old.snapshots;
-    // Remove the old state's records of gifts (files shared with other members) that the newest state no longer has.
-    let current_gifts = match &now {
-        Some(now) => GiftRecord::list_open(session, now).await.unwrap_or_default(),
-        None => Vec::new(),
-    };
-    let mut ended = writer.gifts().await?;
-    ended.retain(|gift| !current_gifts.iter().any(|current| current.is_same_as(gift)));
-    record::drop_gifts(&mut writer, &ended).await?;
-    Ok((writer, now))
-}
-
 impl UndoRun<'_> {
-    /// Restores the live files of `then` that `now` lacks or, when reverting, has changed.
-    async fn restore_files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
-        let older = self.session.reader(then);
-        let newer = self.session.reader(now);
+    /// Restores the live files of `old_state` that `newest_state` lacks or, when reverting, has changed.
+    async fn restore_files(&mut self, old_state: &State, newest_state: &State) -> Result<(), SessionError> {
+        let old_reader = self.session.reader(old_state);
+        let new_reader = self.session.reader(newest_state);
         // Query all stripes of the tree in one batch. The answers are cached for the checks of single files below.
-        self.availability.has_tree(&older, &then.root).await;
-        let mut differences = older.differences(&newer);
+        _ = self.availability.has_tree(&old_reader, &old_state.root).await;
+        let mut differences = old_reader.differences(&new_reader);
         let mut groups = BTreeSet::new();
         while let Some(difference) = self.next_difference(&mut differences).await? {
-            if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+            if let Some(group) = self.group_of(&difference, [&old_reader, &new_reader]).await {
                 groups.insert(group);
                 continue;
             }
             let Difference { key, left, right } = difference;
             match (left, right) {
-                // A rebased writer starts with the old entries, so it must add the new ones.
-                (None, Some(new)) if self.is_rebased => _ = self.add_if_available(&newer, &key, new).await?,
-                (Some(old), None) => self.restore_deleted_entry(&older, &key, old).await?,
+                // The writer has the old entries, so it must add the new ones.
+                (None, Some(new)) if self.mode == UndoMode::RebuildFromOld => {
+                    _ = self.add_if_available(&new_reader, &key, new).await?
+                }
+                (Some(old), None) => self.restore_deleted_entry(&old_reader, &key, old).await?,
                 (Some(old), Some(new)) if is_file(&key) && !self.session.snapshot_list().same_content(&old, &new) => {
-                    self.revert_changed_file(&key, &older, old, &newer, new).await?;
+                    self.revert_changed_file(&key, &old_reader, old, &new_reader, new).await?;
                 }
                 _ => {}
             }
         }
-        let if_changed = if self.reverts { IfChanged::Revert } else { IfChanged::CopyOldStateBeside };
         for group in &groups {
-            if self.is_rebased {
-                self.add_newer_group(group, &newer).await?;
-            } else {
-                self.restore_group(group, &older, if_changed).await?;
+            match self.mode {
+                UndoMode::RestoreMissing => {
+                    self.restore_group(group, &old_reader, IfChanged::CopyOldStateBeside).await?
+                }
+                UndoMode::Revert => self.restore_group(group, &old_reader, IfChanged::Revert).await?,
+                UndoMode::RebuildFromOld => self.add_newer_group(group, &new_reader).await?,
             }
         }
         Ok(())
     }
 
-    /// Restores an entry that only the old state has. A rebased writer has it already, and only counts it.
-    async fn restore_deleted_entry(&mut self, older: &Reader, key: &Bytes, old: Entry) -> Result<(), SessionError> {
-        let is_restored = self.is_rebased || self.add_if_available(older, key, old).await?;
+    /// Restores an entry that only the old state has. After a theft the writer has it already, and only counts it.
+    async fn restore_deleted_entry(
+        &mut self,
+        old_reader: &Reader,
+        key: &Bytes,
+        old: Entry,
+    ) -> Result<(), SessionError> {
+        let is_restored = self.mode == UndoMode::RebuildFromOld || self.add_if_available(old_reader, key, old).await?;
         if is_restored && is_file(key) {
             self.report.files += 1;
         }
@@ -236,20 +219,20 @@ impl UndoRun<'_> {
     async fn revert_changed_file(
         &mut self,
         key: &Bytes,
-        older: &Reader,
+        old_reader: &Reader,
         old: Entry,
-        newer: &Reader,
+        new_reader: &Reader,
         new: Entry,
     ) -> Result<(), SessionError> {
-        if !self.reverts {
+        if self.mode == UndoMode::RestoreMissing {
             self.report.changed += 1;
             return Ok(());
         }
-        if !self.is_rebased && !self.check_available(older, &old).await {
+        if self.mode != UndoMode::RebuildFromOld && !self.check_available(old_reader, &old).await {
             return Ok(());
         }
         // The newer version is always kept, unless it is distrusted and unreadable.
-        let keeps_new = !self.is_rebased || self.check_available(newer, &new).await;
+        let keeps_new = self.mode != UndoMode::RebuildFromOld || self.check_available(new_reader, &new).await;
         self.writer.put_entry(key.clone(), old).await?;
         self.report.reverted += 1;
         if keeps_new {
@@ -258,28 +241,31 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Restores the last version of each file that exists only in the intermediate `states_of_commits`.
-    async fn restore_intermediate_files(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
-        let mut newer = self.session.reader(now);
-        for older in states.iter().rev().filter(|state| state.root.is_some()).map(|state| self.session.reader(state)) {
-            let mut differences = older.differences(&newer);
+    /// Restores the last version of each file that exists only in the intermediate `states`, which are given oldest
+    /// first.
+    async fn restore_intermediate_files(&mut self, states: &[State], newest_state: &State) -> Result<(), SessionError> {
+        let mut new_reader = self.session.reader(newest_state);
+        for old_reader in
+            states.iter().rev().filter(|state| state.root.is_some()).map(|state| self.session.reader(state))
+        {
+            let mut differences = old_reader.differences(&new_reader);
             let mut groups = BTreeSet::new();
             while let Some(difference) = self.next_difference(&mut differences).await? {
                 let Difference { key, left: Some(old), right: None } = &difference else { continue };
                 if self.writer.get(key).await?.is_some() {
                     continue;
                 }
-                if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+                if let Some(group) = self.group_of(&difference, [&old_reader, &new_reader]).await {
                     groups.insert(group);
-                } else if self.add_if_available(&older, key, old.clone()).await? {
+                } else if self.add_if_available(&old_reader, key, old.clone()).await? {
                     self.report.files += u64::from(is_file(key));
                 }
             }
             drop(differences);
             for group in &groups {
-                self.restore_group(group, &older, IfChanged::Ignore).await?;
+                self.restore_group(group, &old_reader, IfChanged::Ignore).await?;
             }
-            newer = older;
+            new_reader = old_reader;
         }
         Ok(())
     }
@@ -324,6 +310,7 @@ impl UndoRun<'_> {
                 },
             };
         }
+        // The report counts all that is left out as unreadable.
         self.report.unreadable += 1;
         Ok(false)
     }
@@ -340,7 +327,7 @@ impl UndoRun<'_> {
             self.writer.commit().await?;
         } else {
             // The last live set may omit even stripes that were never deleted, or be unreadable. So have the nodes keep
-            // all needed stripes, and publish a new live set with an empty prune.
+            // all needed stripes, and publish a new live set with a prune that repacks nothing.
             pruning::hold_all(&mut self.writer).await?;
             pruning::prune(self.writer, &PrunePlan::default(), &Progress::default()).await?;
         }

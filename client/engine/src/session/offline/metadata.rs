@@ -190,7 +190,7 @@ impl<'a> Offline<'a> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();
             let mut surveyed_roots = Vec::new();
-            for heads in self.offline_heads().into_iter().chain(self.all_pinned_heads()) {
+            for heads in self.saved_heads_newest_first().into_iter().chain(self.all_pinned_heads()) {
                 let Ok((state, origin)) = self.state_and_origin_from_heads(heads, MetadataSource::CatalogOnly).await
                 else {
                     continue;

@@ -3,8 +3,8 @@
 //!
 //! A read tries these places in order, and each has its own method:
 //!
-//! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache (`load_object`);
-//!   then the cluster (`fetch_object`).
+//! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache
+//!   (`object_from_catalog_or_cluster`); then the cluster (`fetch_object`).
 //! - For file data (`chunk_range`): the memory cache; then the disk cache, if there is one; then one fetch that
 //!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_in_turn`, which caches nothing.
 //!
@@ -71,6 +71,7 @@ const MAX_UNSAVED_STRIPES: usize = 4096;
 
 /// The lead of a read whose result is needed at once.
 const NO_LEAD: u64 = 0;
+
 /// A plaintext in the memory cache.
 struct CachedPlaintext {
     bytes: Bytes,
@@ -85,6 +86,7 @@ struct FetchedObject {
     stored: Bytes,
     plain: Bytes,
 }
+
 /// Reads chunks and objects from memory, the disk cache, the catalog or the cluster. Each session has one.
 pub(in crate::session) struct Fetcher {
     cluster: Cluster,
@@ -92,7 +94,7 @@ pub(in crate::session) struct Fetcher {
     openers: Arc<OpenerPool>,
     /// Plaintexts by hash.
     memory_cache: Mutex<Lru<Digest, CachedPlaintext>>,
-    /// Lets concurrent readers of a chunk share one fetch.
+    /// Lets concurrent readers of a chunk share one fetch. A chunk's *slot* is a shared cell that is locked during it.
     slots: ChunkSlots,
     disk: OnceLock<Arc<DiskCache>>,
     /// Joins small reads into large ones. Set together with `disk`.
@@ -204,7 +206,8 @@ impl Fetcher {
         self.lock_memory_cache().insert(hash, plaintext, cost);
     }
 
-    /// Offers the disk cache chunks that were verified against these ids.
+    /// Offers the disk cache chunks that were verified against these ids. It finds a chunk by its `PageCipher`, which
+    /// is derived from the id and also encrypts it.
     pub(super) fn cache_verified_on_disk<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
@@ -245,29 +248,17 @@ impl Fetcher {
         if let Some(plain) = self.cached_plaintext(&pointer.hash) {
             return Ok(plain);
         }
-        let plain = self.load_object(pointer).await?;
+        let plain = self.object_from_catalog_or_cluster(pointer).await?;
         self.cache_plaintext(pointer.hash, plain.clone());
         Ok(plain)
     }
 
-    /// Loads an object from the cluster. If the session has a disk cache, the catalog is tried first.
-    fn load_object<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
+    /// Loads an object that is not in memory. A session with a disk cache tries the catalog first, and turns to the
+    /// cluster if the catalog lacks the object or is too slow.
+    fn object_from_catalog_or_cluster<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let pointer = *pointer;
         let disk = self.disk.get();
-        let from_cluster = Box::pin(async move {
-            if let Some(coalescer) = self.coalescer.get() {
-                coalescer.earn_credit_for(pointer.len.into());
-            }
-            let FetchedObject { stored, plain, .. } = self.fetch_object(&pointer).await?;
-            if let Some(disk) = disk {
-                // The disk cache's background thread saves the object in the catalog. Copy its bytes, so that the
-                // thread's queue does not keep a whole block in memory.
-                let catalog = self.catalog.clone();
-                let objects = [(pointer, Bytes::copy_from_slice(&stored))];
-                disk.queue_foreign_write(stored.len(), move || _ = catalog.store_objects(&objects));
-            }
-            Ok(plain)
-        });
+        let from_cluster = Box::pin(self.fetch_and_catalog_object(pointer, disk));
         let Some(disk) = disk.filter(|_| !self.is_suspect(&pointer.stripe)) else { return from_cluster };
         let catalog = self.catalog.clone();
         let openers = self.openers.clone();
@@ -276,6 +267,27 @@ impl Fetcher {
             openers.with_opener(|opener| opener.open(&pointer.hash, &stored)).ok()
         };
         Box::pin(disk.find_or_fetch(from_catalog, from_cluster))
+    }
+
+    /// Fetches an object from the cluster. If there is a `disk` cache, its background thread saves the object in the
+    /// catalog.
+    async fn fetch_and_catalog_object(
+        &self,
+        pointer: Pointer,
+        disk: Option<&Arc<DiskCache>>,
+    ) -> Result<Bytes, VaultError> {
+        if let Some(coalescer) = self.coalescer.get() {
+            // Many small reads suggest a folder traversal, and allow the coalescer to fetch more around each.
+            coalescer.earn_credit_for(pointer.len.into());
+        }
+        let FetchedObject { stored, plain, .. } = self.fetch_object(&pointer).await?;
+        if let Some(disk) = disk {
+            // Copy the bytes, so that the thread's queue does not keep a whole block in memory.
+            let catalog = self.catalog.clone();
+            let objects = [(pointer, Bytes::copy_from_slice(&stored))];
+            disk.queue_foreign_write(stored.len(), move || _ = catalog.store_objects(&objects));
+        }
+        Ok(plain)
     }
 
     /// Returns whether a read of this stripe has failed within `SEARCH_PAUSE`.
@@ -341,7 +353,7 @@ impl Fetcher {
             Ok(plain) => return Ok(FetchedObject { pointer: *pointer, stored, plain }),
             Err(error) => error,
         };
-        // The bytes may have been decoded from bad parity, so try again without parity.
+        // A writer with faulty memory may have signed wrong parity beside intact data, so try again without parity.
         let stored = Box::pin(self.cluster.reader().read_without_parity(pointer.stripe, pointer.range()))
             .await
             .ok_or(error)?

@@ -1,7 +1,8 @@
 //! Reports to the cluster that this member's storage node is lost or stolen, and obtains the invite for its
 //! replacement. Used when a lost computer is recovered.
 //!
-//! A node's *witnesses* are the members that vote on whether it is lost. The vote removes it from the ring.
+//! The member table records one node for each member, its *own* node. A node's *witnesses* are the members that vote on
+//! whether it is lost. The vote removes it from the ring.
 
 pub mod two_nodes;
 
@@ -42,47 +43,54 @@ impl Session {
 }
 
 impl OwnNode<'_> {
-    /// Returns which node ran on the computer `host`, whose last backup was at `last_ms`. `has_node` is true if its
-    /// backups show that it ran a node.
+    /// Returns which node ran on the computer `host`, whose last backup was at `last_backup_ms`. `has_node` is true if
+    /// its backups show that it ran a node.
     #[must_use]
-    pub fn node_of_computer(self, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
+    pub fn node_of_computer(self, host: &str, last_backup_ms: u64, has_node: bool) -> NodeOfComputer {
         self.session.cluster().members().table().losses().node_of_computer(
             &self.session.vault_id(),
             host,
-            last_ms,
+            last_backup_ms,
             has_node,
         )
     }
 
     /// Publishes a loss report for a node, signed with the recovery phrase. Returns false if there is nothing to
     /// report: the node has left the cluster already, or it answers and is not reported as stolen.
-    pub async fn report_node(self, node: NodeId, fate: LossKind) -> Result<bool, SessionError> {
+    pub async fn report_node(self, node: NodeId, loss_kind: LossKind) -> Result<bool, SessionError> {
         let table = self.session.cluster().connect().await?.table;
         let is_in_cluster = matches!(table.status(&node), Some(MemberStatus::Member | MemberStatus::Lost));
         let Some(record) = table.record(&node) else { return Ok(false) };
         if !is_in_cluster {
             return Ok(false);
         }
-        let nodes = self.session.cluster().reports().status_for_verdict().await;
-        let answers = |node: &NodeId| nodes.iter().any(|status| status.node == *node && status.reply().is_some());
-        if fate == LossKind::Lost && answers(&node) {
+        let node_statuses = self.session.cluster().reports().status_for_verdict().await;
+        let is_reachable =
+            |node: &NodeId| node_statuses.iter().any(|status| status.node == *node && status.reply().is_some());
+        if loss_kind == LossKind::Lost && is_reachable(&node) {
             return Ok(false);
         }
 
-        let report = LossReport::sign(&self.session.secret()?.signing(), record, fate, self.session.now_ms());
+        let report = LossReport::sign(&self.session.secret()?.signing(), record, loss_kind, self.session.now_ms());
         self.session.devices().publish(&[report]).await?;
 
         // If most witnesses answer, wait for their vote, so that the next write finds a quorum without the node.
         let witnesses = witnesses(&node, table.members().map(SignedRecord::node));
-        let can_vote = 2 * witnesses.iter().filter(|witness| answers(witness)).count() > witnesses.len();
-        if !answers(&node) && can_vote {
-            let deadline = Instant::now() + VOTE_TIMEOUT;
-            while self.session.cluster().connect().await?.ring.contains(&node) && Instant::now() < deadline {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
+        let can_vote = 2 * witnesses.iter().filter(|witness| is_reachable(witness)).count() > witnesses.len();
+        if !is_reachable(&node) && can_vote {
+            self.wait_until_out_of_ring(node, VOTE_TIMEOUT).await?;
             self.wait_for_new_quorum().await;
         }
         Ok(true)
+    }
+
+    /// Waits until the members have removed `node` from the ring, or until `timeout` has passed.
+    async fn wait_until_out_of_ring(self, node: NodeId, timeout: Duration) -> Result<(), SessionError> {
+        let deadline = Instant::now() + timeout;
+        while self.session.cluster().connect().await?.ring.contains(&node) && Instant::now() < deadline {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Waits until the remaining nodes form a quorum, which takes a moment after a node has left the ring.
@@ -121,7 +129,8 @@ impl OwnNode<'_> {
             // Exchange member tables first, because the inviter may not have received the report yet.
             let asked = async {
                 self.session.cluster().exchange_members(node).await?;
-                self.session.cluster().call_node(node, request::Kind::Succeed(wire::Succeed {}), INVITE_TIMEOUT).await
+                let ask_for_successor_invite = request::Kind::Succeed(wire::Succeed {});
+                self.session.cluster().call_node(node, ask_for_successor_invite, INVITE_TIMEOUT).await
             };
             failure = match asked.await {
                 Ok(reply::Kind::Admin(reply)) => match reply.token.parse::<ShortToken>() {
@@ -145,21 +154,34 @@ impl OwnNode<'_> {
         env: &Environment,
         invite: ShortToken,
     ) -> Result<Option<String>, SessionError> {
-        let own_node = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
-        let former = own_node(&self.session.cluster().members().view().table);
+        let former_node = self.recorded_node(&self.session.cluster().members().view().table);
+        self.send_claim(env, invite).await?;
+
+        let Some(former_node) = former_node else { return Ok(None) };
+        let table = self.session.cluster().members().view().table;
+        let is_still_own_node = self.recorded_node(&table) == Some(former_node);
+        // A node that has left in an orderly way is not lost, and nobody will vote on it.
+        let has_left = table.record(&former_node).is_none_or(|record| record.left);
+        if is_still_own_node || has_left {
+            return Ok(None);
+        }
+        // The members will shortly remove the former node from the ring. Until then, a write may lack its quorum.
+        self.wait_until_out_of_ring(former_node, OPTIONAL_WORK_TIMEOUT).await?;
+        Ok(table.names().labels().remove(&former_node))
+    }
+
+    /// Returns the node that the member table records as this member's own.
+    fn recorded_node(self, table: &MemberTable) -> Option<NodeId> {
+        table.admin_records().owner(&self.session.vault_id())?.node
+    }
+
+    /// Sends the claim to the inviter, and merges the member table with which it replies.
+    async fn send_claim(self, env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+        // The claim is made with the vault's key, because a device's key would not prove who owns the node.
         let endpoint = vault_key_endpoint(env, self.session.secret()?, invite.cluster)?;
         let claimed = join::claim_replacement_node(&endpoint, &token_with_user_address(env, invite).await).await;
         endpoint.close(CLOSE_TIMEOUT).await;
         self.session.cluster().members().merge(&claimed?);
-        let table = self.session.cluster().members().view().table;
-        let is_replaced =
-            |node: &_| own_node(&table) != Some(*node) && table.record(node).is_some_and(|record| !record.left);
-        let Some(former) = former.filter(is_replaced) else { return Ok(None) };
-        // The members will shortly remove the former node from the ring. Until then, a write may lack its quorum.
-        let deadline = Instant::now() + OPTIONAL_WORK_TIMEOUT;
-        while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < deadline {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        Ok(table.names().labels().remove(&former))
+        Ok(())
     }
 }

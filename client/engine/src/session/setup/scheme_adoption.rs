@@ -11,12 +11,13 @@ use potluck_proto::stripe::Scheme;
 use super::OPTIONAL_WORK_TIMEOUT;
 use crate::local::home::VaultSettings;
 use crate::session::error::unless_lost;
-use crate::session::write::scheme_choice::SchemeChoice;
+use crate::session::write::scheme_choice::{Choice, SchemeChoice};
 use crate::session::{SessionError, State};
 use crate::vault::commit::RootPointer;
 
 impl SchemeChoice<'_> {
-    /// Adopts the scheme recorded in the vault or, if there is no record, that of the newest commit.
+    /// Adopts the scheme recorded in the vault or, if there is no record, that of the newest commit. Also records the
+    /// weakest scheme of the stored data, for the warning about data with too little parity.
     pub(in crate::session) async fn adopt_scheme(
         self,
         heads: &[SignedHead],
@@ -26,15 +27,15 @@ impl SchemeChoice<'_> {
         // If the record is lost, the files matter more, so go on and let the cluster's size decide.
         if let Some(record) = unless_lost(self.recorded_choice(state).await)? {
             match record {
-                // Without a fixed scheme that fits the cluster, the scheme is automatic.
-                Some(fixed_scheme) => {
-                    self.adopt_choice(fixed_scheme.filter(|scheme| fits_cluster(*scheme, node_count)))?
+                Some(Choice::Fixed(scheme)) if fits_cluster(scheme, node_count) => {
+                    self.adopt_choice(Choice::Fixed(scheme))?
                 }
+                Some(Choice::Fixed(_) | Choice::Auto) => self.adopt_choice(Choice::Auto)?,
                 None => self.adopt_scheme_of_commit(heads, node_count).await?,
             }
         }
         let weakest_in_use = self.weakest_scheme_in_use(state).await;
-        self.session.change_profile(|profile| VaultSettings { weakest_scheme_in_use: weakest_in_use, ..profile })
+        self.session.change_profile(|settings| VaultSettings { weakest_scheme_in_use: weakest_in_use, ..settings })
     }
 
     /// Returns the scheme with the least parity among the stored stripes and the scheme for new data. Stored stripes
@@ -50,16 +51,17 @@ impl SchemeChoice<'_> {
         Some(weakest_stored.filter(|stored| stored.m() < current.m()).unwrap_or(current))
     }
 
-    /// Infers the scheme from the stripe of the newest commit. Programs that record no scheme store data and commits in
-    /// the same stripes.
+    /// Infers the choice from the stripe of the newest commit. Older versions of Potluck stored data and commits in the
+    /// same stripes, so that stripe has the scheme of the data.
     async fn adopt_scheme_of_commit(self, heads: &[SignedHead], node_count: usize) -> Result<(), SessionError> {
         let non_guest_heads = heads.iter().filter(|head| !head.is_from_guest());
         let Some(newest) = non_guest_heads.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
         let root = RootPointer::decrypt(&self.session.inner.keys, &newest.root)?;
         let commit_scheme = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
+        // A scheme that is or was the cluster's default was probably automatic. Any other must have been chosen.
         let was_chosen = !was_default(commit_scheme, node_count) && fits_cluster(commit_scheme, node_count);
-        let scheme = was_chosen.then_some(commit_scheme);
-        self.session.change_profile(|profile| VaultSettings { scheme, ..profile })
+        let choice = if was_chosen { Choice::Fixed(commit_scheme) } else { Choice::Auto };
+        self.session.change_profile(|settings| VaultSettings { scheme: choice.fixed_scheme(), ..settings })
     }
 }
 
@@ -68,7 +70,7 @@ fn fits_cluster(scheme: Scheme, node_count: usize) -> bool {
 }
 
 /// Returns whether a scheme is the default for a cluster of this size or a smaller one. Sizes above
-/// `MIN_NODES_FOR_COMPUTED_DEFAULT` are not tried, because their defaults take a computation each.
+/// `MIN_NODES_FOR_COMPUTED_DEFAULT` are not tried, because each of their defaults would have to be computed.
 fn was_default(scheme: Scheme, node_count: usize) -> bool {
     let mut cluster_sizes = 1..=node_count.min(availability::MIN_NODES_FOR_COMPUTED_DEFAULT);
     cluster_sizes.any(|size| scheme == availability::default_scheme(size, ASSUMED_UPTIME))

@@ -1,13 +1,15 @@
 //! Commits a `Writer`'s changes, which atomically makes them the vault's newest state.
 //!
-//! The order is: store the data, store the tree and the commit, sync this device's counter, write the head to a quorum.
-//! Concurrent commits are merged in, so no acknowledged commit is lost.
+//! The order is: store the data, store the tree and the commit, sync this device's counter in the version vector so
+//! that it is never used twice, and write the head to a quorum. Concurrent commits are merged in, so no acknowledged
+//! commit is lost. A concurrent prune may have omitted stripes that the commit needs, so the commit first places
+//! *holds* on them, which make the nodes keep them.
 //!
 //! A writer's `base` is the state that it last read or committed, and `working` is the one that it will commit. A
-//! *checkpoint* is a commit after which the writer stays open. An *owner* is any device that is not a guest.
+//! *checkpoint* is a commit after which the writer stays open.
 //!
-//! This file has the loop that merges and retries. `attempt` makes one attempt, `counters` chooses the writer's entry
-//! in the version vector, `guest` has the extra steps of guests, and `report` builds the result.
+//! `commit` and `checkpoint` both lead to `flush_and_commit`, the loop that merges and retries. Each round of it calls
+//! `attempt::try_commit`. Only `commit` also waits for the end of a network outage.
 
 mod attempt;
 mod counters;
@@ -62,8 +64,8 @@ impl Writer {
 
     /// Checkpoints a long-running job. Errors after which a later commit may still succeed are only logged.
     pub(crate) async fn try_checkpoint(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        // Make each commit protect its stripes from concurrent prunes. The job references old chunks that are in no
-        // tree yet, so protecting one commit does not cover them.
+        // The job may later add references to old chunks that are in no tree yet. The holds of this commit do not cover
+        // those, so every further commit must place holds too.
         self.references_old_chunks = true;
         match self.checkpoint_if_due(Duration::ZERO, progress).await {
             Err(error) if !error.may_commit_later() => return Err(error),
@@ -123,9 +125,9 @@ impl Writer {
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
         let has_quorum = newest.stale.is_none();
-        let adds_to_their_state = self.has_moved_data
-            || self.working.parents.len() > 1
-            || tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
+        let joins_concurrent_commits = self.working.parents.len() > 1;
+        let has_other_trees = tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
+        let adds_to_their_state = self.has_moved_data || joins_concurrent_commits || has_other_trees;
         self.needs_commit = adds_to_their_state || !has_quorum;
         Ok(())
     }
@@ -189,47 +191,55 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
     // Upload the bulk of the data first, before racing other writers. A small remainder goes with the commit.
     writer.upload.flush_most(progress).await?;
 
+    // Heads that the writer has only just merged need not be read again.
     let has_fresh_heads = writer.heads_read_at.take().is_some_and(|read_at| read_at.elapsed() < HEADS_MAX_AGE);
-    let mut newest =
+    let mut heads_to_merge =
         if has_fresh_heads { None } else { Some(writer.rollback_guard.read_heads(&writer.session).await?) };
-    // Set once a head of ours is acknowledged. Only a guest that then finds a twin head continues after that.
-    let mut written = None;
+    let mut acknowledged_outcome = None;
     for attempt in 1..=MAX_ATTEMPTS {
-        if let Some(newest) = &newest {
-            writer.merge_heads(newest).await?;
+        if let Some(heads) = &heads_to_merge {
+            writer.merge_heads(heads).await?;
         }
         if !writer.needs_commit {
-            let outcome = finish_without_writing(writer, newest);
+            let outcome = finish_without_writing(writer, heads_to_merge);
             return Ok(take_commit_result(writer, outcome));
         }
-        if let Some(newest) = &newest {
-            counters::include_refused(writer, newest);
+        if let Some(heads) = &heads_to_merge {
+            counters::include_refused(writer, heads);
         }
-        // Protect stripes that the newest live set may omit. The flag stays set until that has succeeded, because a
-        // failed checkpoint may be retried.
-        writer.working.needs_prune_protection |= writer.upload.take_reused_after_prune();
-        if writer.working.needs_prune_protection {
-            writer.protect_from_prune(progress).await?;
-        }
+        place_holds_if_needed(writer, progress).await?;
         match try_commit(writer, progress).await? {
             Attempt::Acknowledged { concurrent } => {
                 writer.heads_read_at = (concurrent == 0).then(Instant::now);
                 let outcome = CommitOutcome::Written { concurrent };
-                if !guest::merge_twin_heads(writer).await {
+                // This is the end, unless the writer is a guest whose key another computer has used for a commit at the
+                // same instant. That commit's snapshots are then merged, and committed in a further round.
+                let must_commit_again = guest::merge_twin_heads(writer).await;
+                if !must_commit_again {
                     return Ok(take_commit_result(writer, outcome));
                 }
-                written = Some(outcome);
-                newest = None;
+                acknowledged_outcome = Some(outcome);
+                heads_to_merge = None;
             }
             Attempt::Superseded(winning_heads) => {
-                newest = Some(back_off_and_read_heads(writer, attempt, winning_heads).await?)
+                heads_to_merge = Some(back_off_and_read_heads(writer, attempt, winning_heads).await?)
             }
         }
     }
-    match written {
+    match acknowledged_outcome {
         Some(outcome) => Ok(take_commit_result(writer, outcome)),
         None => Err(SessionError::Contended { attempts: MAX_ATTEMPTS }),
     }
+}
+
+/// Places holds if the newest live set may omit some of the commit's stripes. The flag that asks for them stays set
+/// until that has succeeded, because a failed checkpoint may be retried.
+async fn place_holds_if_needed(writer: &mut Writer, progress: &Progress) -> Result<(), SessionError> {
+    writer.working.needs_prune_protection |= writer.upload.take_reused_after_prune();
+    if writer.working.needs_prune_protection {
+        writer.protect_from_prune(progress).await?;
+    }
+    Ok(())
 }
 
 /// Ends a commit that has nothing to add to the `newest` heads.
@@ -258,6 +268,7 @@ async fn back_off_and_read_heads(
         let is_listed = heads.heads.iter().any(|listed| listed.id() == head.id());
         if !is_listed && belongs_to_vault(writer, &head) {
             heads.heads.push(head);
+            // No quorum has returned this head, so the list is no longer certain.
             heads.stale.get_or_insert(StaleReason::NotWrittenBack);
         }
     }
@@ -276,15 +287,15 @@ fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
     writer.session.offline().advance_offline_state(heads, effect);
 }
 
-/// Saves the newest state that this device has seen.
+/// Saves the version vector of the newest state that this device has seen, by which it detects a rollback.
 fn save_seen_state(writer: &mut Writer) -> Result<(), SessionError> {
     let Some((vector, time_ms)) = writer.unsaved_seen.take() else { return Ok(()) };
     writer.seen_saved_at = Some(Instant::now());
     writer.session.history().record_vector_as_seen(&vector, time_ms)
 }
 
-/// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
-/// flag, the device picks a new number.
+/// Saves the two things that checkpoints defer: the newest seen state, and that all heads sent under the writer's
+/// counter were acknowledged. Without the latter, the next writer must start a new entry in the version vector.
 fn save_deferred_state(writer: &mut Writer) -> Result<(), SessionError> {
     save_seen_state(writer)?;
     if let Some(counter) = writer.unsaved_counter.take() {

@@ -3,8 +3,11 @@
 //! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 //!
-//! In an *audit*, the nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all
-//! chunks below that node. A writer's `base` is the state that it last read or committed.
+//!
+//! A prune deletes stripes behind the index's back. So the index records under which live set each stripe was known to
+//! be needed, and is opened with the newest live set, which shows whether that stripe has survived. In an *audit*, the
+//! nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all chunks below that node.
+//! A writer's `base` is the state that it last read or committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use futures_util::stream::StreamExt;
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{DeviceId, StripeId};
 use rand::RngExt;
 
 use super::writer::Writer;
@@ -21,9 +24,9 @@ use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
 use crate::local::catalog::chunks::{ChunkIndex, FollowedLiveSet, LivenessBasis};
 use crate::local::recovery;
 use crate::session::history::merging::LiveSetId;
-use crate::session::read::survey::MAX_CONCURRENT_PARTS;
+use crate::session::read::survey::{MAX_CONCURRENT_PARTS, TreeSurvey};
 use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit, all_trees};
-use crate::session::{Reader, Session, SessionError};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError};
 use crate::vault::content::ContentRefs;
 use crate::vault::entry::{ChunkRef, Entry};
 use crate::vault::pointer::Pointer;
@@ -86,30 +89,42 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     writer.upload.enable_catalog_reads();
     let session = &writer.session;
     let k = writer.upload.scheme().k();
-    // Nodes take a while to notice a loss, and the catalog would hide it meanwhile, so also probe a random sample.
-    let start = session.inner.with_rng(RngExt::random);
-    let batch = session.inner.fetcher.catalog().stripes_with_objects(start, MAX_STRIPES_PER_REQUEST);
-    let (is_reported, missing) = tokio::join!(
+    // Nodes take a while to notice a loss, and the catalog would hide it meanwhile, so also probe a random sample of
+    // the stripes with metadata.
+    let random_start = session.inner.with_rng(RngExt::random);
+    let sample = session.inner.fetcher.catalog().stripes_with_objects(random_start, MAX_STRIPES_PER_REQUEST);
+    let (is_loss_reported, missing_in_sample) = tokio::join!(
         session.cluster().auditor().has_lost_data(session.vault_id()),
-        session.cluster().auditor().find_missing_on_reachable(&batch)
+        session.cluster().auditor().find_missing_on_reachable(&sample)
     );
-    let missing = missing.lost(k);
-    if !is_reported && missing.is_empty() {
+    let lost_in_sample = missing_in_sample.lost(k);
+    let has_sign_of_loss = is_loss_reported || !lost_in_sample.is_empty();
+    if !has_sign_of_loss {
         return;
     }
 
-    // If `trees` use none of the missing stripes in the sample, a full check is not needed.
     let trees = trees.into_iter().map(|tree| (TreeLabel::Files, tree)).collect();
     let survey = session.reader(&writer.base).with_catalog().survey(trees).await;
-    if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
-        return mark_lost(writer, missing);
-    }
+    let may_affect_trees =
+        is_loss_reported || lost_in_sample.iter().any(|stripe| survey.footprint.bytes_in(stripe) > 0);
+    let lost = if may_affect_trees { find_all_lost(writer, &survey).await } else { lost_in_sample };
+    mark_lost(writer, lost);
+}
 
-    // Check every stripe that the upload might reference.
-    let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
-    known.extend(survey.footprint.stripes());
-    known.extend(survey.unreadable.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-    mark_lost(writer, session.cluster().auditor().find_missing(&Vec::from_iter(known)).await.lost(k));
+/// Asks the nodes about every stripe that the upload might reference: those in the index and those in the surveyed
+/// trees.
+async fn find_all_lost(writer: &Writer, survey: &TreeSurvey) -> Vec<StripeId> {
+    let mut stripes = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
+    stripes.extend(survey.footprint.stripes());
+    for unreadable in &survey.unreadable {
+        if let Some(pointer) = unreadable.object
+            && let Ok(location) = pointer.sealed()
+        {
+            stripes.insert(location.stripe);
+        }
+    }
+    let missing = writer.session.cluster().auditor().find_missing(&Vec::from_iter(stripes)).await;
+    missing.lost(writer.upload.scheme().k())
 }
 
 /// Makes the writer reuse chunks without asking the nodes, except for those already found to be lost. This suits a
@@ -124,18 +139,18 @@ pub(crate) fn skip_reuse_checks(writer: &Writer) {
 pub(crate) async fn needs_lost_data(writer: &Writer, file: &Entry) -> bool {
     let keys = &writer.session.inner.keys;
     let lost = writer.upload.lost_stripes();
+    if lost.is_empty() {
+        return false;
+    }
     let mut has_lost = false;
     let mut references = ContentRefs::of(file);
-    // The closure sees each reference to a chunk or a chunk list. Returning true skips a list, so a lost list is not
-    // read.
+    // The closure sees each reference to a chunk or a chunk list before that is read. Once it has found a lost one, it
+    // skips all the rest, so a lost list is never read.
     let mut check_and_skip = |reference: &ChunkRef, _depth| {
         has_lost |= lost.contains_chunk(reference);
         has_lost
     };
-    // The closure does all the work, so the loop only drives it to the end.
-    while !lost.is_empty()
-        && matches!(references.next_unless(&writer.upload, keys, &mut check_and_skip).await, Ok(Some(_)))
-    {}
+    while let Ok(Some(_checked_reference)) = references.next_unless(&writer.upload, keys, &mut check_and_skip).await {}
     has_lost
 }
 
@@ -179,12 +194,13 @@ pub(in crate::session) async fn open_index(
 async fn newest_live_set(session: &Session, id: LiveSetId) -> FollowedLiveSet {
     let mut live_set = None;
     if id.number > 0 {
-        match session.liveness().live_set_of(id.number_and_hash()).await {
+        match session.liveness().live_set_of(id.hash).await {
             Ok(fetched) => live_set = Some(fetched),
             Err(error) => tracing::debug!(%error, "without the sweep's list, only newer chunks count"),
         }
     }
-    FollowedLiveSet(id.number_and_hash(), live_set)
+    let (number, hash) = id.number_and_hash();
+    FollowedLiveSet { number, hash, contents: live_set }
 }
 
 /// Marks all chunks that this writer has indexed as committed.
@@ -203,18 +219,13 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         let session = &writer.session;
         let (snapshots, _) = session.snapshot_list().readable(base).await?;
         let table = session.cluster().members().table();
-        // Index only trusted snapshots: this device's, the owner's if it is an owner's device, and those of computers
-        // that it has replaced. A thief's snapshot could map a chunk id to wrong bytes.
         let mut predecessors = recovery::predecessors(session.folder());
         predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
-        let trusted = snapshots.iter().filter(|listed| {
-            let is_from_owner_or_predecessor = listed.guest.is_none_or(|guest| predecessors.contains(&guest));
-            is_from_owner_or_predecessor
-                || session.snapshot_list().trusts(listed)
-                || session.snapshot_list().is_by_replaced_nightly(listed)
-        });
+        let trusted = snapshots
+            .iter()
+            .filter(|listed| is_trusted_for_dedup(session, listed, |guest| predecessors.contains(guest)));
         let roots = [&base.root].into_iter().chain(trusted.map(|listed| &listed.snapshot.files));
-        // The base needs these trees, so their stripes have survived its live set, if it has a single one.
+        // The base references these trees, so their stripes are known to be needed under its live set.
         let basis = base.live_set.map_or(LivenessBasis::Unknown, LivenessBasis::ReferencedUnder);
         let indexer = TreeIndexer { session, reader: session.reader(base).with_catalog(), index, basis };
         if indexer.index_trees(roots.map(|root| (TreeLabel::Files, root.clone())).collect()).await? {
@@ -222,6 +233,19 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         }
         Ok(())
     })
+}
+
+/// Returns whether a snapshot's chunks may be indexed. A thief's snapshot could map a chunk id to wrong bytes, so a
+/// guest's counts only if this device may build on it, or has taken over from that guest.
+fn is_trusted_for_dedup(
+    session: &Session,
+    listed: &ListedSnapshot,
+    is_replaced_computer: impl Fn(&DeviceId) -> bool,
+) -> bool {
+    let Some(guest) = &listed.guest else { return true };
+    is_replaced_computer(guest)
+        || session.snapshot_list().trusts(listed)
+        || session.snapshot_list().is_by_replaced_nightly(listed)
 }
 
 /// Audits the stripes of interrupted uploads, whose loss no node would report because they were never committed.

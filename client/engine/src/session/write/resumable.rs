@@ -1,9 +1,9 @@
 //! Resumable file uploads. An upload can pause for a *checkpoint* (a periodic commit), and a later run can continue
 //! from there. A chunk is *packed* once it has been added to a stripe.
 //!
-//! The position in a large file is saved in the job's journal, as the list of its chunk ids so far. A later run looks
-//! them up in the deduplication index, which shows whether they are still stored, and reads the file only from the
-//! first one that is not.
+//! The caller saves the position in a large file in its *journal*, a local record of the job's progress, as the list of
+//! the file's chunk ids so far. A later run looks them up in the deduplication index, which shows whether they are
+//! still stored, and reads the file only from the first one that is not.
 //!
 //! A caller uses the functions in this order:
 //!
@@ -27,7 +27,7 @@ use crate::vault::entry::Entry;
 /// A file that is being uploaded.
 pub(crate) struct ResumableUpload<R> {
     /// The unread rest of the file, or `None` once it has been read to its end.
-    rest: Option<PreparedSource<R>>,
+    unread_source: Option<PreparedSource<R>>,
     pub(crate) chunks: FileChunks,
 }
 
@@ -38,11 +38,11 @@ impl<R> ResumableUpload<R> {
     }
 }
 
-/// A file whose chunks are packed.
+/// The packed content of a file, or of its beginning.
 pub(crate) enum PackedFile {
-    /// The file is stored completely. The entry holds its size and content.
+    /// The entry already has the final size and content, as that of an inline file does.
     Whole(Entry),
-    /// The file's chunk list is not stored yet: see `Writer::add_file_to_draft`.
+    /// The chunks are packed, but their chunk list is not stored yet: see `Writer::add_file_to_draft`.
     Chunks(ContentBuilder),
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn begin_file<R: Read + Send + 'static>(
     let source = source.ready().await?;
     // A very short file is stored inline, in its entry, and is charged to the quota here.
     writer.upload.begin_file(source.inline(), old, progress).await?;
-    Ok(ResumableUpload { rest: Some(source), chunks: FileChunks::default() })
+    Ok(ResumableUpload { unread_source: Some(source), chunks: FileChunks::default() })
 }
 
 /// Restores the position that an earlier run has saved in `journal` under `file_id`, and calls `seek` to move the
@@ -78,7 +78,7 @@ pub(crate) async fn resume_file<R: Read>(
     progress: &Progress,
 ) -> Result<(), SessionError> {
     // A file of at most one chunk has no position to restore.
-    let Some(PreparedSource::Longer(reader)) = &mut file.rest else { return Ok(()) };
+    let Some(PreparedSource::Longer(reader)) = &mut file.unread_source else { return Ok(()) };
     file.chunks = saved_chunks(writer, journal, file_id, progress).await?;
     match file.chunks.size() {
         0 => Ok(()),
@@ -93,7 +93,7 @@ pub(crate) async fn saved_chunks(
     file_id: i64,
     progress: &Progress,
 ) -> Result<FileChunks, SessionError> {
-    // With `ids` set, the ids of further chunks are collected, so that they can be saved too.
+    // With `unsaved_ids` set, the ids of further chunks are collected, so that they can be saved too.
     let mut chunks = FileChunks { unsaved_ids: Some(Vec::new()), ..FileChunks::default() };
     while let Some(record) = journal.note(journal_key(journal, file_id, chunks.saved_offset))
         && !record.is_empty()
@@ -110,28 +110,32 @@ pub(crate) async fn saved_chunks(
     Ok(chunks)
 }
 
-/// Gives an entry the content of a file, and stores its chunk list now.
-pub(crate) async fn set_content(writer: &mut Writer, entry: &mut Entry, file: PackedFile) -> Result<(), SessionError> {
-    (entry.size, entry.content) = match file {
-        PackedFile::Whole(whole) => (whole.size, whole.content),
-        PackedFile::Chunks(content) => content.finish(&mut writer.upload).await?,
-    };
-    Ok(())
-}
-
 /// Uploads more of a file. Returns `None` if a checkpoint is due before its end.
 pub(crate) async fn continue_file<R: Read + Send + 'static>(
     writer: &mut Writer,
     file: &mut ResumableUpload<R>,
     progress: &Progress,
 ) -> Result<Option<PackedFile>, SessionError> {
-    file.rest = match file.rest.take() {
-        Some(PreparedSource::Inline(entry)) => return Ok(Some(PackedFile::Whole(entry))),
-        Some(source) => {
-            let until = writer.next_checkpoint();
-            writer.upload.append_until(source, &mut file.chunks, Some(until), progress).await?
+    if let Some(source) = file.unread_source.take() {
+        if let PreparedSource::Inline(entry) = source {
+            return Ok(Some(PackedFile::Whole(entry)));
         }
-        None => None,
+        let checkpoint_at = writer.next_checkpoint();
+        file.unread_source =
+            writer.upload.append_until(source, &mut file.chunks, Some(checkpoint_at), progress).await?;
+    }
+    let has_paused = file.unread_source.is_some();
+    if has_paused {
+        return Ok(None);
+    }
+    Ok(Some(PackedFile::Chunks(std::mem::take(&mut file.chunks.content))))
+}
+
+/// Gives an entry the content of a file, and stores its chunk list now.
+pub(crate) async fn set_content(writer: &mut Writer, entry: &mut Entry, file: PackedFile) -> Result<(), SessionError> {
+    (entry.size, entry.content) = match file {
+        PackedFile::Whole(finished) => (finished.size, finished.content),
+        PackedFile::Chunks(content) => content.finish(&mut writer.upload).await?,
     };
-    Ok(file.rest.is_none().then(|| PackedFile::Chunks(std::mem::take(&mut file.chunks.content))))
+    Ok(())
 }

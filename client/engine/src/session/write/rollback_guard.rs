@@ -21,13 +21,31 @@ use crate::session::{Session, SessionError};
 /// window, like any other concurrent write.
 pub(super) const HEADS_MAX_AGE: Duration = Duration::from_secs(1);
 
-/// Remembers the newest state that a quorum has confirmed to a writer, in order to detect a rollback.
+/// For this long after a read of the heads, new connections are normal: the slower replicas are still being dialled.
+const DIALLING_PERIOD: Duration = Duration::from_secs(1);
+
+/// How many connections to nodes the session has opened and closed so far.
+#[derive(Clone, Copy)]
+struct ConnectionCounts {
+    opened: u64,
+    closed: u64,
+}
+
+impl ConnectionCounts {
+    fn current(session: &Session) -> Self {
+        let (opened, closed) = session.cluster().connection_counts();
+        Self { opened, closed }
+    }
+}
+
+/// Remembers the version vector of the newest state that a quorum has confirmed to a writer, in order to detect a
+/// rollback.
 pub(super) struct RollbackGuard {
     state: SeenState,
     /// When a quorum last returned `state`.
     confirmed_at: Instant,
-    /// The number of connections that had been opened, and that had been closed, by then.
-    connection_counts: (u64, u64),
+    /// The counts at that time.
+    connection_counts: ConnectionCounts,
 }
 
 impl RollbackGuard {
@@ -36,7 +54,7 @@ impl RollbackGuard {
         let heads = if heads.stale.is_none() { &heads.heads[..] } else { &[] };
         let committed_ms = heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         let state = SeenState { vector: combined_vector(heads), committed_ms };
-        Self { state, confirmed_at: Instant::now(), connection_counts: session.cluster().connection_counts() }
+        Self { state, confirmed_at: Instant::now(), connection_counts: ConnectionCounts::current(session) }
     }
 
     /// Adds an acknowledged commit.
@@ -45,13 +63,16 @@ impl RollbackGuard {
         self.state.committed_ms = committed_ms;
     }
 
-    /// Reads the heads. Fails with `RolledBack` if a quorum no longer has the remembered state.
+    /// Reads the heads. Fails with `RolledBack` if a settled quorum no longer has the remembered state. Heads from an
+    /// unsettled quorum prove nothing, and are returned as they are.
     pub(crate) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
         let mut heads = session.history().read_heads().await?;
-        let is_uncertain = !matches!(heads.stale, None | Some(StaleReason::TooFew { answered: 0, .. }));
-        if heads.lacks(&self.state) && is_uncertain {
-            // Only a settled quorum can distinguish a lag from a loss, so wait for one here, before the head is
-            // written.
+        let is_settled = heads.stale.is_none();
+        // If no replica has answered, there is no sign of a rollback, but merely an outage.
+        let has_no_answer = matches!(heads.stale, Some(StaleReason::TooFew { answered: 0, .. }));
+        if heads.lacks(&self.state) && !is_settled && !has_no_answer {
+            // Only a settled quorum can distinguish a lag from a loss, so wait for one before the writer sends its next
+            // head.
             heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
         }
         if heads.stale.is_none() {
@@ -59,7 +80,7 @@ impl RollbackGuard {
                 return Err(SessionError::RolledBack { seen_ms: self.state.committed_ms });
             }
             self.confirmed_at = Instant::now();
-            self.connection_counts = session.cluster().connection_counts();
+            self.connection_counts = ConnectionCounts::current(session);
         }
         Ok(heads)
     }
@@ -67,10 +88,10 @@ impl RollbackGuard {
     /// Checks the heads again if connections have changed. A replica cannot be rolled back without losing its
     /// connection.
     pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
-        let (opened, closed) = session.cluster().connection_counts();
-        let (opened_before, closed_before) = self.connection_counts;
-        // New connections are normal in the first second, while the slower replicas are still being dialled.
-        if closed != closed_before || (opened != opened_before && self.confirmed_at.elapsed() >= HEADS_MAX_AGE) {
+        let counts = ConnectionCounts::current(session);
+        let has_closed = counts.closed != self.connection_counts.closed;
+        let has_opened = counts.opened != self.connection_counts.opened;
+        if has_closed || (has_opened && self.confirmed_at.elapsed() >= DIALLING_PERIOD) {
             self.read_heads(session).await?;
         }
         Ok(())

@@ -1,15 +1,15 @@
 //! Chooses the erasure coding scheme, and records the choice in the vault so that every device uses it.
 //!
-//! A *choice* is either a fixed scheme or *auto*, which lets the cluster's planner pick a scheme for the cluster's
-//! size. It is an `Option<Scheme>`, in which `None` is auto. The vault's *record* of it is the name of an empty entry
-//! in the snapshot tree, such as `scheme/4+4`. Layout: FORMAT.md, "Scheme".
+//! The vault's *record* of the choice is the name of an empty entry in the snapshot tree, such as `scheme/4+4` or
+//! `scheme/auto`. Layout: FORMAT.md, "Scheme". Each device also has a choice in its local settings. Normally it adopts
+//! the record. If the user has chosen anew on this device, its next commit updates the record instead.
 //!
-//! Each device also has a choice in its *profile* (its local settings). Normally it adopts the record. If the user has
-//! chosen anew on this device, its next commit updates the record instead. `LastSeenRecord` tells the two cases apart.
-//!
-//! Older programs ignore the record. They copy the scheme of the newest commit's stripe into the profile instead. That
+//! Older programs ignore the record. They copy the scheme of the newest commit's stripe into the settings instead. That
 //! is the *metadata scheme*, with as many shards but more parity: 2+6 for 4+4, for example. It takes more space, so a
 //! newer program on the same device does not treat it as the user's choice.
+//!
+//! `Session::scheme` is the scheme that the choice yields, `effective` is what a writer can use with the nodes that are
+//! up now, and `header_scheme` is what its stripes are signed with.
 
 use bytes::Bytes;
 use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
@@ -34,10 +34,48 @@ const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * availability::DEFAULT_SHARDS_LIMIT;
 /// The name recorded when the planner decides.
 const AUTO_NAME: &str = "auto";
 
-/// The choice that a writer's pending commit records. `None` is auto.
-pub(super) struct StagedChoice(Option<Scheme>);
+/// The name in a device's settings while its user's choice is not recorded yet.
+const PENDING_NAME: &str = "";
 
-/// What a profile knows about the vault's record. This decodes its field `noted`.
+/// What the user has chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum Choice {
+    /// The cluster's planner picks a scheme for the cluster's size.
+    Auto,
+    Fixed(Scheme),
+}
+
+impl Choice {
+    /// Converts from the form in the settings, where `None` is auto.
+    fn from_fixed_scheme(scheme: Option<Scheme>) -> Self {
+        scheme.map_or(Self::Auto, Self::Fixed)
+    }
+
+    pub(in crate::session) fn fixed_scheme(self) -> Option<Scheme> {
+        match self {
+            Self::Auto => None,
+            Self::Fixed(scheme) => Some(scheme),
+        }
+    }
+
+    fn name(self) -> String {
+        match self {
+            Self::Auto => AUTO_NAME.into(),
+            Self::Fixed(scheme) => scheme.to_string(),
+        }
+    }
+
+    /// Parses the key of a record. Returns `None` if it names no choice.
+    fn from_key(key: &[u8]) -> Option<Self> {
+        let name = std::str::from_utf8(key.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
+        if name == AUTO_NAME { Some(Self::Auto) } else { name.parse().ok().map(Self::Fixed) }
+    }
+}
+
+/// The choice that a writer's pending commit records.
+pub(super) struct StagedChoice(Choice);
+
+/// What a device's settings know about the vault's record, decoded from `recorded_scheme_choice`.
 #[derive(Clone, Copy)]
 enum LastSeenRecord<'a> {
     /// Only older programs have run on this device.
@@ -49,16 +87,16 @@ enum LastSeenRecord<'a> {
 }
 
 impl<'a> LastSeenRecord<'a> {
-    fn from_profile(profile: &'a home::VaultSettings) -> Self {
-        match profile.recorded_scheme_choice.as_deref() {
+    fn from_settings(settings: &'a home::VaultSettings) -> Self {
+        match settings.recorded_scheme_choice.as_deref() {
             None => Self::Never,
-            Some("") => Self::NewChoicePending,
+            Some(PENDING_NAME) => Self::NewChoicePending,
             Some(name) => Self::Named(name),
         }
     }
 }
 
-/// Chooses and records the erasure coding scheme for the vault's new stripes.
+/// A handle for choosing and recording the erasure coding scheme for the vault's new stripes.
 #[derive(Clone, Copy)]
 pub struct SchemeChoice<'a> {
     pub(in crate::session) session: &'a Session,
@@ -72,52 +110,43 @@ impl Session {
     }
 }
 
-fn name_of(choice: Option<Scheme>) -> String {
-    choice.map_or_else(|| AUTO_NAME.into(), |scheme| scheme.to_string())
-}
-
-/// Parses the key of a record. Returns `None` if it names no choice, and `Some(None)` for auto.
-fn parse_choice(key: &[u8]) -> Option<Option<Scheme>> {
-    let name = std::str::from_utf8(key.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
-    if name == AUTO_NAME { Some(None) } else { name.parse().ok().map(Some) }
-}
-
-/// Whether a profile's `best_scheme` looks like the metadata scheme that an older program has copied, given the
-/// `recorded` choice. For auto, any cluster size up to `nodes` may have been the source.
-fn is_copied_metadata_scheme(scheme: Scheme, recorded: Option<Scheme>, nodes: usize) -> bool {
-    let automatic_schemes = |nodes| {
-        let planner = SchemePlanner::for_identical_nodes(nodes, ASSUMED_UPTIME);
-        [availability::default_scheme(nodes, ASSUMED_UPTIME), planner.best_scheme(), planner.recommended_scheme()]
+/// Whether a `scheme` in the settings looks like the metadata scheme that an older program has copied, given the
+/// `recorded` choice. For auto, any cluster size up to `node_count` may have been the source.
+fn is_copied_metadata_scheme(scheme: Scheme, recorded: Choice, node_count: usize) -> bool {
+    let automatic_schemes = |size| {
+        let planner = SchemePlanner::for_identical_nodes(size, ASSUMED_UPTIME);
+        [availability::default_scheme(size, ASSUMED_UPTIME), planner.best_scheme(), planner.recommended_scheme()]
     };
     match recorded {
-        Some(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
-        None => (1..=nodes.min(MAX_DISTINCT_CLUSTER_SIZE))
+        Choice::Fixed(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
+        Choice::Auto => (1..=node_count.min(MAX_DISTINCT_CLUSTER_SIZE))
             .flat_map(automatic_schemes)
             .any(|automatic| scheme == metadata_scheme(automatic)),
     }
 }
 
-/// Returns the choice that a device adopts after reading the vault's record, or `None` if its profile stays unchanged.
-fn choice_to_adopt(
-    profile: &home::VaultSettings,
-    recorded: Option<Scheme>,
-    is_guest: bool,
-    nodes: usize,
-) -> Option<Option<Scheme>> {
-    let keeps_own = match LastSeenRecord::from_profile(profile) {
-        // A guest cannot record its choice. It keeps a new fixed one, but notes the current record.
-        LastSeenRecord::NewChoicePending if is_guest => return Some(profile.scheme.or(recorded)),
-        // That choice then lasts until the record changes.
-        LastSeenRecord::Named(name) if is_guest => name == name_of(recorded),
-        LastSeenRecord::Never if is_guest => false,
-        // Any other device keeps a choice that it has yet to record: one made by a command,
+/// Returns the choice that a guest adopts after reading the vault's record, or `None` if its settings stay unchanged. A
+/// guest cannot record a choice, so a fixed one that its user has made lasts only until the record changes.
+fn choice_for_guest(settings: &home::VaultSettings, recorded: Choice) -> Option<Choice> {
+    match LastSeenRecord::from_settings(settings) {
+        LastSeenRecord::NewChoicePending => Some(settings.scheme.map_or(recorded, Choice::Fixed)),
+        LastSeenRecord::Named(name) if name == recorded.name() => None,
+        LastSeenRecord::Named(_) | LastSeenRecord::Never => Some(recorded),
+    }
+}
+
+/// Like `choice_for_guest`, for any other device. It keeps a choice that it has yet to record.
+fn choice_for_owner(settings: &home::VaultSettings, recorded: Choice, node_count: usize) -> Option<Choice> {
+    let has_unrecorded_choice = match LastSeenRecord::from_settings(settings) {
         LastSeenRecord::NewChoicePending => true,
-        // by editing the profile,
-        LastSeenRecord::Named(name) => name != name_of(profile.scheme),
-        // or with an older program.
-        LastSeenRecord::Never => profile.scheme.is_some_and(|own| !is_copied_metadata_scheme(own, recorded, nodes)),
+        // The user may have edited the settings file.
+        LastSeenRecord::Named(name) => name != Choice::from_fixed_scheme(settings.scheme).name(),
+        // The user may have chosen with an older program.
+        LastSeenRecord::Never => {
+            settings.scheme.is_some_and(|scheme| !is_copied_metadata_scheme(scheme, recorded, node_count))
+        }
     };
-    if keeps_own { None } else { Some(recorded) }
+    if has_unrecorded_choice { None } else { Some(recorded) }
 }
 
 impl SchemeChoice<'_> {
@@ -132,11 +161,10 @@ impl SchemeChoice<'_> {
         if let Some(scheme) = scheme {
             availability::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
-        // The empty name marks the choice as not recorded yet.
-        self.session.change_profile(|profile| home::VaultSettings {
+        self.session.change_profile(|settings| home::VaultSettings {
             scheme,
-            recorded_scheme_choice: Some(String::new()),
-            ..profile
+            recorded_scheme_choice: Some(PENDING_NAME.into()),
+            ..settings
         })
     }
 
@@ -144,19 +172,24 @@ impl SchemeChoice<'_> {
     pub async fn adopt_recorded(self, state: &State) -> Result<(), SessionError> {
         // There is nothing to adopt if the vault has no record, or that part of its tree is lost.
         let Some(recorded) = unless_lost(self.recorded_choice(state).await)?.flatten() else { return Ok(()) };
-        let nodes = self.session.inner.cluster.members().ring().len();
-        let Some(scheme) = choice_to_adopt(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes)
-        else {
-            return Ok(());
+        let node_count = self.session.inner.cluster.members().ring().len();
+        let settings = self.session.inner.profile();
+        let new_choice = if self.session.is_guest() {
+            choice_for_guest(&settings, recorded)
+        } else {
+            choice_for_owner(&settings, recorded, node_count)
         };
-        if let Some(Err(error)) = scheme.map(|scheme| availability::check_cluster_size(scheme, nodes)) {
+        let Some(new_choice) = new_choice else { return Ok(()) };
+        if let Choice::Fixed(scheme) = new_choice
+            && let Err(error) = availability::check_cluster_size(scheme, node_count)
+        {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }
-        self.session.change_profile(|profile| home::VaultSettings {
-            scheme,
-            recorded_scheme_choice: Some(name_of(recorded)),
-            ..profile
+        self.session.change_profile(|settings| home::VaultSettings {
+            scheme: new_choice.fixed_scheme(),
+            recorded_scheme_choice: Some(recorded.name()),
+            ..settings
         })
     }
 
@@ -180,7 +213,7 @@ impl SchemeChoice<'_> {
         self.session.writer().await?.force_commit().await.map(drop)
     }
 
-    /// Returns the scheme to write into the headers of stripes that are stored with `best_scheme`.
+    /// Returns the scheme to write into the headers of stripes that are stored with `scheme`.
     ///
     /// In a cluster of two, a stripe stored as 1+1 may be signed as 1+2, so that repair can add a third copy once a
     /// third node joins. That does not apply to a vault with a quota, which reserves no space for that copy.
@@ -192,26 +225,22 @@ impl SchemeChoice<'_> {
         if is_automatic && !has_quota { plan.signed_scheme() } else { scheme }
     }
 
-    /// Saves a choice in the profile, as one that the vault has recorded.
-    pub(in crate::session) fn adopt_choice(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
-        self.session.change_profile(|profile| home::VaultSettings {
-            scheme,
-            recorded_scheme_choice: Some(name_of(scheme)),
-            ..profile
+    /// Saves a choice in the settings, as one that the vault has recorded.
+    pub(in crate::session) fn adopt_choice(self, choice: Choice) -> Result<(), SessionError> {
+        self.session.change_profile(|settings| home::VaultSettings {
+            scheme: choice.fixed_scheme(),
+            recorded_scheme_choice: Some(choice.name()),
+            ..settings
         })
     }
 
-    /// The choice recorded in the vault. `Some(None)` lets the planner decide; `None` means that only older
-    /// programs have written.
-    pub(in crate::session) async fn recorded_choice(
-        self,
-        state: &State,
-    ) -> Result<Option<Option<Scheme>>, SessionError> {
+    /// The choice recorded in the vault, or `None` if only older programs have written.
+    pub(in crate::session) async fn recorded_choice(self, state: &State) -> Result<Option<Choice>, SessionError> {
         let reader = self.session.reader(&State { root: state.snapshots.clone(), ..state.clone() });
         let mut scan = reader.scan(KEY_PREFIX.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
         while let Some((key, _)) = scan.next().await? {
-            if let Some(choice) = parse_choice(&key) {
+            if let Some(choice) = Choice::from_key(&key) {
                 return Ok(Some(choice));
             }
         }
@@ -231,29 +260,37 @@ impl SchemeChoice<'_> {
 /// Records this device's choice in the next commit, unless it is already recorded.
 pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError> {
     let session = writer.session.clone();
-    let profile = writer.session.inner.profile();
-    if session.is_guest() || profile.recorded_scheme_choice.as_ref() == Some(&name_of(profile.scheme)) {
+    let settings = session.inner.profile();
+    let local_choice = Choice::from_fixed_scheme(settings.scheme);
+    if session.is_guest() || settings.recorded_scheme_choice.as_ref() == Some(&local_choice.name()) {
         return Ok(());
     }
     // If the record cannot be read, do not fail the commit over it: a later one records the choice.
     let Some(record_keys) = unless_lost(list_record_keys(writer).await)? else { return Ok(()) };
-    let recorded = record_keys.iter().find_map(|key| parse_choice(key));
-    let nodes = session.inner.cluster.members().ring().len();
-    let is_legacy_profile = matches!(LastSeenRecord::from_profile(&profile), LastSeenRecord::Never);
-    let is_copied = |scheme: Scheme| {
-        is_legacy_profile && recorded.is_some_and(|recorded| is_copied_metadata_scheme(scheme, recorded, nodes))
-    };
-    let own_choice = profile.scheme.filter(|scheme| !is_copied(*scheme));
+    let recorded = record_keys.iter().find_map(|key| Choice::from_key(key));
+    let node_count = session.inner.cluster.members().ring().len();
+    let user_choice = user_choice(&settings, recorded, node_count);
+    let choice = user_choice.unwrap_or(Choice::Auto);
     // If the user never chose on this device, the record of other devices stands.
-    let has_user_chosen = own_choice.is_some() || !is_legacy_profile;
-    if has_user_chosen || recorded.is_none() {
-        let new_key = Bytes::from([KEY_PREFIX, &name_of(own_choice)].concat());
+    if user_choice.is_some() || recorded.is_none() {
+        let new_key = Bytes::from([KEY_PREFIX, &choice.name()].concat());
         let removals = record_keys.into_iter().filter(|key| *key != new_key).map(|key| (key, None));
         let insertion = (new_key.clone(), Some(Entry::inline(EntryKind::File, Bytes::new())));
         writer.change_snapshots(removals.chain([insertion]).collect()).await?;
     }
-    writer.staged_choice = Some(StagedChoice(own_choice));
+    writer.staged_choice = Some(StagedChoice(choice));
     Ok(())
+}
+
+/// Returns what the user has chosen on this device. Settings that only older programs have written count as a choice
+/// only if they have a fixed scheme that was not copied from a commit.
+fn user_choice(settings: &home::VaultSettings, recorded: Option<Choice>, node_count: usize) -> Option<Choice> {
+    if !matches!(LastSeenRecord::from_settings(settings), LastSeenRecord::Never) {
+        return Some(Choice::from_fixed_scheme(settings.scheme));
+    }
+    let scheme = settings.scheme?;
+    let is_copied = recorded.is_some_and(|recorded| is_copied_metadata_scheme(scheme, recorded, node_count));
+    if is_copied { None } else { Some(Choice::Fixed(scheme)) }
 }
 
 /// Returns the keys of the records in the writer's snapshot tree. Concurrent commits may have left several.
@@ -266,10 +303,10 @@ async fn list_record_keys(writer: &Writer) -> Result<Vec<Bytes>, SessionError> {
     Ok(record_keys)
 }
 
-/// Saves the recorded choice in the profile. Call it once the commit has been acknowledged.
+/// Saves the recorded choice in the settings. Call it once the commit has been acknowledged.
 pub(super) fn confirm_choice(writer: &mut Writer) {
-    let Some(StagedChoice(scheme)) = writer.staged_choice.take() else { return };
-    if let Err(error) = writer.session.scheme_choice().adopt_choice(scheme) {
+    let Some(StagedChoice(choice)) = writer.staged_choice.take() else { return };
+    if let Err(error) = writer.session.scheme_choice().adopt_choice(choice) {
         // The next commit records it again.
         tracing::warn!(%error, "cannot save the recorded scheme in the profile");
     }
@@ -309,11 +346,10 @@ mod tests {
                 weakest_scheme_in_use: None,
                 sheet: Vec::new(),
             };
-            assert_eq!(
-                choice_to_adopt(&profile, scheme("4+4"), is_guest, 12),
-                then.map(scheme),
-                "{profile:?} {is_guest}"
-            );
+            let recorded = Choice::from_fixed_scheme(scheme("4+4"));
+            let adopted =
+                if is_guest { choice_for_guest(&profile, recorded) } else { choice_for_owner(&profile, recorded, 12) };
+            assert_eq!(adopted.map(Choice::fixed_scheme), then.map(scheme), "{profile:?} {is_guest}");
         }
     }
 
@@ -328,12 +364,13 @@ mod tests {
             ("1+3", Some("2+2"), 5, true),
             ("4+4", None, 12, false),
         ] {
-            let found = is_copied_metadata_scheme(scheme(adopted), chosen.map(scheme), nodes);
+            let found =
+                is_copied_metadata_scheme(scheme(adopted), Choice::from_fixed_scheme(chosen.map(scheme)), nodes);
             assert_eq!(found, is_adopted, "{adopted} {chosen:?}");
         }
-        for choice in [None, Some(scheme("5+3"))] {
-            assert_eq!(parse_choice([KEY_PREFIX, &name_of(choice)].concat().as_bytes()), Some(choice));
+        for choice in [Choice::Auto, Choice::Fixed(scheme("5+3"))] {
+            assert_eq!(Choice::from_key([KEY_PREFIX, &choice.name()].concat().as_bytes()), Some(choice));
         }
-        assert_eq!(parse_choice(b"scheme/later"), None);
+        assert_eq!(Choice::from_key(b"scheme/later"), None);
     }
 }

@@ -5,8 +5,10 @@
 //! for a list of chunks, 2 for a list of lists, and so on. Chunks and lists that did not change are referenced again,
 //! unread. A chunk that changed in part is fetched.
 //!
-//! The new content is given as a sequence of *spans*. A stored chunk is *alive* if no prune has dropped it. *Salvaging*
-//! handles the others: it uses their new locations, or zeros if the user accepts the loss.
+//! The new content is given as a sequence of *spans*. A file may stay open in the mount while another device replaces
+//! and prunes its stored version. A chunk of such a version is then reused at its new location if the vault still has
+//! it, or else fetched from the nodes' trash and stored again. If that fails too, it becomes zeros, provided that the
+//! user accepts the loss (see `SalvageOptions`).
 
 use std::collections::VecDeque;
 use std::io;
@@ -41,6 +43,29 @@ enum ShortChunk {
     Reuse,
 }
 
+/// Whether a prune may have omitted a stored chunk, so that it must not be referenced again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Liveness {
+    Alive,
+    Pruned,
+}
+
+/// The result of asking the nodes about a stripe.
+#[derive(Clone, Copy)]
+struct StripeProbe {
+    stripe: StripeId,
+    /// The stripe is missing although all nodes answer.
+    is_lost: bool,
+}
+
+/// What comes next in a range of the stored version.
+enum NextStored {
+    /// A whole chunk list, with its depth.
+    List(ChunkRef, u8),
+    Part(FilePart),
+    End,
+}
+
 /// A part of a file's new content.
 pub(crate) enum FileSpan<R> {
     /// This range of the stored version.
@@ -56,7 +81,7 @@ pub(crate) enum FileSpan<R> {
 pub(crate) struct StoredVersion<'a> {
     /// Its entry.
     pub(crate) entry: &'a Entry,
-    /// Whether no prune has unreferenced its chunks. Otherwise they are fetched from the trash and stored again.
+    /// False if a prune may have omitted its chunks.
     pub(crate) is_alive: bool,
 }
 
@@ -66,12 +91,12 @@ struct PendingBytes {
     /// Sources with their remaining lengths. `None` gives zeros.
     parts: VecDeque<(Option<Box<dyn Read + Send>>, u64)>,
     /// Bytes in `parts` that were fetched and are held in memory.
-    fetched: usize,
+    fetched_bytes: usize,
 }
 
 impl PendingBytes {
     fn push_bytes(&mut self, bytes: &[u8]) {
-        self.fetched += bytes.len();
+        self.fetched_bytes += bytes.len();
         self.parts.push_back((Some(Box::new(Cursor::new(bytes.to_vec()))), bytes.len() as u64));
     }
 }
@@ -111,8 +136,8 @@ struct Splice<'a, 'b> {
     pending: PendingBytes,
     progress: &'a Progress,
     salvage: &'a mut SalvageOptions<'b>,
-    /// The last stripe that was checked with the nodes, and whether it is missing although all nodes answer.
-    last_checked: Option<(StripeId, bool)>,
+    /// Consecutive chunks are mostly in one stripe, so the last answer is kept.
+    last_probe: Option<StripeProbe>,
 }
 
 /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. `Stored` spans refer to
@@ -171,8 +196,7 @@ pub(super) async fn concatenate(
                 let mut file_parts = FileParts::new(entry, range.clone());
                 let inner = splice.writer.session.inner.clone();
                 while let Some(part) = file_parts.next(&splice.writer.upload, &inner.keys).await? {
-                    let is_alive = true;
-                    splice.append_part(part, is_alive, ShortChunk::Reuse).await?;
+                    splice.append_part(part, Liveness::Alive, ShortChunk::Reuse).await?;
                 }
             }
             _ => splice.append_stored_range(StoredVersion { entry, is_alive: true }, range.clone()).await?,
@@ -189,7 +213,7 @@ impl<'a, 'b> Splice<'a, 'b> {
             pending: PendingBytes::default(),
             progress,
             salvage,
-            last_checked: None,
+            last_probe: None,
         }
     }
 
@@ -201,49 +225,53 @@ impl<'a, 'b> Splice<'a, 'b> {
 
     /// Appends a range of the stored version, reusing whole chunk lists where possible.
     async fn append_stored_range(&mut self, stored: StoredVersion<'_>, range: Range<u64>) -> Result<(), SessionError> {
-        let inner = self.writer.session.inner.clone();
-        // A list is reused unread. That is not possible if each of its chunks must be relocated or checked for a loss.
-        let reuses_lists = stored.is_alive && !self.salvage.accepts_loss;
+        let liveness = if stored.is_alive { Liveness::Alive } else { Liveness::Pruned };
         let mut file_parts = FileParts::new(stored.entry, range.clone());
         let mut remaining = range.end - range.start;
         while remaining > 0 {
-            let next_list = if reuses_lists {
-                file_parts.next_reusable_list(&self.writer.upload, &inner.keys).await
-            } else {
-                Ok(None)
-            };
-            let next_part = match next_list {
-                Ok(Some((list, depth))) => {
+            match self.next_stored(&mut file_parts, liveness).await {
+                Ok(NextStored::End) => break,
+                Ok(NextStored::List(list, depth)) => {
                     remaining -= list.size;
                     self.reuse(list, depth).await?;
-                    continue;
                 }
-                Ok(None) => file_parts.next(&self.writer.upload, &inner.keys).await,
-                Err(error) => Err(error),
-            };
-            match next_part {
-                Ok(None) => break,
-                Ok(Some(part)) => {
+                Ok(NextStored::Part(part)) => {
                     remaining -= part.size() as u64;
                     let short_chunk = if remaining == 0 { ShortChunk::MergeWithNext } else { ShortChunk::Reuse };
-                    self.append_part(part, stored.is_alive, short_chunk).await?;
+                    self.append_part(part, liveness, short_chunk).await?;
                 }
-                // Either call has met an unreadable chunk list, so all bytes below that list are lost.
+                // A chunk list is unreadable, so all bytes below it are lost.
                 Err(error) => {
                     let lost_len = file_parts.skip();
                     remaining -= lost_len;
-                    self.zero_fill_lost(error.into(), stored.is_alive, lost_len)?;
+                    self.zero_fill_lost(error, liveness, lost_len)?;
                 }
             }
         }
         Ok(())
     }
 
+    /// Returns the next whole chunk list if it can be reused, and otherwise the next part of a chunk.
+    async fn next_stored(
+        &mut self,
+        file_parts: &mut FileParts,
+        liveness: Liveness,
+    ) -> Result<NextStored, SessionError> {
+        let keys = &self.writer.session.inner.keys;
+        // A list is reused unread. That is not possible if each of its chunks must be relocated or checked for a loss.
+        let may_reuse_lists = liveness == Liveness::Alive && !self.salvage.accepts_loss;
+        if may_reuse_lists && let Some((list, depth)) = file_parts.next_reusable_list(&self.writer.upload, keys).await?
+        {
+            return Ok(NextStored::List(list, depth));
+        }
+        Ok(file_parts.next(&self.writer.upload, keys).await?.map_or(NextStored::End, NextStored::Part))
+    }
+
     /// Appends a part of one chunk: by reference if the whole chunk can be reused, and otherwise by fetching its bytes.
     async fn append_part(
         &mut self,
         part: FilePart,
-        is_alive: bool,
+        liveness: Liveness,
         short_chunk: ShortChunk,
     ) -> Result<(), SessionError> {
         let (chunk, from, to) = match part {
@@ -253,45 +281,57 @@ impl<'a, 'b> Splice<'a, 'b> {
                 return Ok(());
             }
         };
-        let moved = if is_alive { None } else { self.salvage.locations.and_then(|found| found.chunk(&chunk)).cloned() };
-        let is_alive = is_alive || moved.is_some();
-        let chunk = moved.unwrap_or(chunk);
+        let relocated = match liveness {
+            Liveness::Alive => None,
+            Liveness::Pruned => self.salvage.locations.and_then(|locations| locations.chunk(&chunk)).cloned(),
+        };
+        let (chunk, liveness) = match relocated {
+            Some(relocated) => (relocated, Liveness::Alive),
+            None => (chunk, liveness),
+        };
         let inner = self.writer.session.inner.clone();
         let merges_with_next = short_chunk == ShortChunk::MergeWithNext
             && chunk.size < SHORT_CHUNK_LEN
             && inner.fetcher.cached_plaintext(&chunk.pointer.hash).is_some();
         let is_whole_chunk = (to - from) as u64 == chunk.size;
-        if is_alive && is_whole_chunk && !merges_with_next && !self.is_accepted_loss(&chunk).await {
+        if liveness == Liveness::Alive
+            && is_whole_chunk
+            && !merges_with_next
+            && !self.is_lost_and_accepted(&chunk).await
+        {
             return self.reuse(chunk, 0).await;
         }
-        if self.pending.fetched >= FETCHED_LIMIT {
+        if self.pending.fetched_bytes >= FETCHED_LIMIT {
             self.upload_pending().await?;
         }
         match inner.fetcher.chunk_range(&chunk, from..to).await {
             Ok(plain) => self.pending.push_bytes(&plain),
-            Err(error) => self.zero_fill_lost(error, is_alive, (to - from) as u64)?,
+            Err(error) => self.zero_fill_lost(error, liveness, (to - from) as u64)?,
         }
         Ok(())
     }
 
-    /// Returns whether the user accepts losses and this chunk's stripe is missing. Reusing it would damage the new
-    /// version.
-    async fn is_accepted_loss(&mut self, chunk: &ChunkRef) -> bool {
+    /// Returns whether the user accepts losses and the nodes say that this chunk's stripe is missing. Reusing it would
+    /// damage the new version.
+    async fn is_lost_and_accepted(&mut self, chunk: &ChunkRef) -> bool {
         if !self.salvage.accepts_loss {
             return false;
         }
         let Ok(location) = chunk.pointer.sealed() else { return false };
-        if self.last_checked.is_none_or(|(stripe, _)| stripe != location.stripe) {
+        if self.last_probe.is_none_or(|probe| probe.stripe != location.stripe) {
             let missing = self.writer.session.cluster().auditor().find_missing(&[location.stripe]).await;
-            self.last_checked = Some((location.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
+            let have_all_nodes_answered = missing.silent.is_empty();
+            let is_lost = have_all_nodes_answered && !missing.stripes.is_empty();
+            self.last_probe = Some(StripeProbe { stripe: location.stripe, is_lost });
         }
-        self.last_checked.is_some_and(|(_, is_missing)| is_missing)
+        self.last_probe.is_some_and(|probe| probe.is_lost)
     }
 
     /// Substitutes zeros for unreadable bytes, if they are lost for good and the user accepts that. Fails otherwise.
-    fn zero_fill_lost(&mut self, error: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
+    fn zero_fill_lost(&mut self, error: SessionError, liveness: Liveness, len: u64) -> Result<(), SessionError> {
         // Data is lost for good if a complete search of the vault did not find it, or if all nodes answer.
-        let is_dropped = !is_alive && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
+        let is_dropped =
+            liveness == Liveness::Pruned && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
         let is_lost_for_good = is_dropped || self.writer.session.cluster().unresponsive_nodes().is_empty();
         if !(self.salvage.accepts_loss && is_loss(&error) && is_lost_for_good) {
             return Err(error);

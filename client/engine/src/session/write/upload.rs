@@ -12,6 +12,9 @@
 //!
 //! Every step applies backpressure, so memory is bounded for any file size and network speed. Nothing here makes data
 //! visible.
+//! A prune during the upload may omit the stripes of chunks against which the upload deduplicates. So the upload
+//! remembers whether it has reused a chunk since then, and the commit then asks the nodes to keep those stripes.
+//!
 
 mod chunk_packing;
 mod tracker;
@@ -47,11 +50,15 @@ const CODED_LIMIT: usize = 26 << 20;
 
 /// Maximum stripes that this device codes and sends at once. Further ones wait.
 pub(super) const MAX_SENDING_STRIPES: usize = 3;
+
 /// Maximum stripes in flight, including those that helper nodes are distributing.
 pub(super) const MAX_STRIPES_IN_FLIGHT: usize = 6;
 
 /// Up to this many bytes are flushed together with the commit instead of before it.
 const SMALL_FLUSH_LIMIT: usize = 1 << 20;
+
+/// The least data at which a stripe is closed, however much parity its scheme has.
+const MIN_STRIPE_DATA_LIMIT: usize = 256 << 10;
 
 /// Stripes of one scheme, the last of which is open.
 struct Lane {
@@ -80,7 +87,8 @@ enum NextStripe {
 /// One upload, with its open stripes and those in flight.
 pub(in crate::session) struct Upload {
     destination: Arc<UploadDestination>,
-    /// Signs the stripes' headers. Its field `born` is the number of the newest live set that they survive.
+    /// Signs the stripes' headers. A header has a live set number, and no live set up to that number deletes the
+    /// stripe.
     signer: pack::StripeSigner,
     scheme: Scheme,
     data: Lane,
@@ -101,7 +109,7 @@ pub(in crate::session) struct Upload {
     /// Dropping the upload aborts these tasks.
     tasks: JoinSet<()>,
     /// The bytes sent that have been added to the caller's `Progress`.
-    reported: u64,
+    reported_bytes: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: QuotaAllowance,
     /// The contents that are being stored may exceed the quota by a little.
@@ -123,8 +131,9 @@ pub(in crate::session) type SealTask = JoinHandle<Result<Vec<SealOutcome>, Sessi
 pub(in crate::session) type MoveTask = JoinHandle<Result<ReadyChunk, SessionError>>;
 
 impl Upload {
-    /// Creates an upload whose stripe headers name `header_scheme`, while space is accounted by `scheme`. The former
-    /// may have one more shard, which repair adds later.
+    /// Creates an upload whose stripes are coded and signed with `header_scheme`, while space is accounted by `scheme`.
+    /// The two differ only in a cluster of two nodes, where the header allows for a third copy that repair adds once a
+    /// third node joins.
     pub(super) fn new(
         destination: UploadDestination,
         signer: pack::StripeSigner,
@@ -153,7 +162,7 @@ impl Upload {
             in_flight_permits: Arc::new(Semaphore::new(MAX_STRIPES_IN_FLIGHT)),
             uplink_permits: Arc::new(Semaphore::new(MAX_SENDING_STRIPES)),
             tasks: JoinSet::new(),
-            reported: 0,
+            reported_bytes: 0,
             allowance: QuotaAllowance::Unknown,
             may_exceed_quota: false,
             unplaced_bulk: Arc::default(),
@@ -224,8 +233,8 @@ impl Upload {
     /// Adds the bytes stored since the last call to `progress`.
     pub(in crate::session) fn report_progress(&mut self, progress: &Progress) {
         let sent = self.tracker.sent.load(Ordering::Relaxed);
-        Progress::add(&progress.bytes_sent, sent - self.reported);
-        self.reported = sent;
+        Progress::add(&progress.bytes_sent, sent - self.reported_bytes);
+        self.reported_bytes = sent;
         let waiting = self.tracker.status.lock().bytes_in_flight + self.data.packer.open_len();
         let scheme = self.scheme;
         progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
@@ -241,7 +250,8 @@ impl Upload {
     /// Closes a lane's open stripe and starts placing it. Waits while too many stripes are in flight.
     async fn close_stripe(&mut self, kind: LaneKind, next: NextStripe) -> Result<(), SessionError> {
         let data_len = self.lane(kind).packer.open_len();
-        // Stop here if a stripe has failed, rather than wait for permits.
+        // Stop here if a stripe has failed, rather than wait for permits. The condition is always met, so this only
+        // checks.
         self.tracker.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
         let uplink_permit = Mutex::new(Some(self.uplink_permits.clone().acquire_owned().await.map_err(ended)?));
@@ -356,7 +366,7 @@ impl Upload {
         Ok(header.id())
     }
 
-    /// The scheme of data stripes.
+    /// The scheme by which the space of data stripes is accounted. Their headers may name one more shard: see `new`.
     pub(in crate::session) fn scheme(&self) -> Scheme {
         self.scheme
     }
@@ -387,9 +397,10 @@ impl Upload {
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 pub(super) fn stripe_data_limit(scheme: Scheme) -> usize {
-    let max_len = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, target_stripe_bytes());
-    // Round down to a length that needs no padding.
-    max_len - max_len % (max_len.next_power_of_two() / 16)
+    let max_len = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(MIN_STRIPE_DATA_LIMIT, target_stripe_bytes());
+    // Stripes are padded to a multiple of this step, so round down to a length that needs no padding.
+    let padding_step = max_len.next_power_of_two() / 16;
+    max_len - max_len % padding_step
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@
 //! and copies by a path that the user gave, `opening` creates a writer, and `commit.rs` commits. Each writer locks a
 //! *seat*: a slot in the device's folder that holds its *counter*, its entry in the version vector. So several writers
 //! can run on one device.
+//! To *prepare* a file is to read and process its beginning on another thread, which lets many small files overlap.
+//!
 
 mod opening;
 mod paths;
@@ -67,6 +69,7 @@ pub struct Writer {
     pub(super) seat: WriterSeat,
     /// The state that changes are made to.
     pub(in crate::session) base: State,
+    /// Detects that the head replicas have lost the state on which this writer builds.
     pub(super) rollback_guard: RollbackGuard,
     /// The working state: the merged heads, with the changes applied so far.
     pub(in crate::session) working: MergedState,
@@ -80,7 +83,7 @@ pub struct Writer {
     /// An unfinished snapshot or a long job references older chunks, so each commit must protect its stripes from
     /// concurrent prunes.
     pub(in crate::session) references_old_chunks: bool,
-    /// The next commit may reference data that is lost for good, so that a later prune can report that loss.
+    /// The caller accepts that some referenced data is lost for good, so a commit does not fail on such data.
     pub(in crate::session) allows_lost_data: bool,
     /// Buffered changes that are not in the tree yet. `None` is a removal.
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
@@ -95,11 +98,12 @@ pub struct Writer {
     pub(super) refused_counter: Option<WriterCounter>,
     /// Another machine was seen to write with this guest's key.
     pub(super) key_used_elsewhere: bool,
-    /// The scheme choice that the pending commit records.
+    /// The user's choice of an erasure coding scheme, if the pending commit records one.
     pub(super) staged_choice: Option<StagedChoice>,
     /// The last commit's counter, if that commit is acknowledged but the seat does not say so yet.
     pub(super) unsaved_counter: Option<WriterCounter>,
-    /// The version vector and time of the newest seen state, if it is not saved yet.
+    /// The version vector and time of the newest state that this device has seen, if they are not saved yet. They are
+    /// saved so that later sessions can detect a rollback.
     pub(super) unsaved_seen: Option<(VersionVector, u64)>,
     /// When the newest seen state was last saved.
     pub(super) seen_saved_at: Option<Instant>,
@@ -107,10 +111,22 @@ pub struct Writer {
     pub(in crate::session) heads_read_at: Option<Instant>,
     /// Called before each commit is sent.
     pub(super) before_sending: Option<CommitHook>,
-    /// When this writer started or last attempted a checkpoint.
-    last_checkpoint_at: Instant,
-    has_checkpointed: bool,
+    checkpoint_timer: CheckpointTimer,
     pub(in crate::session) upload: Upload,
+}
+
+/// Decides when a writer's next checkpoint is due.
+struct CheckpointTimer {
+    /// When the writer started or last attempted a checkpoint.
+    started_at: Instant,
+    has_checkpointed: bool,
+}
+
+impl CheckpointTimer {
+    /// Returns how long after `started_at` the next checkpoint is due.
+    fn delay(&self, interval: Duration) -> Duration {
+        if self.has_checkpointed { interval } else { interval / 2 }
+    }
 }
 
 /// Opens a writer on the vault's newest state.
@@ -118,8 +134,8 @@ pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, Sess
     writer_with_timeout(session, QUORUM_TIMEOUT).await
 }
 
-/// Opens a writer whose commit abandons a lost state, and any newer one that only this device remembers. Warn the user
-/// first. The last live set may be lost too, so continue with `hold_all`, which makes the nodes keep all needed
+/// Opens a writer whose commit abandons the `lost` heads, and any newer state that only this device remembers. Warn the
+/// user first. The last live set may be lost too, so continue with `hold_all`, which makes the nodes keep all needed
 /// stripes, and `prune`.
 pub(crate) fn writer_abandoning<'a>(
     session: &'a Session,
@@ -173,8 +189,7 @@ impl Writer {
             seen_saved_at: None,
             heads_read_at: None,
             before_sending: None,
-            last_checkpoint_at: Instant::now(),
-            has_checkpointed: false,
+            checkpoint_timer: CheckpointTimer { started_at: Instant::now(), has_checkpointed: false },
         }
     }
 
@@ -209,7 +224,7 @@ impl Writer {
     ) -> Result<UploadStats, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = self.upload.preparer().prepare(source).await?;
-        put_at(self, key, meta, old, source, progress).await
+        upload_and_put(self, key, meta, old, source, progress).await
     }
 
     /// Starts reading a file on the executor, for `put_prepared`. A few dozen files may be prepared at once; each holds
@@ -256,7 +271,7 @@ impl Writer {
     ) -> Result<UploadStats, SessionError> {
         let old = self.check_file_key(&key).await?;
         let source = source.ready().await?;
-        put_at(self, key, meta, old, source, progress).await
+        upload_and_put(self, key, meta, old, source, progress).await
     }
 
     /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like `put_file`.
@@ -287,7 +302,7 @@ impl Writer {
     async fn check_file_key(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;
         if key.ends_with(b"/") {
-            return Err(SessionError::WrongKind { path: lossy(key), is: "a directory's name, not a file's" });
+            return Err(SessionError::WrongKind { path: path_text(key), is: "a directory's name, not a file's" });
         }
         self.check_put(key).await
     }
@@ -299,7 +314,10 @@ impl Writer {
             return Ok(old);
         }
         if !key.ends_with(b"/") && self.has_below(&path::dir_of(key)).await? {
-            return Err(SessionError::WrongKind { path: lossy(key), is: "a directory: a file cannot take its place" });
+            return Err(SessionError::WrongKind {
+                path: path_text(key),
+                is: "a directory: a file cannot take its place",
+            });
         }
         // Check that no ancestor is a file, skipping those that `checked_dir` vouches for.
         let checked_len = if key.starts_with(&self.checked_dir) { self.checked_dir.len() } else { 0 };
@@ -308,7 +326,7 @@ impl Writer {
         for ancestor in slashes.map(|slash| &key[..slash]) {
             if self.get(ancestor).await?.is_some() {
                 return Err(SessionError::WrongKind {
-                    path: lossy(ancestor),
+                    path: path_text(ancestor),
                     is: "a file: nothing can be put into it",
                 });
             }
@@ -345,24 +363,19 @@ impl Writer {
             return Ok(None);
         }
         let committed = self.checkpoint(progress).await;
-        self.last_checkpoint_at = Instant::now();
-        self.has_checkpointed = true;
+        self.checkpoint_timer = CheckpointTimer { started_at: Instant::now(), has_checkpointed: true };
         committed.map(Some)
     }
 
     /// Whether it is time for `checkpoint_if_due`.
     #[must_use]
     pub(crate) fn is_checkpoint_due(&self, interval: Duration) -> bool {
-        self.last_checkpoint_at.elapsed() >= self.until_checkpoint(interval)
-    }
-
-    fn until_checkpoint(&self, interval: Duration) -> Duration {
-        if self.has_checkpointed { interval } else { interval / 2 }
+        self.checkpoint_timer.started_at.elapsed() >= self.checkpoint_timer.delay(interval)
     }
 
     /// When the next checkpoint of a long upload is due.
     pub(super) fn next_checkpoint(&self) -> Instant {
-        self.last_checkpoint_at + self.until_checkpoint(CHECKPOINT_INTERVAL)
+        self.checkpoint_timer.started_at + self.checkpoint_timer.delay(CHECKPOINT_INTERVAL)
     }
 
     /// Buffers a change of the live files. `None` removes the entry.
@@ -400,7 +413,8 @@ impl Writer {
     }
 }
 
-async fn put_at<R: Read + Send + 'static>(
+/// Uploads a prepared file and puts it at `key`, which the caller has checked. `old` is the entry that it replaces.
+async fn upload_and_put<R: Read + Send + 'static>(
     writer: &mut Writer,
     key: Bytes,
     meta: Meta,
@@ -416,6 +430,6 @@ async fn put_at<R: Read + Send + 'static>(
     Ok(stored)
 }
 
-fn lossy(path: &[u8]) -> String {
+fn path_text(path: &[u8]) -> String {
     String::from_utf8_lossy(path).into_owned()
 }

@@ -1,12 +1,12 @@
-//! Merges the heads of guests. A guest's commit *offers* snapshots, and the merge *adopts* them by copying their
-//! entries into the vault's snapshot tree. A guest may only add snapshots or replace its own incomplete ones.
+//! Merges the heads of guests. A guest's commit *offers* snapshots, and the other devices (the *owners*) *adopt* them
+//! by copying their entries into the vault's snapshot tree. A guest may only add snapshots or replace its own
+//! incomplete ones. Adopting a snapshot twice changes nothing, and a forgotten one is never adopted again (see
+//! `tombstones.rs`).
 //!
-//! Adopting a snapshot twice changes nothing, and a forgotten one is never adopted again (see `tombstones.rs`). So a
-//! state adopts everything readable, but includes a guest's head in its version vector only once nothing that the head
-//! references is missing. Until then replicas keep the head, and refuse every prune. Layout: FORMAT.md, "Guests".
-//!
-//! A *former head* is a guest's head that a newer one has replaced before any owner's head included it. A *link* is a
-//! reference from a guest's commit to an earlier one that the guest could not read.
+//! Suppose that a guest makes the commits 1, 2 and 3, and that 2 cannot be read. An owner adopts the snapshots of 1 and
+//! 3, but adds only 1 to its version vector. The replicas then know that 2 is not merged, so they keep the guest's
+//! heads and refuse every prune, which would delete the data of 2. A head that they keep although the guest has
+//! replaced it is a *former head*. Layout: FORMAT.md, "Guests".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -63,47 +63,60 @@ impl VaultHistory<'_> {
         merged: &mut MergedState,
         heads: &[&SignedHead],
     ) -> Result<(), SessionError> {
-        let (keys, Some(newest)) = (&self.session.inner.keys, heads.last()) else { return Ok(()) };
-        let device = newest.device.device();
-        // A guest that merges its own heads for its next commit adopts nothing.
-        let is_own_guest = merged.is_for_writer && self.session.is_guest();
-        let included_counter =
-            newest.device.guest_number().filter(|_| !is_own_guest).map_or(0, |number| merged.vector.get(number));
-        let mut offer = GuestOffer::read(&*store, keys, heads, included_counter).await;
-        if is_own_guest {
-            merged.snapshots = next_guest_tree(store, keys, &merged.snapshots, device, &offer).await?;
-        } else {
-            // Treat a revoked device's unknown format as damage, which the owner can abandon. A thief could otherwise
-            // block all prunes by claiming a format that no upgrade reads.
-            if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
-                for commit in &mut offer.unmerged {
-                    if let UnmergedCause::Newer(why) = &commit.cause {
-                        commit.cause = UnmergedCause::Damaged(format!("its {why}"));
-                    }
-                }
-            }
-            match self.adopt(store, merged, device, &offer).await {
-                Ok(snapshots) => merged.snapshots = snapshots,
-                Err(error) if is_loss(&error) => {
-                    let entries = offer.snapshots.len() as u64;
-                    let cause = UnmergedCause::Blocked;
-                    offer.unmerged.push(UnmergedCommit::new(newest, CommitLink::to(heads[0]), entries, cause));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        // Add the heads to the version vector, but only those before the first unreadable commit. Replicas would treat
-        // a later head as including that commit. The guest itself adds them all, and links to that commit instead.
-        let first_unreadable_counter =
-            if is_own_guest { None } else { offer.unmerged.iter().map(|commit| commit.link.counter).min() };
-        for head in heads {
-            if first_unreadable_counter.is_none_or(|counter| CommitLink::to(head).counter < counter) {
+        let Some(newest) = heads.last() else { return Ok(()) };
+        let keys = &self.session.inner.keys;
+        let is_own_next_commit = merged.is_for_writer && self.session.is_guest();
+        let mut offer = if is_own_next_commit {
+            // The guest adopts nothing. It carries its snapshots forward, and links to the commits that it cannot read.
+            let merged_counter = 0;
+            let offer = GuestOffer::read(&*store, keys, heads, merged_counter).await;
+            merged.snapshots = next_guest_tree(store, keys, &merged.snapshots, newest.device.device(), &offer).await?;
+            for head in heads {
                 merged.vector.join(&head.vector);
             }
-            merged.needs_prune_protection |= head.live_set < merged.live_set.number;
-        }
+            offer
+        } else {
+            let offer = self.read_and_adopt(store, merged, heads, newest).await?;
+            include_readable_heads(merged, heads, &offer);
+            offer
+        };
+        // The live set of a prune that the guest did not know may omit the guest's stripes.
+        merged.needs_prune_protection |= heads.iter().any(|head| head.live_set < merged.live_set.number);
         merged.unmerged_guests.append(&mut offer.unmerged);
         Ok(())
+    }
+
+    /// Adopts the readable snapshots of one guest's `heads`, the last of which is `newest`. The returned offer lists
+    /// the commits that could not be adopted.
+    async fn read_and_adopt<S: NodeStore + Send>(
+        self,
+        store: &mut S,
+        merged: &mut MergedState,
+        heads: &[&SignedHead],
+        newest: &SignedHead,
+    ) -> Result<GuestOffer, SessionError> {
+        // The guest's slot in the version vector says up to which of its commits this state has merged them.
+        let merged_counter = newest.device.guest_number().map_or(0, |slot| merged.vector.get(slot));
+        let mut offer = GuestOffer::read(&*store, &self.session.inner.keys, heads, merged_counter).await;
+        // Treat a revoked device's unknown format as damage, which the owner can abandon. A thief could otherwise
+        // block all prunes by claiming a format that no upgrade reads.
+        if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
+            for commit in &mut offer.unmerged {
+                if let UnmergedCause::Newer(why) = &commit.cause {
+                    commit.cause = UnmergedCause::Damaged(format!("its {why}"));
+                }
+            }
+        }
+        match self.adopt(store, merged, newest.device.device(), &offer).await {
+            Ok(snapshots) => merged.snapshots = snapshots,
+            Err(error) if is_loss(&error) => {
+                let entry_count = offer.snapshots.len() as u64;
+                let oldest_commit = CommitLink::to(heads[0]);
+                offer.unmerged.push(UnmergedCommit::new(newest, oldest_commit, entry_count, UnmergedCause::Blocked));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(offer)
     }
 
     /// Returns the state's snapshot tree with the offered snapshots added that it has never had.
@@ -119,21 +132,16 @@ impl VaultHistory<'_> {
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
         // The guest's clock is not trusted, so its new snapshots count as made after the owner's last commit. If that
         // commit could not read them, the time in the waiting record applies instead.
-        let not_before_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
+        let earliest_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
         // A clock that is behind the last commit is wrong.
         let now_ms = merged.time_ms.max(self.session.now_ms());
-        let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
-        for (key, offered) in new {
+        let (new_snapshots, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
+        for (key, offered) in new_snapshots {
             if tombstones::has_tombstone(&*store, keys, root, key).await? {
                 continue;
             }
-            // Never trust a future date: in time it would turn valid, as would many more forged today.
             let snapshot = &offered.snapshot;
-            let not_before_ms = if snapshot.is_dated_in_future(now_ms) {
-                NEVER
-            } else {
-                not_before_ms.max(snapshot.not_before_ms.min(now_ms))
-            };
+            let not_before_ms = earliest_credible_time(snapshot, earliest_ms, now_ms);
             let entry =
                 Snapshot { not_before_ms, ..snapshot.clone().clipped() }.to_entry_keeping_unknown(&offered.entry);
             // An oversized entry would fail every commit and lock everyone out of the vault.
@@ -144,12 +152,12 @@ impl VaultHistory<'_> {
         // Add the waiting record when snapshots go missing, and remove it once none is missing.
         let is_waiting = !offer.unmerged.is_empty();
         if merged.is_for_writer && waiting.is_some() != is_waiting {
-            changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(not_before_ms)));
+            changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(earliest_ms)));
         }
         Ok(tree::apply(store, keys, root, changes).await?)
     }
 
-    /// Like `unmerged_guest_heads`, but reuses the last answer for a while if the heads are the same.
+    /// Like `former_heads`, but reuses the last answer for a while if the heads are the same.
     pub(in crate::session) async fn cached_former_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_valid = |last: &&FormerHeads| last.heads == heads && last.fetched_at.elapsed() < FORMER_HEADS_TTL;
         let last = self.session.inner.former_heads.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
@@ -174,6 +182,25 @@ impl VaultHistory<'_> {
         *self.session.inner.former_heads.lock() = Some(answer);
         former
     }
+}
+
+/// Adds a guest's heads to the version vector, but only those before the first unmerged commit. Replicas would treat a
+/// later head as including that commit.
+fn include_readable_heads(merged: &mut MergedState, heads: &[&SignedHead], offer: &GuestOffer) {
+    let first_unmerged_counter = offer.unmerged.iter().map(|commit| commit.link.counter).min();
+    for head in heads {
+        if first_unmerged_counter.is_none_or(|counter| CommitLink::to(head).counter < counter) {
+            merged.vector.join(&head.vector);
+        }
+    }
+}
+
+/// Returns the `not_before_ms` of an adopted snapshot, which keeps retention from believing a forged date.
+///
+/// A thief could date snapshots on each of the coming days, and they would then displace genuine ones as those days
+/// arrive. So a date in the future is never believed, not even later.
+fn earliest_credible_time(snapshot: &Snapshot, earliest_ms: u64, now_ms: u64) -> u64 {
+    if snapshot.is_dated_in_future(now_ms) { NEVER } else { earliest_ms.max(snapshot.not_before_ms.min(now_ms)) }
 }
 
 /// Returns the offered snapshots that a tree lacks, and the removals of the incomplete ones that they replace.
@@ -210,6 +237,7 @@ async fn next_guest_tree<S: NodeStore + Send>(
     let root = if ours.is_some() { ours } else { &offer.tree };
     let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
     changes.extend(new.into_iter().map(|(key, offered)| (key.clone(), Some(offered.entry.clone()))));
+    // Remove all links to earlier commits, and then add those to the commits that are still unreadable.
     changes.extend(offer.links.iter().map(|link| (link.key(), None)));
     changes.extend(offer.unmerged.iter().map(|UnmergedCommit { link, .. }| (link.key(), Some(link.entry()))));
     Ok(tree::apply(store, keys, root, changes).await?)
@@ -226,8 +254,8 @@ pub(in crate::session) fn refuse_newer(unmerged: &[UnmergedCommit], what: &'stat
 }
 
 impl MergedState {
-    /// Abandons these commits of guests, and returns the resulting changes to the snapshot tree. A guest's heads stay
-    /// if another commit of it is missing.
+    /// Abandons these commits of guests, and returns the resulting changes to the snapshot tree. A guest's heads enter
+    /// the version vector only if no other commit of that guest remains unmerged.
     pub(in crate::session) fn abandon_guest_commits(&mut self, lost: &[&UnmergedCommit]) -> Vec<TreeChange> {
         let is_lost =
             |commit: &mut UnmergedCommit| commit.is_loss() && lost.iter().any(|lost| lost.link == commit.link);

@@ -5,6 +5,8 @@
 //! guest cannot read the old commit, those snapshots would be lost. The new commit therefore carries a *link* to the
 //! old one, and readers follow the link. Layout: FORMAT.md, "Guests".
 //!
+//!
+//! A guest may have several heads, because the replicas keep the replaced ones until an owner has merged them.
 //! Each guest has a fixed slot in the version vector, and its *counter* there orders its commits.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -53,7 +55,7 @@ pub(in crate::session) struct CommitLink {
 
 impl CommitLink {
     pub(in crate::session) fn to(head: &SignedHead) -> Self {
-        let counter = head.device.guest_number().map_or(0, |number| head.vector.get(number));
+        let counter = head.device.guest_number().map_or(0, |slot| head.vector.get(slot));
         Self { counter, root: Bytes::copy_from_slice(&head.root) }
     }
 
@@ -115,13 +117,13 @@ impl UnmergedCause {
     fn from_error(error: VaultError, object: PendingPointer) -> Self {
         match SessionError::from(error) {
             SessionError::Read(why) => Self::Unreachable(object, why.to_string()),
-            SessionError::Vault(VaultError::Decode { source, .. }) if is_newer(&source) => Self::Newer(source),
+            SessionError::Vault(VaultError::Decode { source, .. }) if is_newer_format(&source) => Self::Newer(source),
             other => Self::Damaged(other.to_string()),
         }
     }
 }
 
-fn is_newer(error: &DecodeError) -> bool {
+fn is_newer_format(error: &DecodeError) -> bool {
     matches!(error, DecodeError::Version { found, known, .. } if found > known)
 }
 
@@ -145,7 +147,8 @@ pub(super) struct OfferedSnapshot {
 /// Everything that one guest's heads reference.
 #[derive(Default)]
 pub(super) struct GuestOffer {
-    /// The guest's snapshot tree, if it has only one head and all of that tree can be read.
+    /// The guest's snapshot tree, on which its next commit can build. It is set only if the guest has one head, and all
+    /// of that tree can be read.
     pub(super) tree: Root,
     pub(super) snapshots: BTreeMap<Bytes, OfferedSnapshot>,
     /// The links that were followed.
@@ -172,7 +175,7 @@ struct MissingEntries {
 }
 
 impl GuestOffer {
-    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `included_counter`,
+    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `merged_counter`,
     /// which the owner has merged already.
     ///
     /// If the guest's key was stolen, the thief's commits come after the genuine ones. So the first entry for a key
@@ -181,13 +184,11 @@ impl GuestOffer {
         store: &S,
         keys: &VaultKeys,
         heads: &[&SignedHead],
-        included_counter: u64,
+        merged_counter: u64,
     ) -> Self {
         let Some(newest) = heads.last() else { return Self::default() };
         if heads.len() > 1 {
-            for batch in heads.chunks(PREFETCH_BATCH_LEN) {
-                join_all(batch.iter().map(|head| prefetch(store, keys, head))).await;
-            }
+            prefetch_all(store, keys, heads).await;
         }
         let mut offer = Self::default();
         // The tree nodes of completely read commits. Later commits share most of them, and need not read them again.
@@ -200,14 +201,15 @@ impl GuestOffer {
                     continue;
                 }
                 let mut contents = CommitContents::read(store, keys, newest.device.device(), &link, &read_nodes).await;
-                to_visit.extend(offer.add_links(&mut contents, included_counter, link.counter));
+                to_visit.extend(offer.add_links(&mut contents, merged_counter, link.counter));
                 offer.add_snapshots(&mut contents);
                 if let Some(missing) = contents.missing {
                     offer.unmerged.push(UnmergedCommit::new(newest, link, missing.count, missing.cause));
                     continue;
                 }
                 read_nodes.extend(contents.nodes);
-                if heads.len() == 1 && link == CommitLink::to(head) {
+                let is_only_head = heads.len() == 1 && link == CommitLink::to(head);
+                if is_only_head {
                     offer.tree = contents.tree;
                 }
             }
@@ -217,16 +219,17 @@ impl GuestOffer {
     }
 
     /// Moves a commit's links into the offer, and returns the new ones. A link counts only if it leads to a commit
-    /// after `included_counter` and before this one, whose counter is `commit_counter`.
+    /// after `merged_counter` and before this one, whose counter is `commit_counter`. Links beyond the limit are
+    /// recorded as missing in `contents`.
     fn add_links(
         &mut self,
         contents: &mut CommitContents,
-        included_counter: u64,
+        merged_counter: u64,
         commit_counter: u64,
     ) -> Vec<CommitLink> {
         let mut new_links = Vec::new();
         for link in std::mem::take(&mut contents.links) {
-            if link.counter <= included_counter || link.counter >= commit_counter {
+            if link.counter <= merged_counter || link.counter >= commit_counter {
                 continue;
             }
             if self.links.len() >= MAX_LINKS && !self.links.contains(&link) {
@@ -238,7 +241,8 @@ impl GuestOffer {
         new_links
     }
 
-    /// Moves the snapshots with new keys from a commit into the offer.
+    /// Moves the snapshots with new keys from a commit into the offer. Those beyond the limit are recorded as missing
+    /// in `contents`.
     fn add_snapshots(&mut self, contents: &mut CommitContents) {
         for (key, offered) in std::mem::take(&mut contents.snapshots) {
             if self.snapshots.len() < MAX_ENTRIES_READ {
@@ -251,17 +255,17 @@ impl GuestOffer {
 
     /// Drops each incomplete snapshot for which there is a later snapshot of the same host and paths.
     fn drop_replaced(&mut self) {
-        // A snapshot was made no earlier than `after_ms`, even if its clock says so. At the same time, a complete
-        // snapshot is the later one, and then the one whose backup had run longer.
-        let rank =
+        // `not_before_ms` corrects the time of a guest whose clock is behind. Of two snapshots with the same time, a
+        // complete one is the later, and then the one whose backup had run longer.
+        let recency =
             |snapshot: &Snapshot| (snapshot.time_ms.max(snapshot.not_before_ms), snapshot.complete, snapshot.took_ms);
-        let source = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.paths.clone());
+        let host_and_paths = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.paths.clone());
         let mut latest = BTreeMap::new();
         for OfferedSnapshot { snapshot, .. } in self.snapshots.values() {
-            let best = latest.entry(source(snapshot)).or_insert(rank(snapshot));
-            *best = rank(snapshot).max(*best);
+            let best = latest.entry(host_and_paths(snapshot)).or_insert(recency(snapshot));
+            *best = recency(snapshot).max(*best);
         }
-        let is_latest = |snapshot: &Snapshot| latest.get(&source(snapshot)) == Some(&rank(snapshot));
+        let is_latest = |snapshot: &Snapshot| latest.get(&host_and_paths(snapshot)) == Some(&recency(snapshot));
         self.snapshots.retain(|_, OfferedSnapshot { snapshot, .. }| snapshot.complete || is_latest(snapshot));
     }
 
@@ -272,6 +276,12 @@ impl GuestOffer {
             snapshot.host == old.host && snapshot.paths == old.paths
         };
         !old.complete && self.snapshots.values().any(continues)
+    }
+}
+
+async fn prefetch_all<S: NodeStore>(store: &S, keys: &VaultKeys, heads: &[&SignedHead]) {
+    for batch in heads.chunks(PREFETCH_BATCH_LEN) {
+        join_all(batch.iter().map(|head| prefetch(store, keys, head))).await;
     }
 }
 
@@ -297,7 +307,7 @@ impl CommitContents {
         let mut contents = Self::default();
         let root = match RootPointer::decrypt(keys, &link.root) {
             Ok(root) => root,
-            Err(VaultError::Decode { source, .. }) if is_newer(&source) => {
+            Err(VaultError::Decode { source, .. }) if is_newer_format(&source) => {
                 contents.record_missing(1, UnmergedCause::Newer(source));
                 return contents;
             }

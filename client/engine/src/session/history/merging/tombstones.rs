@@ -2,8 +2,8 @@
 //!
 //! A guest's commit lists its snapshots, and the owner's devices copy them into the vault's snapshot tree. So a
 //! forgotten snapshot could come back: from a guest whose backup was running meanwhile, or from another device of the
-//! owner that copied it at the same time. A *tombstone*, an empty entry in that tree, keeps it out. Layout: FORMAT.md,
-//! "Guests".
+//! owner that copied it at the same time. A *tombstone*, an empty entry in that tree, keeps it out. For the snapshot
+//! `by/DEVICE/ID`, its key is `gone/by/DEVICE/ID`. Layout: FORMAT.md, "Guests".
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,8 +23,8 @@ const KEY_PREFIX: &str = "gone/";
 /// The first key after all tombstones, since `0` follows `/` in ASCII.
 pub(in crate::session) const END_KEY: &str = "gone0";
 
-fn tombstone_key(snapshot: &[u8]) -> Bytes {
-    [KEY_PREFIX.as_bytes(), snapshot].concat().into()
+fn tombstone_key(snapshot_key: &[u8]) -> Bytes {
+    [KEY_PREFIX.as_bytes(), snapshot_key].concat().into()
 }
 
 /// Returns whether this is the key of a tombstone.
@@ -35,69 +35,88 @@ pub(in crate::session) fn is_tombstone(key: &[u8]) -> bool {
 /// Returns whether the snapshot with this key has a tombstone.
 pub(super) async fn has_tombstone<S: NodeStore>(
     store: &S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     root: &Root,
-    snapshot: &[u8],
+    snapshot_key: &[u8],
 ) -> Result<bool, VaultError> {
-    Ok(tree::get(store, keys, root, &tombstone_key(snapshot)).await?.is_some())
+    Ok(tree::get(store, vault_keys, root, &tombstone_key(snapshot_key)).await?.is_some())
 }
 
 /// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `MAX_GUEST_ENTRIES`
 /// snapshots, so only that many earlier tombstones of each guest are kept.
 pub(in crate::session) async fn changes_for<S: NodeStore>(
     store: &S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     root: &Root,
     changes: &[TreeChange],
 ) -> Result<Vec<TreeChange>, VaultError> {
     let mut tombstone_changes = Vec::new();
     let mut guests = BTreeSet::new();
-    for (key, entry) in changes {
-        // Removing a guest's snapshot adds its tombstone, and restoring the snapshot removes it.
-        if let Some(guest) = guest_of(key).filter(|_| check_key(&tombstone_key(key)).is_ok()) {
-            tombstone_changes
-                .push((tombstone_key(key), entry.is_none().then(|| Entry::inline(EntryKind::File, Bytes::new()))));
-            guests.insert(guest);
+    for (snapshot_key, new_entry) in changes {
+        let Some(guest) = guest_of(snapshot_key) else { continue };
+        let key = tombstone_key(snapshot_key);
+        // The prefix may make the key too long for the tree, which would fail the commit.
+        if check_key(&key).is_err() {
+            continue;
         }
+        // Removing a guest's snapshot adds its tombstone, and restoring the snapshot removes it.
+        let is_removal = new_entry.is_none();
+        let tombstone = if is_removal { Some(Entry::inline(EntryKind::File, Bytes::new())) } else { None };
+        tombstone_changes.push((key, tombstone));
+        guests.insert(guest);
     }
 
-    if root.as_ref().is_none_or(|root| root.count <= MAX_GUEST_ENTRIES) {
-        return Ok(tombstone_changes);
-    }
-    for guest in &guests {
-        let mut scan = Scan::new(keys, root, tombstone_key(&guest_key_prefix(guest)));
-        let mut newest = VecDeque::new();
-        while let Some((key, _)) = scan.next(store).await? {
-            newest.push_back(key);
-            if newest.len() as u64 > MAX_GUEST_ENTRIES {
-                tombstone_changes.extend(newest.pop_front().map(|oldest| (oldest, None)));
-            }
+    // If the whole tree is within the limit, so are the tombstones of each guest.
+    let may_exceed_limit = root.as_ref().is_some_and(|root| root.count > MAX_GUEST_ENTRIES);
+    if may_exceed_limit {
+        for guest in &guests {
+            tombstone_changes.extend(expire_oldest(store, vault_keys, root, &guest_key_prefix(guest)).await?);
         }
     }
     Ok(tombstone_changes)
 }
 
+/// Returns the removals of all but the newest `MAX_GUEST_ENTRIES` tombstones of one guest. Its keys sort by time.
+async fn expire_oldest<S: NodeStore>(
+    store: &S,
+    vault_keys: &VaultKeys,
+    root: &Root,
+    guest_prefix: &[u8],
+) -> Result<Vec<TreeChange>, VaultError> {
+    let mut scan = Scan::new(vault_keys, root, tombstone_key(guest_prefix));
+    let mut newest = VecDeque::new();
+    let mut removals = Vec::new();
+    while let Some((key, _)) = scan.next(store).await? {
+        newest.push_back(key);
+        if newest.len() as u64 > MAX_GUEST_ENTRIES {
+            removals.extend(newest.pop_front().map(|oldest| (oldest, None)));
+        }
+    }
+    Ok(removals)
+}
+
 /// Removes from `merged`, the merge of two trees, the snapshots that one side has added while the other has forgotten
 /// them.
 ///
-/// A tombstone that both sides have removes nothing: version 0.2.0 leaves it when it brings a snapshot back.
+/// Only a tombstone that one side lacks counts, and the diff yields exactly those. One that both sides have removes
+/// nothing, because Potluck 0.2.0 leaves it when it brings a snapshot back.
 pub(super) async fn remove_forgotten<S: NodeStore + Send>(
     store: &mut S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     [ours, theirs]: [&Root; 2],
     merged: &Root,
 ) -> Result<Root, VaultError> {
-    let mut diff = Diff::new(keys, ours, theirs);
+    let mut diff = Diff::new(vault_keys, ours, theirs);
     let mut removals = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
         if let Some(key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
             && key.starts_with(GUEST_PREFIX.as_bytes())
-            && has_tombstone(&*store, keys, merged, key).await?
+            && has_tombstone(&*store, vault_keys, merged, key).await?
         {
             removals.push((Bytes::copy_from_slice(key), None));
         }
     }
-    tree::apply(store, keys, merged, removals).await
+    tree::apply(store, vault_keys, merged, removals).await
 }
 
 #[cfg(test)]
@@ -111,18 +130,18 @@ mod tests {
     /// Golden: FORMAT.md, "Guests".
     #[test]
     fn tombstones_are_as_documented_and_the_oldest_go() {
-        let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let mut store = MemoryStore::new(&keys);
+        let vault_keys = VaultSecret::from_bytes([3; 32]).keys();
+        let mut store = MemoryStore::new(&vault_keys);
         let device = DeviceId([4; 32]);
         let forget = |number: u64| (Bytes::from(format!("by/{device}/{number:05}")), None);
         let tombstone = |number: u64| Bytes::from(format!("gone/by/{device}/{number:05}"));
         let all: Vec<TreeChange> =
             (0..MAX_GUEST_ENTRIES + 2).map(forget).chain([("the owner's".into(), None)]).collect();
-        let all = now(changes_for(&store, &keys, &None, &all)).unwrap();
+        let all = now(changes_for(&store, &vault_keys, &None, &all)).unwrap();
         assert_eq!(all.len() as u64, MAX_GUEST_ENTRIES + 2);
         assert_eq!(all[7], (tombstone(7), Some(Entry::inline(EntryKind::File, ""))));
-        let root = now(tree::apply(&mut store, &keys, &None, all)).unwrap();
-        let next = now(changes_for(&store, &keys, &root, &[forget(20_000)])).unwrap();
+        let root = now(tree::apply(&mut store, &vault_keys, &None, all)).unwrap();
+        let next = now(changes_for(&store, &vault_keys, &root, &[forget(20_000)])).unwrap();
         assert_eq!(next[1..], [(tombstone(0), None), (tombstone(1), None)]);
     }
 }

@@ -1,8 +1,12 @@
-//! Merges the two trees of one commit, its live files and its snapshots, into those of a `MergedState`.
+//! Merges the two trees of one commit, its live files and its snapshots, into a `MergedState`: the result of merging
+//! the heads before it.
 //!
 //! Each is a three-way merge of *our* tree (the state's) and *their* tree (the commit's) against a *base*, the tree of
 //! their common ancestor. If a prune has deleted the ancestor, the trees are merged without a base. Paths that differ
 //! then become conflict copies, so nothing is lost.
+//! If the user has accepted a loss, the state has `drops_unreadable` set. The lost parts are then cut from both sides,
+//! and no base is used, because against a base those parts would look like deletions.
+//!
 
 use std::collections::HashSet;
 
@@ -25,9 +29,9 @@ enum PruneHistory {
 }
 
 impl PruneHistory {
-    /// Turns the error of reading a pruned ancestor into `None`. After a prune, a stripe with too few shards counts as
-    /// pruned too, because its deletion may be half done.
-    fn unless_pruned<T>(self, result: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
+    /// Turns the error of reading a pruned ancestor into `None`. A stripe that no node has always counts as pruned.
+    /// After a prune, so does a stripe with too few shards, because its deletion may be half done.
+    fn none_if_pruned<T>(self, result: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
         match result {
             Err(SessionError::Read(ReadError::NotFound { .. })) => Ok(None),
             Err(SessionError::Read(ReadError::Unreadable { .. })) if self == Self::Pruned => Ok(None),
@@ -56,13 +60,14 @@ pub(super) async fn merge_trees<S: NodeStore + Send>(
     let prune_history = if state.live_set.number > 0 { PruneHistory::Pruned } else { PruneHistory::NeverPruned };
     let bases = if state.drops_unreadable {
         for tree in [&mut state.files, &mut state.snapshots, &mut commit.files, &mut commit.snapshots] {
-            *tree = without_lost_nodes(store, keys, tree).await?;
+            *tree = without_lost_subtrees(store, keys, tree).await?;
         }
         None
     } else {
-        prune_history.unless_pruned(ancestry::merge_bases(&*store, keys, &state.vector, commit).await)?
+        prune_history.none_if_pruned(ancestry::merge_bases(&*store, keys, &state.vector, commit).await)?
     };
     let [files_base, snapshots_base] = bases.unwrap_or(ancestry::NO_BASES);
+    // A `MergeSide` takes either kind of tree as `files`. Its `device` is the host name, which labels conflict copies.
     let tree_merge = |base, our_tree: &Root, their_tree: &Root| TreeMerge {
         base,
         ours: MergeSide { files: our_tree.clone(), device: state.host.as_str().into(), time_ms: state.time_ms },
@@ -72,9 +77,11 @@ pub(super) async fn merge_trees<S: NodeStore + Send>(
     let files_merge = tree_merge(files_base, &state.files, &commit.files);
     let snapshots_merge = tree_merge(snapshots_base, &state.snapshots, &commit.snapshots);
 
-    // The merge searches the earlier commits for the host that wrote a conflicting file.
-    let tips = state.parents.iter().map(|(parent, _)| parent.commit).chain([commit_pointer]).collect();
-    let history = merge::CommitHistory { tips, uncommitted_host: state.is_for_writer.then(|| session.host()) };
+    // The merge searches back from these commits for the host that wrote a conflicting file. A writer's own changes
+    // are in no commit yet.
+    let latest_commits = state.parents.iter().map(|(parent, _)| parent.commit).chain([commit_pointer]).collect();
+    let uncommitted_host = if state.is_for_writer { Some(session.host()) } else { None };
+    let history = merge::CommitHistory { tips: latest_commits, uncommitted_host };
     state.files = files_merge.run(store, keys, Some(&history), &mut state.conflicts).await?;
 
     // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
@@ -97,7 +104,7 @@ impl TreeMerge {
         let sides = [&self.ours, &self.theirs];
         let with_base =
             merge::merge_with_history(&*store, keys, self.base, sides, history).await.map_err(SessionError::from);
-        let merged = match self.prune_history.unless_pruned(with_base)? {
+        let merged = match self.prune_history.none_if_pruned(with_base)? {
             Some(merged) => merged,
             None => merge::merge_with_history(&*store, keys, MergeBase::Tree(None), sides, history).await?,
         };
@@ -107,20 +114,26 @@ impl TreeMerge {
 }
 
 /// Returns a tree without its lost tree nodes and the entries below them.
-async fn without_lost_nodes<S: NodeStore + Send>(
+async fn without_lost_subtrees<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
     root: &Root,
 ) -> Result<Root, SessionError> {
     let mut walk = tree::Walk::new(keys, root);
-    let mut lost = HashSet::new();
-    while let Some(step) = walk.next(&*store).await.map_err(SessionError::from).transpose() {
-        let Err(error) = step else { continue };
-        match walk.skip() {
-            Some(subtree) if is_loss(&error) => _ = lost.insert(subtree.pointer),
-            _ => return Err(error),
+    let mut lost_subtrees = HashSet::new();
+    loop {
+        let error = match walk.next(&*store).await {
+            Ok(Some(_)) => continue,
+            Ok(None) => break,
+            Err(error) => SessionError::from(error),
+        };
+        let Some(unreadable_subtree) = walk.skip() else { return Err(error) };
+        if !is_loss(&error) {
+            return Err(error);
         }
+        lost_subtrees.insert(unreadable_subtree.pointer);
     }
-    let missing = tree::LostEntries::of(&*store, keys, root, &lost, &mut HashSet::new()).await?;
+    let mut visited_tree_nodes = HashSet::new();
+    let missing = tree::LostEntries::of(&*store, keys, root, &lost_subtrees, &mut visited_tree_nodes).await?;
     Ok(tree::without_lost(store, keys, root, &missing).await?)
 }

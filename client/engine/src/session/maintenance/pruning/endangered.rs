@@ -3,6 +3,8 @@
 //! An honest client never publishes such a live set, but a thief who has a device's key could, in order to destroy the
 //! backups. The nodes delete the omitted stripes only after the vault's deletion grace period. Until then the stripes
 //! are *endangered*, and the user can be warned in time.
+//! A tree node whose bytes are invalid is counted too, because it hides which stripes are needed below it.
+//!
 
 use std::collections::BTreeSet;
 
@@ -18,13 +20,14 @@ impl Maintenance<'_> {
     /// Counts the endangered stripes of a state, plus its invalid tree nodes. If the vault was pruned after `state`,
     /// the newest state is examined instead.
     pub async fn endangered_parts(self, state: &State) -> Result<u64, SessionError> {
-        Box::pin(count_endangered_parts(self.session, state)).await
+        Box::pin(count_with_restarts(self.session, state)).await
     }
 }
 
 /// Implements `Maintenance::endangered_parts`.
-async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64, SessionError> {
+async fn count_with_restarts(session: &Session, state: &State) -> Result<u64, SessionError> {
     if session.access().lock_status().grace_period.is_zero() {
+        // Nodes then act on a live set at once, so no stripe is ever waiting.
         return Ok(0);
     }
     let mut state = state.clone();
@@ -47,9 +50,10 @@ async fn count_in_state(session: &Session, state: &State) -> u64 {
     if live_set_hashes.is_empty() {
         return 0;
     }
+    // The survey's footprint lists every stripe that the trees reference.
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
-    let invalid_parts =
-        survey.unreadable.iter().filter(|part| matches!(part.error, SessionError::Vault(_))).count() as u64;
+    let invalid_tree_nodes =
+        survey.unreadable.iter().filter(|item| matches!(item.error, SessionError::Vault(_))).count() as u64;
     // Only a stripe that one of those live sets omits can be awaiting deletion. If a live set cannot be read, any
     // stripe may be.
     let mut suspects = BTreeSet::new();
@@ -61,15 +65,22 @@ async fn count_in_state(session: &Session, state: &State) -> u64 {
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
-    invalid_parts + session.cluster().auditor().count_in_grace_period(&Vec::from_iter(suspects)).await
+    invalid_tree_nodes + session.cluster().auditor().count_in_grace_period(&Vec::from_iter(suspects)).await
 }
 
 /// Asks the nodes for the hashes of the live sets whose grace period they are timing.
 async fn live_sets_in_grace_period(session: &Session) -> BTreeSet<Digest> {
-    // The number 0 announces no live set, and only queries the nodes.
-    let replies = session.liveness().announce_live_set(0).await;
-    let timed = replies.into_iter().filter(|reply| reply.delay_elapsed.is_some());
-    timed.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()).collect()
+    // Announcing the number 0 announces no live set, and only queries the nodes.
+    let no_live_set = 0;
+    let mut hashes = BTreeSet::new();
+    for reply in session.liveness().announce_live_set(no_live_set).await {
+        let is_grace_period_running = reply.delay_elapsed.is_some();
+        if is_grace_period_running {
+            let live_set_hash = Digest::from_slice(&reply.list).unwrap_or_default();
+            hashes.insert(live_set_hash);
+        }
+    }
+    hashes
 }
 
 /// Reads a live set without saving it in the catalog, since a thief may have written it.

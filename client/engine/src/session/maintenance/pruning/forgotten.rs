@@ -19,7 +19,7 @@ use crate::session::write::writer::Writer;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::commit::{Commit, RootPointer};
 
-/// The most recent commits that a thorough search reads.
+/// Maximum number of commits that a thorough search reads.
 const MAX_SEARCHED_COMMITS: usize = 8192;
 
 /// How far back to search for forgotten snapshots.
@@ -42,13 +42,13 @@ impl SearchDepth {
 }
 
 impl Maintenance<'_> {
-    /// Returns the forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
-    /// `restore_forgotten`.
+    /// Searches thoroughly for forgotten snapshots that an earlier commit still lists, and returns them oldest first.
+    /// Their data may be gone: see `restore_forgotten`.
     pub async fn forgotten(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         self.search_forgotten(state, SearchDepth::Thorough).await
     }
 
-    /// Returns only the snapshots that were forgotten within the default trash period. This reads far fewer commits.
+    /// Returns only the forgotten snapshots that a recent commit lists. This reads far fewer commits.
     pub(crate) async fn forgotten_recently(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         self.search_forgotten(state, SearchDepth::Recent).await
     }
@@ -117,10 +117,12 @@ pub async fn restore_forgotten(
 ) -> Result<ListedSnapshot, SessionError> {
     // Make the commit place holds, because the last live set may omit the snapshot's stripes.
     writer.working.needs_prune_protection = true;
-    writer.insert_snapshot(forgotten.guest, None, forgotten.snapshot.clone().clipped()).await
+    let replaced_key = None;
+    writer.insert_snapshot(forgotten.guest, replaced_key, forgotten.snapshot.clone().clipped()).await
 }
 
-/// Fails if part of a forgotten snapshot has been deleted. Otherwise places holds on its stripes.
+/// Fails if part of a forgotten snapshot has been deleted. Otherwise places holds on its stripes at once, so that they
+/// are still there when the restore is committed.
 pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
     let session = &writer.session;
     let live_set_id = writer.working.live_set;
@@ -128,42 +130,45 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
         // The vault has never been pruned.
         return Ok(());
     }
-    let data_gone = |bytes, example, silent_count| SessionError::SnapshotDataGone {
-        snapshot: forgotten.id.clone(),
-        bytes,
-        example,
-        away: silent_count,
-    };
     let reader = session.catalog_reader();
     let files = vec![(TreeLabel::Files, forgotten.snapshot.files.clone())];
     let mut needed = session.liveness().survey_trees(&reader, files.clone()).await;
-    match needed.unreadable.drain(..).next() {
-        // A part of the snapshot's tree is gone, so the affected files and bytes are unknown.
-        Some(part) if part.is_lost_metadata() => {
-            let view = session.inner.cluster.members().view();
-            let down_count = view.all_members().iter().filter(|node| !view.up.contains(*node)).count();
-            return Err(data_gone(0, None, down_count));
+    if let Some(first_unreadable) = needed.unreadable.drain(..).next() {
+        if !first_unreadable.is_lost_metadata() {
+            return Err(first_unreadable.error);
         }
-        Some(part) => return Err(part.error),
-        None => {}
+        // A part of the snapshot's tree is gone, so the affected files and bytes are unknown.
+        let view = session.inner.cluster.members().view();
+        let absent_node_count = view.all_members().iter().filter(|node| !view.up.contains(*node)).count();
+        let snapshot = forgotten.id.clone();
+        return Err(SessionError::SnapshotDataGone { snapshot, bytes: 0, example: None, away: absent_node_count });
     }
 
-    let live_set = session.liveness().live_set_of(live_set_id.number_and_hash()).await?;
+    let live_set = session.liveness().live_set_of(live_set_id.hash).await?;
     let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.contains(stripe)).collect();
-    // A hold takes shards out of the trash. If too few of them are left, every member would be notified of a data loss,
-    // so check first.
-    let missing = session.cluster().auditor().find_missing(&unlisted).await;
-    let failed = if missing.stripes.is_empty() {
-        session.liveness().try_hold(unlisted.into_iter(), live_set_id.number).await?
-    } else {
-        FailedHolds { stripes: missing.stripes.into_keys().collect(), silent_nodes: missing.silent }
-    };
+    let failed = hold_if_all_exist(session, unlisted, live_set_id.number).await?;
     if failed.stripes.is_empty() {
         return Ok(());
     }
     let example = first_file_in_stripes(&reader, files, &failed.stripes).await;
     let bytes = failed.stripes.iter().map(|stripe| needed.footprint.bytes_in(stripe)).sum();
-    Err(data_gone(bytes, example, failed.silent_nodes.len()))
+    let absent_node_count = failed.silent_nodes.len();
+    Err(SessionError::SnapshotDataGone { snapshot: forgotten.id.clone(), bytes, example, away: absent_node_count })
+}
+
+/// Places holds on the stripes, unless one of them has too few shards left. Returns the stripes that cannot be held.
+async fn hold_if_all_exist(
+    session: &Session,
+    stripes: Vec<StripeId>,
+    live_set_number: u64,
+) -> Result<FailedHolds, SessionError> {
+    // A hold takes shards out of the trash. If too few of them are left, every member would be notified of a data loss,
+    // so check first.
+    let missing = session.cluster().auditor().find_missing(&stripes).await;
+    if !missing.stripes.is_empty() {
+        return Ok(FailedHolds { stripes: missing.stripes.into_keys().collect(), silent_nodes: missing.silent });
+    }
+    session.liveness().try_hold(stripes.into_iter(), live_set_number).await
 }
 
 /// Returns the path of the first file in `trees` that has a chunk in one of these stripes.

@@ -31,7 +31,7 @@ const HOLD_ATTEMPTS: usize = 3;
 pub(super) struct FailedHolds {
     /// Stripes with too few shards left.
     pub(super) stripes: BTreeSet<StripeId>,
-    /// Nodes that did not answer and may hold more shards.
+    /// Nodes that did not answer and may have more shards.
     pub(super) silent_nodes: BTreeSet<NodeId>,
 }
 
@@ -43,8 +43,12 @@ impl StripeLiveness<'_> {
     }
 
     /// Places holds on stripes, so that they survive the live set with this number. Fails if one is already deleted.
-    pub(crate) async fn hold(self, stripes: impl Iterator<Item = StripeId>, live_set: u64) -> Result<(), SessionError> {
-        let failed = self.try_hold(stripes, live_set).await?;
+    pub(crate) async fn hold(
+        self,
+        stripes: impl Iterator<Item = StripeId>,
+        live_set_number: u64,
+    ) -> Result<(), SessionError> {
+        let failed = self.try_hold(stripes, live_set_number).await?;
         if failed.stripes.is_empty() {
             Ok(())
         } else {
@@ -52,86 +56,110 @@ impl StripeLiveness<'_> {
         }
     }
 
-    /// Like `hold`, but returns the stripes with too few shards left instead of failing. Nodes that are short of space
-    /// may already be deleting a stripe, so a hold requires as many shards as a new write does.
+    /// Like `hold`, but returns the stripes with too few shards left instead of failing.
     pub(super) async fn try_hold(
         self,
         stripes: impl Iterator<Item = StripeId>,
-        live_set: u64,
+        live_set_number: u64,
     ) -> Result<FailedHolds, SessionError> {
-        // The stripes that are older than the live set, each with the number of shards that it needs.
-        let mut required_shards = BTreeMap::new();
         let mut failed = FailedHolds::default();
-        let mut headers = self.headers(stripes.collect());
+        let required_shards = self.required_shards(stripes.collect(), live_set_number, &mut failed).await?;
+        let mut stripes: Vec<StripeId> = required_shards.keys().copied().collect();
+        for batch in stripes.chunks(HOLD_BATCH) {
+            self.hold_batch(batch, &required_shards, live_set_number, &mut failed).await;
+        }
+        // The prune may have removed the held stripes from the inventory, so add them again.
+        stripes.retain(|stripe| !failed.stripes.contains(stripe));
+        self.session.inner.cluster.writer().enroll_held(self.session.vault_id(), &stripes, live_set_number).await;
+        Ok(failed)
+    }
+
+    /// Returns the stripes that need a hold, each with the number of shards that must confirm it. Stripes that no node
+    /// has are added to `failed`.
+    ///
+    /// Nodes that are short of space may have deleted some shards already. The commit must not rely on a stripe that is
+    /// barely readable, so a hold requires as many shards as a new write does.
+    async fn required_shards(
+        self,
+        stripes: Vec<StripeId>,
+        live_set_number: u64,
+        failed: &mut FailedHolds,
+    ) -> Result<BTreeMap<StripeId, usize>, SessionError> {
+        let mut required_shards = BTreeMap::new();
+        let mut headers = self.headers(stripes);
         while let Some((stripe, header)) = headers.next().await {
             match header {
                 // A stripe that was written under this live set or a later one survives it without a hold.
-                Ok(header) if header.born >= live_set => {}
+                Ok(header) if header.born >= live_set_number => {}
                 Ok(header) => _ = required_shards.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = failed.stripes.insert(stripe),
                 Err(error) => return Err(error.into()),
             }
         }
+        Ok(required_shards)
+    }
 
-        let mut stripes: Vec<StripeId> = required_shards.keys().copied().collect();
-        for batch in stripes.chunks(HOLD_BATCH) {
-            let mut unconfirmed = batch.to_vec();
-            for _ in 0..HOLD_ATTEMPTS {
-                failed.silent_nodes.clear();
-                let proved = self
-                    .session
-                    .inner
-                    .cluster
-                    .auditor()
-                    .prove_and_protect(&unconfirmed, Some(live_set), &mut failed.silent_nodes)
-                    .await;
-                unconfirmed.retain(|stripe| {
-                    proved.get(stripe).map_or(0, |proved| proved.shards.len()) < required_shards[stripe]
-                });
-                if unconfirmed.is_empty() {
-                    break;
-                }
+    /// Places holds on one batch, with retries. Adds the stripes that too few shards have confirmed to `failed`.
+    async fn hold_batch(
+        self,
+        batch: &[StripeId],
+        required_shards: &BTreeMap<StripeId, usize>,
+        live_set_number: u64,
+        failed: &mut FailedHolds,
+    ) {
+        let mut unconfirmed = batch.to_vec();
+        for _ in 0..HOLD_ATTEMPTS {
+            failed.silent_nodes.clear();
+            // An audit that names a live set is what places the hold.
+            let auditor = self.session.inner.cluster.auditor();
+            let audits = auditor.prove_and_protect(&unconfirmed, Some(live_set_number), &mut failed.silent_nodes).await;
+            unconfirmed
+                .retain(|stripe| audits.get(stripe).map_or(0, |audit| audit.shards.len()) < required_shards[stripe]);
+            if unconfirmed.is_empty() {
+                break;
             }
-            failed.stripes.extend(unconfirmed);
         }
-        // The prune may have removed the held stripes from the inventory, so add them again.
-        stripes.retain(|stripe| !failed.stripes.contains(stripe));
-        self.session.inner.cluster.writer().enroll_held(self.session.vault_id(), &stripes, live_set).await;
-        Ok(failed)
+        failed.stripes.extend(unconfirmed);
     }
 }
 
 impl Writer {
-    /// Places holds so that the next commit's stripes survive the live set that the commit names. This is needed when
-    /// some of them come from a state that was older than that live set.
+    /// Places holds so that the next commit's stripes survive the last prune's live set. This is needed when some of
+    /// them come from a state that was older than that live set.
     pub(crate) async fn protect_from_prune(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let live_set_id = self.working.live_set;
-        let number = live_set_id.number;
-        if number > 0 {
+        let has_been_pruned = live_set_id.number > 0;
+        if has_been_pruned {
             let needed = needed_footprint(self, progress).await?;
-            self.upload.set_live_set(number);
-            let live_set = self.session.liveness().live_set_of(live_set_id.number_and_hash()).await?;
+            self.upload.set_live_set(live_set_id.number);
+            let live_set = self.session.liveness().live_set_of(live_set_id.hash).await?;
             let unlisted = self.session.liveness().unlisted_stripes(&live_set, needed.stripes());
-            // A writer that accepts losses may ignore failed holds, provided that all nodes answer.
-            let may_ignore_failures = self.allows_lost_data
-                && self.session.cluster().auditor().find_missing(&unlisted).await.silent.is_empty();
-            if may_ignore_failures {
-                self.session.liveness().try_hold(unlisted.into_iter(), number).await?;
-            } else {
-                self.session.liveness().hold(unlisted.into_iter(), number).await?;
-            }
+            hold_tree_stripes(self, unlisted, live_set_id.number).await?;
             // A gift may have been created during that prune. A lost gift must not block all commits, so lost stripes
             // are ignored here.
             let mut gift_stripes = PinnedGifts::load(&self.session, Box::pin(self.gifts()).await?).await.stripes();
             gift_stripes.retain(|stripe| !live_set.contains(stripe));
             if !gift_stripes.is_empty() {
-                self.session.liveness().try_hold(gift_stripes.into_iter(), number).await?;
+                self.session.liveness().try_hold(gift_stripes.into_iter(), live_set_id.number).await?;
             }
         }
-        // If the job still holds references to older chunks, its next commit needs protection again.
+        // If the job may still commit references to chunks from before the prune, its next commit needs holds again.
         self.working.needs_prune_protection = self.references_old_chunks;
         Ok(())
     }
+}
+
+/// Places holds on stripes that the writer's trees need. A writer that accepts losses ignores failed holds, provided
+/// that all nodes answer.
+async fn hold_tree_stripes(writer: &Writer, stripes: Vec<StripeId>, live_set_number: u64) -> Result<(), SessionError> {
+    let session = &writer.session;
+    let may_ignore_failures =
+        writer.allows_lost_data && session.cluster().auditor().find_missing(&stripes).await.silent.is_empty();
+    if may_ignore_failures {
+        session.liveness().try_hold(stripes.into_iter(), live_set_number).await?;
+        return Ok(());
+    }
+    session.liveness().hold(stripes.into_iter(), live_set_number).await
 }
 
 /// Places a hold on whatever is left of the next commit's stripes. This is for a commit that replaces a lost state,
@@ -141,7 +169,8 @@ pub(crate) async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
     writer.session.liveness().try_hold(needed.stripes(), writer.working.live_set.number).await.map(drop)
 }
 
-/// Flushes, and returns the next commit's *footprint*: the byte ranges that it references in each stripe.
+/// Stores the writer's pending changes, and returns the next commit's *footprint*: the byte ranges that it references
+/// in each stripe. Fails if a tree cannot be read, unless the writer accepts that loss.
 async fn needed_footprint(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let survey = reader.survey(trees).await;

@@ -1,12 +1,12 @@
 //! The part of an *undo*, which restores a vault's earlier files, that handles file groups: SQLite databases and Git
 //! repositories, whose files (*members*) are valid only together. See `crate::file_group`.
 //!
-//! A group's *state* is its members at one time, by their keys (paths). Three states occur here: `old` is in the vault
-//! at the chosen time, `new` is in the newest vault, and `current` is in the commit that the undo is building. The
-//! readers `older` and `newer` read the first two.
+//! A group's *state* is its members at one time. Normally the undo builds on the newest vault, and `restore_group` adds
+//! the `old` state, that of the chosen time. After a theft it builds on the old vault, and `add_newer_group` adds the
+//! `newest` state. In both cases, `in_commit` is the state in the commit that is being built.
 //!
-//! A member is *significant* if changing it changes the group. Folders, Git's index and *reader traces* (files that
-//! merely reading creates, such as lock files) are not.
+//! A member is *significant* if changing it changes the group. Folders, Git's index and files that merely reading
+//! creates, such as lock files, are not. A group's *root* is the path of its database file or Git folder.
 //!
 //! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So single members are never
 //! restored into a group that still exists, unless that makes a repository exactly what it was. If an old state cannot
@@ -34,10 +34,12 @@ pub(super) enum IfChanged {
 }
 
 /// What to do with a group whose significant members differ between the old and the current state.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupAction {
-    /// Put the old state back, because the group is gone, or is a repository that has only lost members.
+    /// Put the old state back, because the group is gone, or is a repository that has only lost members. The report
+    /// counts the missing members as restored.
     Restore,
-    /// Put the old state back, and keep the current one beside it.
+    /// Put the old state back, and keep the current one beside it. The report counts the differing members as reverted.
     Revert,
     /// Keep the current state. If it may have lost data, put the old one beside it.
     KeepCurrent {
@@ -48,11 +50,11 @@ enum GroupAction {
 
 impl GroupAction {
     /// Chooses the action for a group of which `differing_count` members differ, `missing_count` of them by being
-    /// missing from the `current` state.
-    fn choose(current: &GroupState, differing_count: usize, missing_count: usize, if_changed: IfChanged) -> Self {
+    /// missing from the `in_commit` state.
+    fn choose(in_commit: &GroupState, differing_count: usize, missing_count: usize, if_changed: IfChanged) -> Self {
         let only_lacks_members = missing_count == differing_count;
-        let is_repository = matches!(current.group, FileGroup::Repository(_));
-        if !group_exists(current) || (is_repository && only_lacks_members) {
+        let is_repository = matches!(in_commit.group, FileGroup::Repository(_));
+        if !group_exists(in_commit) || (is_repository && only_lacks_members) {
             return Self::Restore;
         }
         match if_changed {
@@ -70,7 +72,7 @@ impl UndoRun<'_> {
     pub(super) async fn group_of(
         &mut self,
         difference: &Difference,
-        [older, newer]: [&Reader; 2],
+        [old_reader, newest_reader]: [&Reader; 2],
     ) -> Option<FileGroup> {
         let Difference { key, left, right } = difference;
         let group = FileGroup::of(key)?;
@@ -83,56 +85,66 @@ impl UndoRun<'_> {
         if !is_journal && !left.iter().chain(right).any(|entry| group.allows_root_size(entry.size)) {
             return None;
         }
-        let old = older.group_state(&group).await;
-        let new = newer.group_state(&group).await;
-        match (old, new, file_groups::group_state(&self.writer, &group).await) {
-            (Ok(old), Ok(new), Ok(current)) => GroupState::form_a_group(&[&old, &new, &current]).then_some(group),
+        let old = old_reader.group_state(&group).await;
+        let newest = newest_reader.group_state(&group).await;
+        match (old, newest, file_groups::group_state(&self.writer, &group).await) {
+            (Ok(old), Ok(newest), Ok(in_commit)) => {
+                GroupState::form_a_group(&[&old, &newest, &in_commit]).then_some(group)
+            }
             // The caller will hit the same error, and count the group as unreadable.
             _ => Some(group),
         }
     }
 
-    /// Restores a group to its state in `older`.
+    /// Restores a group to its state in `old_reader`.
     pub(super) async fn restore_group(
         &mut self,
         group: &FileGroup,
-        older: &Reader,
+        old_reader: &Reader,
         if_changed: IfChanged,
     ) -> Result<(), SessionError> {
-        let (Ok(old), Ok(current)) =
-            (older.group_state(group).await, file_groups::group_state(&self.writer, group).await)
+        let (Ok(old), Ok(in_commit)) =
+            (old_reader.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
             self.report.unreadable += 1;
             return Ok(());
         };
-        let vault_keys = older.keys();
-        let differing = old.differing_keys(&current, vault_keys);
+        let vault_keys = old_reader.keys();
+        let differing = old.differing_keys(&in_commit, vault_keys);
         if differing.is_empty() {
-            return self.add_insignificant_members(older, &old, &current).await;
+            return self.add_insignificant_members(old_reader, &old, &in_commit).await;
         }
         if !group_exists(&old) {
             return Ok(());
         }
-        let missing_count = differing.iter().filter(|key| current.significant_at(key).is_none()).count();
-        match GroupAction::choose(&current, differing.len(), missing_count, if_changed) {
+        let missing_count = differing.iter().filter(|key| in_commit.significant_at(key).is_none()).count();
+        let action = GroupAction::choose(&in_commit, differing.len(), missing_count, if_changed);
+        if let GroupAction::KeepCurrent { may_have_lost_data } = action {
+            self.report.changed += (differing.len() - missing_count) as u64;
+            if !may_have_lost_data {
+                return Ok(());
+            }
+        }
+        if action == GroupAction::Ignore {
+            return Ok(());
+        }
+
+        let readable = self.readable_part(old_reader, &old).await;
+        if readable.members.len() != old.members.len() {
+            return self.salvage_beside(&readable, &in_commit).await;
+        }
+        match action {
             GroupAction::Restore => {
-                if self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete {
-                    self.replace_group(&current, &old).await?;
-                    self.report.files += missing_count as u64;
-                }
+                self.replace_group(&in_commit, &old).await?;
+                self.report.files += missing_count as u64;
             }
             GroupAction::Revert => {
-                if self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete {
-                    self.replace_group(&current, &old).await?;
-                    self.report.reverted += differing.len() as u64;
-                }
+                self.replace_group(&in_commit, &old).await?;
+                self.report.reverted += differing.len() as u64;
             }
-            GroupAction::KeepCurrent { may_have_lost_data } => {
-                self.report.changed += (differing.len() - missing_count) as u64;
-                if may_have_lost_data && self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete
-                {
-                    self.report.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
-                }
+            GroupAction::KeepCurrent { .. } => {
+                let placement = self.put_copy_beside(&old, "older").await?;
+                self.report.older_copies += u64::from(placement == Placement::New);
             }
             GroupAction::Ignore => {}
         }
@@ -143,13 +155,13 @@ impl UndoRun<'_> {
     /// empty `refs/`.
     async fn add_insignificant_members(
         &mut self,
-        older: &Reader,
+        old_reader: &Reader,
         old: &GroupState,
-        current: &GroupState,
+        in_commit: &GroupState,
     ) -> Result<(), SessionError> {
         for (key, entry) in &old.members {
-            let is_wanted = !current.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
-            if is_wanted && self.add_if_available(older, key, entry.clone()).await? {
+            let is_wanted = !in_commit.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
+            if is_wanted && self.add_if_available(old_reader, key, entry.clone()).await? {
                 self.report.files += u64::from(!key.ends_with(b"/"));
             }
         }
@@ -158,26 +170,31 @@ impl UndoRun<'_> {
 
     /// Adds a group's new state during an undo after a theft. That undo builds on the old vault instead of the newest
     /// one, so its writer has the old state already. If that has the group too, the new state goes next to it.
-    pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
-        let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
+    pub(super) async fn add_newer_group(
+        &mut self,
+        group: &FileGroup,
+        newest_reader: &Reader,
+    ) -> Result<(), SessionError> {
+        let (Ok(newest), Ok(in_commit)) =
+            (newest_reader.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
             self.report.unreadable += 1;
             return Ok(());
         };
-        let differing = old.differing_keys(&new, newer.keys()).len() as u64;
+        let differing = in_commit.differing_keys(&newest, newest_reader.keys()).len() as u64;
         if differing == 0 {
             return Ok(());
         }
-        if new.is_empty() {
+        if newest.is_empty() {
             // The group was deleted. The writer has it, so its members count as restored.
             self.report.files += differing;
             return Ok(());
         }
-        let readable = self.readable_part(newer, &new).await;
-        if old.is_empty() && readable.members.len() == new.members.len() {
-            return self.replace_group(&old, &readable).await;
+        let readable = self.readable_part(newest_reader, &newest).await;
+        if in_commit.is_empty() && readable.members.len() == newest.members.len() {
+            return self.replace_group(&in_commit, &readable).await;
         }
-        self.report.reverted += if old.is_empty() { 0 } else { differing };
+        self.report.reverted += if in_commit.is_empty() { 0 } else { differing };
         self.put_copy_beside(&readable, "newer").await.map(drop)
     }
 
@@ -192,24 +209,14 @@ impl UndoRun<'_> {
         GroupState { group: state.group.clone(), members }
     }
 
-    /// Checks whether all of the `old` state is readable. If not, copies its readable members next to the group, unless
-    /// the `current` state has them all. They never get the group's own name, because a program would then assume that
-    /// they are complete.
-    async fn salvage_if_incomplete(
-        &mut self,
-        older: &Reader,
-        old: &GroupState,
-        current: &GroupState,
-    ) -> Result<OldState, SessionError> {
-        let readable = self.readable_part(older, old).await;
-        if readable.members.len() == old.members.len() {
-            return Ok(OldState::Complete);
-        }
-        if !self.is_subset(&readable, current) {
-            let placement = self.put_copy_beside(&readable, "incomplete").await?;
+    /// Copies the `readable` members of an incomplete old state next to the group, unless the commit has them all. They
+    /// never get the group's own name, because a program would then assume that they are complete.
+    async fn salvage_beside(&mut self, readable: &GroupState, in_commit: &GroupState) -> Result<(), SessionError> {
+        if !self.is_subset(readable, in_commit) {
+            let placement = self.put_copy_beside(readable, "incomplete").await?;
             self.report.incomplete_copies += u64::from(placement == Placement::New);
         }
-        Ok(OldState::Incomplete)
+        Ok(())
     }
 
     /// Whether `whole` has each significant member of `part` with the same contents.
@@ -219,12 +226,12 @@ impl UndoRun<'_> {
         })
     }
 
-    /// Gives `wanted` the group's name. The `current` state is kept beside it, unless `wanted` includes it.
-    async fn replace_group(&mut self, current: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
-        if !self.is_subset(current, wanted) && self.put_copy_beside(current, "newer").await? == Placement::NoName {
+    /// Gives `wanted` the group's name. The `in_commit` state is kept beside it, unless `wanted` includes it.
+    async fn replace_group(&mut self, in_commit: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
+        if !self.is_subset(in_commit, wanted) && self.put_copy_beside(in_commit, "newer").await? == Placement::NoName {
             return Ok(());
         }
-        for key in current.members.keys() {
+        for key in in_commit.members.keys() {
             self.writer.remove_entry(key.clone()).await?;
         }
         if !self.put_group(wanted, wanted.group.root()).await? {
@@ -285,13 +292,6 @@ impl UndoRun<'_> {
         }
         Ok(true)
     }
-}
-
-/// Whether the data of all members of a group's old state is available.
-#[derive(PartialEq, Eq)]
-enum OldState {
-    Complete,
-    Incomplete,
 }
 
 /// The outcome of trying one name for a copy of a group.

@@ -1,24 +1,25 @@
-//! The part of an undo that restores snapshots. `then` is the state at the chosen time, and `now` is the newest state.
+//! The part of an *undo*, which brings back what a vault had at a chosen earlier time, that restores snapshots.
 //!
-//! It searches two sources: the past states in the nodes' commit log, and the parents of the newest commits. A snapshot
-//! is recognized across states by its *identity*, and is restored only if all its data is still available.
+//! It searches two sources: the past states that the nodes keep in their commit log, and the parents of the newest
+//! commits. A snapshot is restored only if all its data is still available.
 //!
-//! After a theft the undo is *rebased*: it starts from `then` instead of `now`. Snapshots that the thief has added then
-//! stay attributed to the thief's device, so that they neither count as the latest nor supply chunks to later backups.
+//! After a theft, the undo starts from the old state instead of the newest one. A snapshot that the thief has added is
+//! then filed as a guest's, under the thief's device, so that it neither counts as the latest nor supplies chunks to
+//! later backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::DeviceId;
 
-use super::UndoRun;
+use super::{UndoMode, UndoRun};
 use crate::session::maintenance::pruning;
 use crate::session::{CommitLog, ListedSnapshot, SessionError, State};
 use crate::vault::snapshot::{SnapshotIdentity, TAGS_LIMIT};
 
-/// The snapshots that an undo has seen, by their identities.
+/// The snapshots that an undo has seen. A `SnapshotIdentity` recognizes one snapshot in different states.
 struct SnapshotSearch {
-    in_then: BTreeSet<SnapshotIdentity>,
-    in_now: BTreeSet<SnapshotIdentity>,
+    in_old_state: BTreeSet<SnapshotIdentity>,
+    in_newest_state: BTreeSet<SnapshotIdentity>,
     /// The snapshots that the next commit lists so far.
     in_next_commit: BTreeSet<SnapshotIdentity>,
     /// Missing snapshots whose data is gone.
@@ -30,24 +31,28 @@ struct SnapshotSearch {
 }
 
 impl UndoRun<'_> {
-    /// Restores the snapshots that one of the past `states` lists and `now` lacks.
+    /// Restores the snapshots that one of the past `states`, given oldest first, lists and the newest state lacks.
     pub(super) async fn restore_snapshots(
         &mut self,
         log: &CommitLog,
-        then: &State,
+        old_state: &State,
         states: &[State],
-        now: &State,
+        newest_state: &State,
     ) -> Result<(), SessionError> {
-        let mut search = self.begin_snapshot_search(then, now).await?;
+        let mut search = self.begin_snapshot_search(old_state, newest_state).await?;
         let table = self.session.cluster().members().table();
-        for state in states.iter().chain([now]) {
-            let later_commit = log
+        for state in states.iter().chain([newest_state]) {
+            // A state is matched with its commit by their common time.
+            let commit_after_chosen_time = log
                 .commits()
                 .iter()
-                .find(|commit| commit.time_ms == state.committed_ms && commit.time_ms > then.committed_ms);
-            let is_thief =
-                |device: &DeviceId| self.is_rebased && table.vault_states().distrusts(self.session.vault_id(), *device);
-            let thief = later_commit.map(|commit| commit.device()).filter(is_thief);
+                .find(|commit| commit.time_ms == state.committed_ms && commit.time_ms > old_state.committed_ms);
+            let author = commit_after_chosen_time.map(|commit| commit.device());
+            let is_thief = |device: &DeviceId| {
+                self.mode == UndoMode::RebuildFromOld
+                    && table.vault_states().distrusts(self.session.vault_id(), *device)
+            };
+            let thief = author.filter(is_thief);
             self.search_state(&mut search, state, thief).await?;
         }
         for mut listed in std::mem::take(&mut search.to_restore) {
@@ -56,24 +61,30 @@ impl UndoRun<'_> {
             add_tags(&mut listed.snapshot.tags, later_tags);
             pruning::restore_forgotten(&mut self.writer, &listed).await?;
         }
-        self.restore_from_parent_commits(&mut search, then, states.first(), now).await?;
-        self.report.snapshots = search.in_next_commit.difference(&search.in_now).count() as u64;
+        self.restore_from_parent_commits(&mut search, old_state, states.first(), newest_state).await?;
+        self.report.snapshots = search.in_next_commit.difference(&search.in_newest_state).count() as u64;
         self.report.unreadable += search.unavailable.len() as u64;
         Ok(())
     }
 
-    /// Lists the snapshots of `then` and `now`. A rebased undo also takes over those of `then`.
-    async fn begin_snapshot_search(&mut self, then: &State, now: &State) -> Result<SnapshotSearch, SessionError> {
-        let in_now = BTreeSet::from_iter(self.readable_snapshots(now).await?.iter().map(ListedSnapshot::identity));
-        let old_snapshots = self.readable_snapshots(then).await?;
-        let in_then = BTreeSet::from_iter(old_snapshots.iter().map(ListedSnapshot::identity));
-        if self.is_rebased {
-            self.adopt_snapshots(old_snapshots).await?;
+    /// Lists the snapshots of the old and the newest state. After a theft, also takes over those of the old state.
+    async fn begin_snapshot_search(
+        &mut self,
+        old_state: &State,
+        newest_state: &State,
+    ) -> Result<SnapshotSearch, SessionError> {
+        let in_newest_state =
+            BTreeSet::from_iter(self.readable_snapshots(newest_state).await?.iter().map(ListedSnapshot::identity));
+        let old_snapshots = self.readable_snapshots(old_state).await?;
+        let in_old_state = BTreeSet::from_iter(old_snapshots.iter().map(ListedSnapshot::identity));
+        if self.mode == UndoMode::RebuildFromOld {
+            self.take_over_nightly_snapshots(old_snapshots).await?;
         }
-        let in_next_commit = if self.is_rebased { in_then.clone() } else { in_now.clone() };
+        let in_next_commit =
+            if self.mode == UndoMode::RebuildFromOld { in_old_state.clone() } else { in_newest_state.clone() };
         Ok(SnapshotSearch {
-            in_then,
-            in_now,
+            in_old_state,
+            in_newest_state,
             in_next_commit,
             unavailable: BTreeSet::new(),
             to_restore: Vec::new(),
@@ -97,13 +108,15 @@ impl UndoRun<'_> {
                 tags.extend(listed.snapshot.tags.iter().cloned());
             }
             // Do not restore intermediate incomplete snapshots: the backup itself has replaced them.
-            let is_wanted =
-                listed.snapshot.complete || search.in_then.contains(&identity) || search.in_now.contains(&identity);
+            let is_wanted = listed.snapshot.complete
+                || search.in_old_state.contains(&identity)
+                || search.in_newest_state.contains(&identity);
             if !is_wanted || search.in_next_commit.contains(&identity) || search.unavailable.contains(&identity) {
                 continue;
             }
             if self.availability.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
-                search.to_restore.push(ListedSnapshot { guest: listed.guest.or(thief), ..listed });
+                let untrusted_author = listed.guest.or(thief);
+                search.to_restore.push(ListedSnapshot { guest: untrusted_author, ..listed });
                 search.later_tags.insert(identity.clone(), BTreeSet::new());
                 search.in_next_commit.insert(identity);
             } else {
@@ -118,19 +131,20 @@ impl UndoRun<'_> {
     async fn restore_from_parent_commits(
         &mut self,
         search: &mut SnapshotSearch,
-        then: &State,
+        old_state: &State,
         oldest: Option<&State>,
-        now: &State,
+        newest_state: &State,
     ) -> Result<(), SessionError> {
-        for listed in self.session.maintenance().forgotten(now).await.unwrap_or_default() {
+        for listed in self.session.maintenance().forgotten(newest_state).await.unwrap_or_default() {
             let is_in_range = oldest.is_some_and(|oldest| listed.snapshot.time_ms > oldest.committed_ms);
             if listed.snapshot.complete
                 && is_in_range
                 && !search.in_next_commit.contains(&listed.identity())
-                && self.availability.has_tree(&self.session.reader(now), &listed.snapshot.files).await
+                && self.availability.has_tree(&self.session.reader(newest_state), &listed.snapshot.files).await
             {
                 search.in_next_commit.insert(listed.identity());
-                let may_be_from_thief = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
+                let may_be_from_thief =
+                    self.mode == UndoMode::RebuildFromOld && listed.snapshot.time_ms > old_state.committed_ms;
                 let author = if may_be_from_thief { listed.guest.or(listed.snapshot.device) } else { listed.guest };
                 pruning::restore_forgotten(&mut self.writer, &ListedSnapshot { guest: author, ..listed }).await?;
             }
@@ -146,12 +160,13 @@ impl UndoRun<'_> {
     }
 
     /// Takes over, as the owner's own, the snapshots that a device for scheduled backups made before it was stolen.
-    async fn adopt_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
+    async fn take_over_nightly_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
-            if listed.guest.is_some_and(|guest| self.session.devices().is_nightly(guest))
-                && !self.session.snapshot_list().counts_as_own(&listed)
-            {
-                self.writer.insert_snapshot(None, Some(listed.key), listed.snapshot.clipped()).await?;
+            let is_by_nightly_device = listed.guest.is_some_and(|guest| self.session.devices().is_nightly(guest));
+            if is_by_nightly_device && !self.session.snapshot_list().counts_as_own(&listed) {
+                // Replace the entry with one that names no guest as its author.
+                let guest = None;
+                self.writer.insert_snapshot(guest, Some(listed.key), listed.snapshot.clipped()).await?;
             }
         }
         Ok(())

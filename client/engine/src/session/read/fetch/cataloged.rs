@@ -1,8 +1,8 @@
 //! Reads *objects* (tree nodes, chunk lists and commits) through the catalog, and fills it in batches.
 //!
 //! The catalog is a local cache, so it can hide that the cluster has lost an object. That is harmless for a job that
-//! only looks up files, such as `find`. Any other job asks the nodes itself, and marks missing stripes as *suspect*.
-//! Their objects are then read from the cluster again, and fail as they would without the catalog.
+//! only looks up files, such as `find`, but a prune must notice it. So a prune asks the nodes which stripes they lack,
+//! and marks those as *suspect*. The catalog is bypassed for suspect stripes, so reading their objects fails.
 //!
 //! An object's *stored* bytes are encrypted; to *open* them is to decrypt and verify them.
 
@@ -39,12 +39,18 @@ pub(in crate::session) enum MetadataSource {
     /// From the catalog, in any session. Objects that it lacks are fetched and added.
     Catalog,
     /// Like `Catalog`, but each object in the sampled stripes is fetched from the cluster once. An integrity check uses
-    /// this. Its journal, the record of its progress, lists the objects that were fetched.
-    Recheck(Arc<(StripeSample, Arc<JobJournal>)>),
+    /// this.
+    Recheck(Arc<RecheckProgress>),
     /// From the catalog even if their stripe is suspect, for a job that stores lost objects again.
     Salvage,
     /// From the catalog alone. What it lacks counts as lost.
     CatalogOnly,
+}
+
+/// Which objects an integrity check must fetch from the cluster, and which of them it has fetched.
+pub(in crate::session) struct RecheckProgress {
+    sample: StripeSample,
+    journal: Arc<JobJournal>,
 }
 
 impl fmt::Debug for MetadataSource {
@@ -60,14 +66,34 @@ impl fmt::Debug for MetadataSource {
 }
 
 impl MetadataSource {
-    /// Returns the recheck's journal and this object's key in it, if the object is in a sampled stripe.
-    fn journal_key(&self, pointer: &Pointer) -> Option<(&JobJournal, i64)> {
-        let Self::Recheck(recheck) = self else { return None };
-        let (sample, journal) = &**recheck;
-        if !sample.contains(&pointer.stripe) {
+    /// Returns the source for a check of the stripes in `sample`, which records the fetched objects in `journal`.
+    pub(in crate::session) fn recheck(sample: StripeSample, journal: Arc<JobJournal>) -> Self {
+        Self::Recheck(Arc::new(RecheckProgress { sample, journal }))
+    }
+
+    /// Returns whether a recheck has yet to fetch this object from the cluster.
+    fn awaits_recheck(&self, pointer: &Pointer) -> bool {
+        let Self::Recheck(recheck) = self else { return false };
+        recheck.journal_key(pointer).is_some_and(|key| !recheck.journal.has(key))
+    }
+
+    /// Records that this object was fetched, if a recheck is waiting for that.
+    fn mark_fetched(&self, pointer: &Pointer) {
+        if let Self::Recheck(recheck) = self
+            && let Some(key) = recheck.journal_key(pointer)
+        {
+            recheck.journal.set(key, &[]);
+        }
+    }
+}
+
+impl RecheckProgress {
+    /// Returns an object's key in the journal, or `None` if its stripe is not in the sample.
+    fn journal_key(&self, pointer: &Pointer) -> Option<i64> {
+        if !self.sample.contains(&pointer.stripe) {
             return None;
         }
-        Some((&**journal, journal.note_key(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()])))
+        Some(self.journal.note_key(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()]))
     }
 }
 
@@ -93,8 +119,7 @@ impl Fetcher {
     fn may_use_catalog(&self, pointer: &Pointer, source: &MetadataSource) -> bool {
         let is_trusted = matches!(source, MetadataSource::Salvage | MetadataSource::CatalogOnly)
             || !self.is_suspect(&pointer.stripe);
-        let awaits_recheck = || source.journal_key(pointer).is_some_and(|(journal, key)| !journal.has(key));
-        is_trusted && !awaits_recheck()
+        is_trusted && !source.awaits_recheck(pointer)
     }
 
     /// Returns the plaintext of an object from `source`. The caller verifies the object's id.
@@ -110,7 +135,7 @@ impl Fetcher {
             // Yield to the runtime, so that a long traversal of the catalog does not delay timeouts and signals.
             tokio::task::consume_budget().await;
             if self.may_use_catalog(pointer, source)
-                && let Some(plain) = self.local_object(pointer).await
+                && let Some(plain) = self.object_from_catalog_or_memory(pointer).await
             {
                 return Ok(plain);
             }
@@ -125,7 +150,7 @@ impl Fetcher {
     }
 
     /// Returns an object's plaintext from the catalog, or from memory if the catalog could not save it.
-    async fn local_object(&self, pointer: &Pointer) -> Option<Bytes> {
+    async fn object_from_catalog_or_memory(&self, pointer: &Pointer) -> Option<Bytes> {
         if let Some(stored) = self.catalog.object(pointer)
             && stored.len() == pointer.len as usize
             && let Ok(plain) = self.open_object(pointer.hash, stored).await
@@ -146,9 +171,7 @@ impl Fetcher {
         let catalog = self.catalog.clone();
         let is_saved = self.executor.run(move || catalog.store_objects(&stored)).await == Ok(true);
         for FetchedObject { pointer, plain, .. } in objects {
-            if let Some((journal, key)) = source.journal_key(&pointer) {
-                journal.set(key, &[]);
-            }
+            source.mark_fetched(&pointer);
             if !is_saved {
                 let lru_cost = 1;
                 self.unsaved_stripes.lock().insert(pointer.stripe, (), lru_cost);
@@ -156,8 +179,7 @@ impl Fetcher {
             }
         }
         if let MetadataSource::Recheck(recheck) = source {
-            let (_, journal) = &**recheck;
-            journal.save_if_due();
+            recheck.journal.save_if_due();
         }
     }
 
@@ -182,7 +204,7 @@ impl Fetcher {
             // The catalog is bypassed for this stripe, so filling it would not save a read.
             return false;
         }
-        if !self.may_use_catalog(pointer, source) {
+        if source.awaits_recheck(pointer) {
             return true;
         }
         let is_local = self.catalog.has_object(pointer)

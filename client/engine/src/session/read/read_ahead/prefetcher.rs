@@ -52,30 +52,46 @@ struct ClaimedChunk {
     id: ChunkId,
     pointer: Pointer,
     slot: OwnedMutexGuard<Option<Bytes>>,
-    _share: Arc<OwnedSemaphorePermit>,
+    _budget_permit: Arc<OwnedSemaphorePermit>,
+}
+
+/// A chunk that stays in memory until the reader has passed it.
+struct HeldChunk {
+    end_offset: u64,
+    _slot: Arc<ChunkSlot>,
+    _budget_permit: Arc<OwnedSemaphorePermit>,
+}
+
+/// Claimed chunks that are adjacent in one stripe, so that one read fetches them.
+struct ClaimedGroup {
+    chunks: Vec<ClaimedChunk>,
+    /// False if the budget is spent or a chunk list is unreadable.
+    can_continue: bool,
 }
 
 struct Prefetcher {
     file: FileReader,
     prefetchers: Arc<()>,
     /// The first file offset that has not been considered for prefetching.
-    next: u64,
-    /// The held chunks in file order, each with its end offset, its slot and its share of the budget.
-    held: VecDeque<(u64, Arc<ChunkSlot>, Arc<OwnedSemaphorePermit>)>,
+    next_offset: u64,
+    /// In file order.
+    held: VecDeque<HeldChunk>,
     fetches: JoinSet<()>,
 }
 
 /// Fetches ahead of the run until the run is dropped or becomes idle.
 pub(super) async fn run_prefetcher(file: FileReader, mut run: watch::Receiver<SequentialRun>) {
     let prefetchers = file.shared().read_ahead_budget.prefetchers.clone();
-    let mut prefetcher = Prefetcher { file, prefetchers, next: 0, held: VecDeque::new(), fetches: JoinSet::new() };
+    let mut prefetcher =
+        Prefetcher { file, prefetchers, next_offset: 0, held: VecDeque::new(), fetches: JoinSet::new() };
     loop {
-        let seen = *run.borrow_and_update();
-        prefetcher.advance(seen).await;
+        let last_position = *run.borrow_and_update();
+        prefetcher.advance(last_position).await;
         let is_over = tokio::select! {
             biased;
             changed = run.changed() => changed.is_err(),
-            () = prefetcher.wait_until_idle() => *run.borrow() == seen,
+            // The position can change without a wake-up, so the reader is idle only if it is still the same.
+            () = prefetcher.wait_until_idle() => *run.borrow() == last_position,
         };
         if is_over {
             return;
@@ -94,52 +110,66 @@ impl Prefetcher {
     /// Releases the chunks that the reader has passed, and fetches up to the end of the window.
     async fn advance(&mut self, run: SequentialRun) {
         while self.fetches.try_join_next().is_some() {}
-        // All prefetchers share the budget equally; the reference count also includes the budget's own. Half of a share
-        // is for chunks behind the reader and for the read that crosses the window's end.
-        let window = run.window().min(BUDGET_BYTES / 2 / (Arc::strong_count(&self.prefetchers) as u64 - 1));
-        self.held.retain(|(end, ..)| end.saturating_add(MAX_READ_DISTANCE.min(window)) > run.end);
-        self.next = self.next.max(run.end);
-        while self.next < self.file.size().min(run.end.saturating_add(window)) {
-            let mut group = Vec::new();
-            let lead = self.next - run.end;
-            let can_continue = self.claim(&mut group, window).await.is_some();
-            self.fetch(group, lead, if run.is_long() { WriteMode::Direct } else { WriteMode::Buffered });
-            if !can_continue {
+        let window = run.window().min(self.max_window());
+        let keep_behind_bytes = MAX_READ_DISTANCE.min(window);
+        self.held.retain(|chunk| chunk.end_offset.saturating_add(keep_behind_bytes) > run.end);
+        self.next_offset = self.next_offset.max(run.end);
+        // A long run bypasses the operating system's page cache, which it would flood.
+        let write_mode = if run.is_long() { WriteMode::Direct } else { WriteMode::Buffered };
+        while self.next_offset < self.file.size().min(run.end.saturating_add(window)) {
+            let lead = self.next_offset - run.end;
+            let group = self.claim_group(window).await;
+            self.fetch(group.chunks, lead, write_mode);
+            if !group.can_continue {
                 return;
             }
         }
     }
 
-    /// Claims the next chunks that are adjacent in one stripe, and adds them to `group`. Returns `None` if the budget
-    /// is spent or a chunk list is unreadable.
-    async fn claim(&mut self, group: &mut Vec<ClaimedChunk>, window: u64) -> Option<()> {
+    /// Returns half of this prefetcher's equal share of the budget. The other half is for chunks behind the reader and
+    /// for the read that crosses the window's end.
+    fn max_window(&self) -> u64 {
+        // One reference is the budget's own.
+        let prefetcher_count = Arc::strong_count(&self.prefetchers) as u64 - 1;
+        BUDGET_BYTES / 2 / prefetcher_count
+    }
+
+    /// Claims the next chunks that are adjacent in one stripe.
+    async fn claim_group(&mut self, window: u64) -> ClaimedGroup {
         let shared = self.file.shared();
-        let first = self.next;
-        let reach = GROUP_LIMIT.min(window / 2);
-        while self.next < self.file.size() && self.next - first <= reach {
-            let (start, chunk) = self.file.chunk_at(self.next).await.ok()?;
-            let pointer = chunk.pointer.sealed().ok()?;
-            let end = start.saturating_add(chunk.size);
-            if let Some(last) = group.last().map(|last| last.pointer)
+        let first_offset = self.next_offset;
+        let max_group_bytes = GROUP_LIMIT.min(window / 2);
+        let mut group = ClaimedGroup { chunks: Vec::new(), can_continue: false };
+        while self.next_offset < self.file.size() && self.next_offset - first_offset <= max_group_bytes {
+            let Ok((start, chunk)) = self.file.chunk_at(self.next_offset).await else { return group };
+            let Ok(pointer) = chunk.pointer.sealed() else { return group };
+            let end_offset = start.saturating_add(chunk.size);
+            if let Some(last) = group.chunks.last().map(|last| last.pointer)
                 && (last.stripe != pointer.stripe || last.range().end != pointer.range().start)
             {
+                // The chunk is not adjacent, so it begins the next group.
                 break;
             }
             if shared.fetcher.is_cached(&chunk).await {
-                self.next = end;
+                self.next_offset = end_offset;
                 break;
             }
-            let cost = u32::try_from(window_cost(chunk.size)).ok()?;
-            let share = Arc::new(shared.read_ahead_budget.bytes.clone().try_acquire_many_owned(cost).ok()?);
+            let Ok(cost) = u32::try_from(window_cost(chunk.size)) else { return group };
+            let Ok(permit) = shared.read_ahead_budget.bytes.clone().try_acquire_many_owned(cost) else { return group };
+            let permit = Arc::new(permit);
             let slot = shared.fetcher.slot(chunk.id);
-            self.held.push_back((end, slot.clone(), share.clone()));
-            self.next = end;
+            self.held.push_back(HeldChunk { end_offset, _slot: slot.clone(), _budget_permit: permit.clone() });
+            self.next_offset = end_offset;
             match slot.try_lock_owned() {
-                Ok(slot) if slot.is_none() => group.push(ClaimedChunk { id: chunk.id, pointer, slot, _share: share }),
+                Ok(slot) if slot.is_none() => {
+                    group.chunks.push(ClaimedChunk { id: chunk.id, pointer, slot, _budget_permit: permit })
+                }
+                // Someone else is fetching the chunk, or has done so.
                 _ => break,
             }
         }
-        Some(())
+        group.can_continue = true;
+        group
     }
 
     /// Starts fetching claimed chunks into their slots and the disk cache. The reader needs them after `lead` other
@@ -151,9 +181,9 @@ impl Prefetcher {
         let shared = self.file.shared().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
-            let opened = shared.fetcher.fetch_chunks(stripe, range, wanted, lead).await.unwrap_or_default();
-            shared.fetcher.cache_verified_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), write_mode);
-            for (mut claim, plain) in group.into_iter().zip(opened) {
+            let plaintexts = shared.fetcher.fetch_chunks(stripe, range, wanted, lead).await.unwrap_or_default();
+            shared.fetcher.cache_verified_on_disk(group.iter().map(|claim| &claim.id).zip(&plaintexts), write_mode);
+            for (mut claim, plain) in group.into_iter().zip(plaintexts) {
                 *claim.slot = Some(plain);
             }
         });

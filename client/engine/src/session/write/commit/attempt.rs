@@ -1,7 +1,7 @@
 //! One attempt to commit: stores the commit object, signs a head that points to it, and writes that head to a quorum.
 //!
-//! The writer's *counter* is its entry in the head's version vector (see `counters`). It is saved before the head is
-//! sent, so that it is never used twice, even after a crash.
+//! The writer's *counter* is its entry in the head's version vector (see `counters`). It is saved as unacknowledged
+//! before the head is sent, so that it is never used twice, even after a crash.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use potluck_proto::head::{Head, SignedHead};
 
 use super::counters::{head_including, next_counter};
 use super::{MAX_ATTEMPTS, advance_offline_state, save_seen_state};
-use crate::cluster::WriteHeadError;
+use crate::cluster::{Cluster, WriteHeadError};
 use crate::local::home::WriterCounter;
 use crate::session::history::state::Freshness;
 use crate::session::write::scheme_choice;
@@ -32,6 +32,7 @@ pub(super) enum Attempt {
 /// Makes one attempt to write the tree, the commit and the head.
 pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
     let inner = writer.session.inner.clone();
+    // Include the user's choice of a scheme, if the vault has not recorded it yet.
     scheme_choice::stage_choice(writer).await?;
     let counter = next_counter(writer)?;
     let commit = build_commit(writer, counter);
@@ -39,22 +40,16 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     writer.upload.flush(progress).await?;
     // The catalog is synced in the background while the head is written.
     let catalog_sync = writer.session.offline().begin_catalog_sync();
+    // Fail if the replicas have lost the state on which this commit builds.
     writer.rollback_guard.confirm(&writer.session).await?;
 
     let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(VaultError::from)? };
     writer.resolve_roots()?;
     let head = sign_head(writer, &commit, &root)?;
     record_before_sending(writer, counter)?;
-    let mut written = inner.cluster.heads().write_head(&head).await;
-    for _ in 0..MAX_ATTEMPTS {
-        // If another writer has merged our head before it was acknowledged, write theirs. Ours counts once a quorum has
-        // it.
-        let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
-        let Some(merged) = head_including(theirs, counter) else { break };
-        written = inner.cluster.heads().write_head(merged).await;
-    }
+    let written = write_head_or_its_merge(&inner.cluster, &head, counter).await;
     let concurrent = match written {
-        Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
+        Ok(concurrent) => Vec::from_iter(concurrent.into_iter().filter(|other| other.id() != head.id())),
         Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
         // Another device has pruned the vault, so merge its state first.
         Err(WriteHeadError::StaleLiveSet(_)) => {
@@ -67,8 +62,8 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
         }
     };
 
-    // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
-    // it.
+    // Only now is it certain that no head under this counter is in doubt. One that too few replicas accepted may still
+    // appear, and others may build on it.
     writer.unsaved_counter = Some(WriterCounter { is_all_acknowledged: true, ..counter });
     if let Some(sync) = catalog_sync
         && let Ok(Err(error)) = sync.result().await
@@ -80,6 +75,22 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     advance_offline_state(writer, local.chain([&head]).cloned().collect());
     adopt_as_base(writer, &head, root, commit)?;
     Ok(Attempt::Acknowledged { concurrent: concurrent.len() })
+}
+
+/// Writes `head` to a quorum, and returns the concurrent heads that the replicas have. If another writer has merged the
+/// head before it was acknowledged, writes theirs instead: ours counts once a quorum has that one.
+async fn write_head_or_its_merge(
+    cluster: &Cluster,
+    head: &SignedHead,
+    counter: WriterCounter,
+) -> Result<Vec<SignedHead>, WriteHeadError> {
+    let mut written = cluster.heads().write_head(head).await;
+    for _ in 0..MAX_ATTEMPTS {
+        let Err(WriteHeadError::Dominated(newer_heads)) = &written else { break };
+        let Some(merged) = head_including(newer_heads, counter) else { break };
+        written = cluster.heads().write_head(merged).await;
+    }
+    Ok(written?.concurrent)
 }
 
 /// Builds the commit object of the working state, with `counter` in its version vector.
@@ -115,12 +126,13 @@ fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<Sig
     Ok(head)
 }
 
-/// Saves `counter` as used and not clean, and calls the writer's hook.
+/// Saves `counter` as used and unacknowledged, and calls the writer's hook.
 fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<(), SessionError> {
-    // After a checkpoint, the counter on disk is still marked as not clean, which is enough to retire its number after
-    // a crash. A guest never changes its number, though, so it must save every count.
-    let is_saved_as_not_clean = writer.unsaved_counter.take().is_some();
-    if !is_saved_as_not_clean || writer.session.is_guest() {
+    // A checkpoint records its acknowledgement only in memory, in `unsaved_counter`. While that is set, the disk still
+    // says "unacknowledged", so after a crash the device would start a new entry in the version vector, and no further
+    // save is needed. A guest's entry is fixed, though, so it must save every count.
+    let is_unacknowledged_on_disk = writer.unsaved_counter.take().is_some();
+    if !is_unacknowledged_on_disk || writer.session.is_guest() {
         writer.seat.set_counter(&WriterCounter { is_all_acknowledged: false, ..counter })?;
     }
     if let Some(hook) = &writer.before_sending {
@@ -144,9 +156,6 @@ fn adopt_as_base(
     }
     let parent = CommitParent { head: head.id(), commit: root };
     writer.working.parents = vec![(parent, vector.clone())];
-    if !writer.session.is_guest() {
-        writer.base.vector = vector.clone();
-    }
     writer.working.vector = vector;
     writer.working.time_ms = time_ms;
     writer.working.host = host.clone();
@@ -155,7 +164,7 @@ fn adopt_as_base(
     writer.has_unconfirmed_head = false;
     if writer.session.is_guest() {
         writer.guest_snapshot_changes.clear();
-        // The rest of the vault is unchanged.
+        // A guest's commit has only its own snapshots, so it cannot replace the base, which shows the whole vault.
         return Ok(());
     }
     scheme_choice::confirm_choice(writer);
@@ -167,6 +176,7 @@ fn adopt_as_base(
 fn copy_working_to_base(writer: &mut Writer, host: String) {
     let Writer { base, working, .. } = writer;
     base.root = working.files.clone();
+    base.vector = working.vector.clone();
     base.snapshots = working.snapshots.clone();
     base.freshness = working.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale);
     base.has_unmerged_owner = false;

@@ -1,11 +1,12 @@
 //! Chooses the version vector entry for a writer's next head.
 //!
-//! A writer owns one entry of the version vector. The entry is identified by a random *number*, and its *counter* grows
-//! by one with each commit. Both are saved in the writer's *seat*, its slot in the device's folder.
+//! A writer owns one entry of the version vector. The entry is identified by a random `writer_number`, and its
+//! `counter` grows by one with each commit. Both are saved in the device's folder.
 //!
-//! A counter claims that a head includes all earlier heads of its number. So the number may be used again only if the
-//! saved counter is *clean*: every head sent under it was acknowledged. Otherwise the writer picks a new number. A
-//! guest is the exception, since its certificate fixes its number.
+//! A counter claims that a head includes all earlier heads of its writer number. So the number may be used again only
+//! if every head sent under it was acknowledged. Otherwise the writer picks a new number. A guest is the exception,
+//! since its certificate fixes its number. The claim can also fail if a computer was *cloned*, for example from a disk
+//! image, because both copies then count up the same entry.
 
 use potluck_proto::head::{ABANDONED_DATA_SLOT, ACCEPTED_LOSSES_SLOT, SignedHead, VersionVector};
 use rand::Rng;
@@ -15,7 +16,8 @@ use crate::session::SessionError;
 use crate::session::history::state::Heads;
 use crate::session::write::writer::Writer;
 
-/// Returns the version vector entry for this writer's next head.
+/// Returns the version vector entry for this writer's next head. Its `is_all_acknowledged` is set, which is the value
+/// to save once that head has been acknowledged.
 pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionError> {
     let inner = &writer.session.inner;
     let saved = match writer.unsaved_counter {
@@ -32,16 +34,15 @@ pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionErro
     Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
 }
 
-/// Adds to the version vector a head of ours that most replicas refused because of a prune. The next head then
-/// supersedes it, on any replica that had missed the prune and accepted it.
-///
-/// If another computer shares our number, its acknowledged heads are merged by now and take precedence.
+/// Makes the next head supersede an earlier one of ours that most replicas refused because of a prune. A replica that
+/// had missed the prune may have accepted that head, and would otherwise keep it.
 pub(super) fn include_refused(writer: &mut Writer, newest: &Heads) {
-    let refused = writer.refused_counter.take().filter(|_| newest.stale.is_none());
-    if let Some(WriterCounter { writer_number, counter, .. }) = refused
-        && writer.working.vector.get(writer_number) < counter
-    {
-        writer.working.vector.set(writer_number, counter);
+    let Some(refused) = writer.refused_counter.take() else { return };
+    // A clone may have used the same counter for a head that was acknowledged. Only if the heads are certain to be
+    // complete has that one been merged, so that superseding it loses nothing.
+    let are_heads_complete = newest.stale.is_none();
+    if are_heads_complete && writer.working.vector.get(refused.writer_number) < refused.counter {
+        writer.working.vector.set(refused.writer_number, refused.counter);
     }
 }
 
@@ -70,9 +71,8 @@ fn counter_after(
         return WriterCounter { counter: saved.counter + 1, ..saved };
     }
     // A collision of 64 random bits is very unlikely, but free to rule out.
-    let is_unused = |writer_number: &u64| {
-        ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(writer_number) && merged.get(*writer_number) == 0
-    };
+    let reserved_numbers = [ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT];
+    let is_unused = |writer_number: &u64| !reserved_numbers.contains(writer_number) && merged.get(*writer_number) == 0;
     let writer_number = std::iter::repeat_with(random_number).find(is_unused).unwrap_or_default();
     WriterCounter { writer_number, counter: 1, is_all_acknowledged: true }
 }

@@ -1,8 +1,8 @@
 //! Uploads the large files of the gateways' object store. They go into stripes that are separate from those of the
 //! `Writer` that all requests share.
 //!
-//! No commit waits for these stripes. In return, a chunk may be passed to the writer only once its stripe is *placed*,
-//! that is, stored on the nodes.
+//! No commit waits for these stripes. Therefore a chunk may be passed to the writer, which builds the file's entry,
+//! only once its stripe is *placed*, that is, stored on the nodes.
 //!
 //! Files take turns to *pack* their chunks, that is, to append them to the one *open* stripe. That stripe is then
 //! *closed*, coded and sent. Until it has an id, a *sequence* number identifies it.
@@ -32,12 +32,14 @@ use crate::session::write::upload::{
 use crate::session::{Session, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pack::{self, ClosedStripe, Packer};
+use crate::vault::pointer::Unsealed;
 
 /// Bytes per second from which the uplink counts as fast. On a slower one, stripes are sent one at a time.
 const FAST_UPLINK_RATE: f64 = 4e6;
 
 /// How long an upload waits for the uplink.
 const UPLINK_TIMEOUT: Duration = Duration::from_secs(3600);
+
 /// How often a waiting upload checks the queue, whose order also changes with time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -69,6 +71,8 @@ impl BulkState {
     /// Returns whether another stripe may be sent now. A stripe that is not full waits for an idle uplink, and keeps
     /// filling meanwhile.
     fn may_send(&self, reason: SendReason) -> bool {
+        // Only `MAX_SENDING_STRIPES` may be this computer's job. Those with helpers come on top, up to the overall
+        // limit.
         let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + self.with_helpers);
         let may_share_uplink = reason == SendReason::StripeFull && self.is_fast;
         self.in_flight < max_in_flight && (self.on_uplink == 0 || may_share_uplink)
@@ -131,17 +135,18 @@ impl BulkUploader {
     /// chunks.
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
-        // A stripe's `born` is the number of the newest live set that it survives.
+        // A stripe survives all live sets up to the number in its header.
         state.signer.live_set_number = live_set;
-        self.preparer.sealers.remembered.lock().clear();
+        let dedup_cache = &self.preparer.sealers.remembered;
+        dedup_cache.lock().clear();
     }
 
     /// Checks that the stored duplicates among `chunks` are still readable. Those that are not become new chunks.
     pub(super) async fn recheck_duplicates(&self, chunks: Vec<SealOutcome>) -> Result<Vec<SealOutcome>, SessionError> {
-        let placed = |sequence| self.state.lock().packer.resolve(sequence);
+        let id_of_sequence = |sequence| self.state.lock().packer.resolve(sequence);
         let mut verified = Vec::with_capacity(chunks.len());
         for chunk in chunks {
-            verified.push(self.preparer.sealers.reseal_if_unreadable(&self.destination, chunk, &placed).await?);
+            verified.push(self.preparer.sealers.reseal_if_unreadable(&self.destination, chunk, &id_of_sequence).await?);
         }
         Ok(verified)
     }
@@ -214,7 +219,7 @@ impl BulkUploader {
         };
         let placed = Box::pin(self.place(stripe, signer, UploadContext { has_more_stripes, on_sent: &on_sent })).await;
         let placed = placed.map_err(|error| self.failure.get_or_init(|| error.into()));
-        // Free the uplink in any case, even if the stripe has failed.
+        // Count the stripe as off the uplink even if it has failed. This does nothing if it was counted already.
         on_sent(SentTo::Holders);
         self.unplaced.fetch_sub(data_len, Ordering::Relaxed);
         self.change(|state| {
@@ -296,6 +301,7 @@ impl LargeUpload {
         if is_full && !bulk.try_send_open_stripe(state, SendReason::StripeFull) {
             return None;
         }
+        // The packer refuses a chunk only if the open stripe has no space for it, so the caller then waits too.
         let packed = ChunkRef { id: new.id, size: new.plain_len.into(), pointer: state.packer.append(new)? };
         bulk.unplaced.fetch_add(new.stored_len(), Ordering::Relaxed);
         sealers.remember(&packed);
@@ -318,17 +324,25 @@ impl LargeUpload {
     /// Ends the file, and waits until all its chunks are placed.
     pub(super) async fn finish(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
-        self.bulk.wait_until(|state| self.send_remainder(state).then_some(())).await
+        let send_remainder = |state: &mut BulkState| {
+            let Some(sequence) = self.last_unplaced_sequence(state) else { return Some(()) };
+            let is_in_open_stripe = sequence == state.packer.sequence();
+            if is_in_open_stripe {
+                self.bulk.try_send_open_stripe(state, SendReason::FileEnded);
+            }
+            None
+        };
+        self.bulk.wait_until(send_remainder).await
     }
 
-    /// Tries to send the open stripe if it has chunks of this file. Returns whether all the file's chunks are placed.
-    fn send_remainder(&self, state: &mut BulkState) -> bool {
-        let awaited_stripe = |chunk: &ChunkRef| chunk.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
-        let last_awaited = self.packed.iter().filter_map(awaited_stripe).map(|stripe| stripe.0).max();
-        if last_awaited == Some(state.packer.sequence()) {
-            self.bulk.try_send_open_stripe(state, SendReason::FileEnded);
-        }
-        last_awaited.is_none()
+    /// Returns the sequence number of the last stripe that has chunks of this file and is not placed yet.
+    fn last_unplaced_sequence(&self, state: &BulkState) -> Option<u64> {
+        let unplaced_sequence =
+            |chunk: &ChunkRef| match chunk.pointer.resolve(|sequence| state.packer.resolve(sequence)) {
+                Ok(_) => None,
+                Err(Unsealed(sequence)) => Some(sequence),
+            };
+        self.packed.iter().filter_map(unplaced_sequence).max()
     }
 }
 

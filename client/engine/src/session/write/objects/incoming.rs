@@ -1,9 +1,9 @@
 //! Uploads a file whose bytes a gateway pushes as they arrive. It is chunked exactly like a file that is read from
 //! disk, so the two deduplicate against each other.
 //!
-//! Chunks are *sealed* (compressed and encrypted), *packed* into a stripe, and *placed* on the nodes with it. A small
-//! file is a single chunk, which goes through the `Writer` that all requests share, and is sent with its commit. A
-//! *large* file's chunks go through the bulk uploader, which has stripes of its own.
+//! Chunks are *sealed* (compressed and encrypted), appended to a stripe, and *placed* (stored on the nodes) with it. A
+//! file of up to `CHUNK_MIN` bytes is a single chunk, which goes through the `Writer` that all requests share, and is
+//! sent with its commit. A *large* file's chunks go through the bulk uploader, which has stripes of its own.
 //!
 //! Only that writer and its bulk uploader know the file's stripes until a commit references them. So the upload is
 //! *bound* to the writer, and fails if the writer does.
@@ -46,11 +46,11 @@ pub struct ObjectUpload {
     may_exceed_quota: bool,
     /// The bytes that have not been cut into chunks yet.
     uncut: Vec<u8>,
-    /// The references to the chunks that are placed.
-    file: ContentBuilder,
+    /// Builds the file's chunk list from the chunks that are placed.
+    content: ContentBuilder,
 }
 
-/// A completely received file that has no path yet. A transaction turns it into an entry.
+/// A completely received file that has no path yet. `into_entry` turns it into a tree entry.
 pub struct UploadedObject {
     upload: ObjectUpload,
     /// The only chunk of a small file, which is sent with the commit. It is empty for an inline or a large file.
@@ -67,7 +67,7 @@ impl ObjectUpload {
             binding: None,
             may_exceed_quota: false,
             uncut: Vec::new(),
-            file: ContentBuilder::default(),
+            content: ContentBuilder::default(),
         }
     }
 
@@ -158,19 +158,16 @@ impl ObjectUpload {
     /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly.
     async fn send_chunks(&mut self, chunks: Vec<SealOutcome>) -> Result<&LargeUpload, ObjectError> {
         let bulk = self.binding.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
+        // Chunks that deduplicate against unreadable stripes become new chunks again.
         let chunks = bulk.recheck_duplicates(chunks).await?;
+        // Large files take turns to append to the open stripe.
         self.large_upload.get_or_insert_with(|| LargeUpload::new(bulk.clone())).wait_for_turn().await?;
-        let mut new_bytes = 0;
-        for chunk in &chunks {
-            if let SealOutcome::New(new) = chunk {
-                new_bytes += new.stored_len() as u64;
-            }
-        }
+        let new_bytes = new_stored_bytes(&chunks);
         loop {
-            // If the quota seems full, retry once the stripes in flight are placed. Until then they are counted both
-            // here and, in part, by the nodes.
             let was_sending = bulk.is_sending();
-            match self.charge(new_bytes).await {
+            match self.append_placed_and_charge(new_bytes).await {
+                // The quota may only seem full, because the stripes in flight are counted both here and, in part, by
+                // the nodes.
                 Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.wait_until_placed().await?,
                 charged => break charged?,
             }
@@ -180,8 +177,8 @@ impl ObjectUpload {
         Ok(large_upload)
     }
 
-    /// Locks the writer, and charges `bytes` to the quota.
-    async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
+    /// Locks the writer, adds the chunks placed so far to the chunk list, and charges `bytes` to the quota.
+    async fn append_placed_and_charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
         let open = &mut self.shared_writer.lock(WriterUse::Upload).await?.open;
         self.append_placed_chunks(open).await?;
         let charged = open.writer.upload.charge_quota(bytes).await;
@@ -192,21 +189,32 @@ impl ObjectUpload {
         self.binding.as_deref().ok_or(ObjectError::Interrupted)
     }
 
-    /// Adds the chunks placed so far to the file's chunk list, which the writer stores under this file's quota rule.
-    /// Fails if the upload is bound to another writer.
+    /// Adds the chunks placed so far to the file's chunk list, and tells the writer whether this file may exceed the
+    /// quota. Fails if the upload is bound to another writer.
     async fn append_placed_chunks(&mut self, open: &mut OpenWriter) -> Result<(), ObjectError> {
         open.ensure_bound(self.binding()?)?;
         open.writer.upload.may_exceed_quota = self.may_exceed_quota;
         for chunk in self.large_upload.as_mut().map(LargeUpload::take_placed).unwrap_or_default() {
-            let appended = self.file.push_ref(&mut open.writer.upload, chunk).await;
+            let appended = self.content.push_ref(&mut open.writer.upload, chunk).await;
             open.fail_on_error(appended)?;
         }
         Ok(())
     }
 }
 
+/// Returns the bytes that those chunks will take in stripes that are not duplicates.
+fn new_stored_bytes(chunks: &[SealOutcome]) -> u64 {
+    let mut bytes = 0;
+    for chunk in chunks {
+        if let SealOutcome::New(new_chunk) = chunk {
+            bytes += new_chunk.stored_len() as u64;
+        }
+    }
+    bytes
+}
+
 impl UploadedObject {
-    /// Returns the entry if the file is short enough to be stored inline. Putting that entry needs no quota.
+    /// Returns the entry if the file is short enough to be stored inline. Unlike `into_entry`, this charges no quota.
     #[must_use]
     pub fn inline(&self) -> Option<Entry> {
         self.upload.inline()
@@ -218,20 +226,22 @@ impl UploadedObject {
         if let Some(entry) = upload.inline() {
             open.writer.upload.may_exceed_quota = upload.may_exceed_quota;
             let source = PreparedSource::<std::io::Cursor<Bytes>>::Inline(entry);
+            // Nothing is uploaded for an inline file. This only charges it to the quota.
             let charged = open.writer.upload.upload_file(source, None, &Progress::default()).await;
-            return Ok(open.fail_on_error(charged)?.0);
+            let (entry, _) = open.fail_on_error(charged)?;
+            return Ok(entry);
         }
-        // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The flag
-        // makes the commit protect them.
         Box::pin(upload.append_placed_chunks(open)).await?;
+        // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The commit
+        // must then ask the nodes to keep them.
         open.writer.working.needs_prune_protection |= open.was_pruned_since(upload.binding()?);
         for chunk in small_file_chunks {
             let packed = open.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
             let packed = open.fail_on_error(packed)?;
-            let appended = upload.file.push_ref(&mut open.writer.upload, packed).await;
+            let appended = upload.content.push_ref(&mut open.writer.upload, packed).await;
             open.fail_on_error(appended)?;
         }
-        let finished = upload.file.finish(&mut open.writer.upload).await;
+        let finished = upload.content.finish(&mut open.writer.upload).await;
         let (size, content) = open.fail_on_error(finished)?;
         Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
     }

@@ -6,7 +6,8 @@
 //! A file's upload spans many requests for the writer. Its chunks lie in stripes that only that writer knows, so the
 //! upload cannot continue with another one. A *binding* therefore ties it to the writer, and keeps the writer open.
 //!
-//! Each writer has a *bulk* uploader for large files. That uploader also records the failure that ends both.
+//! Each writer has one *bulk* uploader for large files, which all its bindings share. So that uploader also serves as
+//! the writer's identity, and records the failure that ends both.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,6 +39,7 @@ const PRUNE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A writer is closed after being idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A busy writer is closed at this age, between two uploads, because it never updates its scheme and accumulates stripe
 /// ids.
 const MAX_WRITER_AGE: Duration = Duration::from_secs(600);
@@ -84,7 +86,7 @@ pub(super) struct SharedWriter {
     pub(super) session: Session,
     current: Arc<Mutex<Option<OpenWriter>>>,
     /// The newest upload binding, which callers can get without locking the writer.
-    binding: potluck_proto::sync::Mutex<Weak<UploadBinding>>,
+    newest_binding: potluck_proto::sync::Mutex<Weak<UploadBinding>>,
     /// The time and error of the last failure to prepare a writer. Callers that waited for that attempt share its
     /// error.
     last_failure: potluck_proto::sync::Mutex<Option<(Instant, ObjectError)>>,
@@ -111,6 +113,7 @@ pub(super) async fn settled_heads(
         match (&heads.stale, &heads.rollback) {
             (None, None) => return Ok(heads),
             (None, Some(rollback)) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            // The replicas are still catching up with each other, which takes only a moment.
             (Some(StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack), _) if Instant::now() < deadline => {
                 sleep(POLL_INTERVAL).await
             }
@@ -124,14 +127,14 @@ impl SharedWriter {
         Arc::new(Self {
             session,
             current: Arc::default(),
-            binding: Default::default(),
+            newest_binding: Default::default(),
             last_failure: Default::default(),
         })
     }
 
     /// Returns a binding to the current writer, and opens a writer if necessary.
     pub(super) async fn binding(self: &Arc<Self>) -> Result<Arc<UploadBinding>, ObjectError> {
-        let newest = self.binding.lock().upgrade();
+        let newest = self.newest_binding.lock().upgrade();
         match newest.filter(|binding| binding.failure().is_none()) {
             Some(binding) => Ok(binding),
             None => Ok(self.lock(WriterUse::Upload).await?.open.binding.clone()),
@@ -146,13 +149,12 @@ impl SharedWriter {
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
         // Drop a writer that has failed.
         slot.take_if(|open| open.binding.failure().is_some());
-        // A writer with changes that wait for a commit is recent enough even for a transaction.
+        // If changes are waiting, the writer was refreshed for them, and their commit will merge the newest heads
+        // anyway.
         let needs_refresh = |open: &OpenWriter| purpose == WriterUse::Transaction && open.waiting.is_empty();
         if slot.as_ref().is_none_or(needs_refresh) {
-            if let Some((failed_at, error)) = &*self.last_failure.lock()
-                && *failed_at > requested_at
-            {
-                return Err(error.clone());
+            if let Some(error) = self.failure_since(requested_at) {
+                return Err(error);
             }
             let preparing = tokio::spawn(self.clone().prepare_or_record_failure(slot));
             slot = preparing.await.map_err(|_| ObjectError::Interrupted)??;
@@ -162,6 +164,14 @@ impl SharedWriter {
         // The previous caller's permission to exceed the quota does not carry over.
         open.writer.upload.may_exceed_quota = false;
         Ok(WriterGuard { shared_writer: self.clone(), open })
+    }
+
+    /// Returns the error of an attempt to prepare a writer that has failed after `time`.
+    fn failure_since(&self, time: Instant) -> Option<ObjectError> {
+        match &*self.last_failure.lock() {
+            Some((failed_at, error)) if *failed_at > time => Some(error.clone()),
+            _ => None,
+        }
     }
 
     /// Runs `prepare_writer` and hands the lock back. An error is saved in `last_failure`.
@@ -189,12 +199,7 @@ impl SharedWriter {
             Err(error @ SessionError::NoQuorum(_)) => return Err(error.into()),
             heads => open.fail_on_error(heads)?,
         };
-        let our_vector = &open.writer.working.vector;
-        if heads.heads.iter().any(|head| !head.is_from_guest() && head.vector.compare(our_vector) == Causality::After) {
-            // A newer head includes all that we have, and nothing waits to be committed, so start from that head alone.
-            // A prune or a recode may have moved data to new stripes, and a merge would keep our old pointers.
-            open.writer.working = MergedState { is_for_writer: true, ..MergedState::default() };
-        }
+        discard_superseded_state(&mut open.writer, &heads);
         let merged = open.writer.merge_heads(&heads).await;
         open.fail_on_error(merged)?;
         open.writer.heads_read_at = Some(Instant::now());
@@ -222,7 +227,7 @@ impl SharedWriter {
             binding.bulk.follow_live_set(live_set.number);
             *binding = Arc::new(UploadBinding { preparer: writer.preparer(), live_set, bulk: binding.bulk.clone() });
         }
-        *self.binding.lock() = Arc::downgrade(binding);
+        *self.newest_binding.lock() = Arc::downgrade(binding);
     }
 
     /// Commits the pending changes, and sends the result to all waiting callers.
@@ -233,6 +238,7 @@ impl SharedWriter {
         if let Some(error) = open.binding.failure().cloned() {
             return open.notify_waiting(&Err(error));
         }
+        // A checkpoint is a commit after which the writer stays open.
         let committed = open.writer.checkpoint(&Progress::default()).await;
         match committed {
             Ok(committed) => {
@@ -253,7 +259,7 @@ impl SharedWriter {
 
     /// Returns whether the writer can be closed. If so, no further binding to it is handed out.
     fn try_release(&self, open: &OpenWriter) -> bool {
-        let mut newest = self.binding.lock();
+        let mut newest = self.newest_binding.lock();
         // Any further reference belongs to an upload or a stripe in progress.
         let has_uploads = Arc::strong_count(&open.binding) > 1 || Arc::strong_count(&open.binding.bulk) > 1;
         let is_free = open.binding.failure().is_some() || (!has_uploads && open.waiting.is_empty());
@@ -261,6 +267,18 @@ impl SharedWriter {
             *newest = Weak::new();
         }
         is_free
+    }
+}
+
+/// Empties the writer's working state if one of the `heads` includes all of it, so that the next merge starts from that
+/// head alone. A prune may have moved data to new stripes, and a merge would keep our old pointers. No changes may be
+/// waiting for a commit.
+fn discard_superseded_state(writer: &mut Writer, heads: &Heads) {
+    let our_vector = &writer.working.vector;
+    let is_superseded =
+        heads.heads.iter().any(|head| !head.is_from_guest() && head.vector.compare(our_vector) == Causality::After);
+    if is_superseded {
+        writer.working = MergedState { is_for_writer: true, ..MergedState::default() };
     }
 }
 

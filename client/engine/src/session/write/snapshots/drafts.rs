@@ -3,6 +3,9 @@
 //! A new snapshot starts as a *draft*: an editable copy of the previous snapshot's tree. So unchanged files are not
 //! read or stored again. A *key* is an entry's name in a tree: a file's path, or the name of a snapshot in the snapshot
 //! tree.
+//! A guest's commits hold only its own snapshots. The other devices later copy those into the vault's snapshot tree,
+//! where their keys name the guest as the author.
+//!
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
@@ -68,8 +71,8 @@ impl Writer {
 
     /// Adds `entry` to a draft, with the content of `file`.
     ///
-    /// A chunk list needs the ids of its chunks' stripes, so storing it closes the open stripe. Lists are therefore
-    /// deferred until the tree is written.
+    /// A chunk list needs the ids of its chunks' stripes, and a stripe gets its id only when it is closed. To avoid
+    /// many small stripes, lists are therefore deferred until the tree is written.
     pub(crate) async fn add_file_to_draft(
         &mut self,
         draft: &mut SnapshotDraft,
@@ -81,14 +84,17 @@ impl Writer {
             PackedFile::Chunks(content) if content.pending_refs() > 0 => {
                 check_attributes(&key, &entry)?;
                 draft.pending_refs += content.pending_refs();
-                draft.pending_lists.push((draft.changes.len(), content));
+                // `set_in_draft` below pushes the entry at this index.
+                let change_index = draft.changes.len();
+                draft.pending_lists.push((change_index, content));
             }
             file => resumable::set_content(self, &mut entry, file).await?,
         }
         self.set_in_draft(draft, key, Some(entry)).await
     }
 
-    /// Records the gaps of a finished draft, whose snapshot will have this time.
+    /// Records the gaps (the files that the backup should have but lacks) of a finished draft, whose snapshot will have
+    /// this time. They are stored as attributes of the draft's first directory entry.
     pub(crate) async fn add_gaps_to_draft(
         &mut self,
         draft: &mut SnapshotDraft,
@@ -110,35 +116,35 @@ impl Writer {
         Ok(())
     }
 
-    /// Saves a draft as a snapshot in the next commit. `description` supplies all fields but the files, and `replaced`
-    /// is the key of a snapshot to replace. The draft remains usable.
+    /// Saves a draft as a snapshot in the next commit. `snapshot_fields` supplies all fields but the files, and
+    /// `replaced` is the key of a snapshot to replace. The draft remains usable.
     ///
     /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
     pub async fn save_snapshot(
         &mut self,
         draft: &mut SnapshotDraft,
-        description: Snapshot,
+        snapshot_fields: Snapshot,
         replaced: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
-        self.save_snapshot_as(None, draft, description, replaced).await
+        self.save_snapshot_as(None, draft, snapshot_fields, replaced).await
     }
 
-    /// Saves a draft as a snapshot that is attributed to the guest `by`.
+    /// Saves a draft as a snapshot that is attributed to the guest `guest_author`.
     pub(crate) async fn save_snapshot_as(
         &mut self,
-        by: Option<DeviceId>,
+        guest_author: Option<DeviceId>,
         draft: &mut SnapshotDraft,
-        description: Snapshot,
+        snapshot_fields: Snapshot,
         replaced: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
         flush_draft(self, draft).await?;
-        // The caller may save this draft again after later commits. Its tree reuses old stripes, which a prune may drop
-        // in between, so each of those commits must protect them.
+        // The caller may save this draft again after later commits. Its tree reuses old stripes, which a prune may omit
+        // in between, so each of those commits must ask the nodes to keep them.
         self.references_old_chunks = true;
-        self.insert_snapshot(by, replaced, Snapshot { files: draft.files.clone(), ..description }).await
+        self.insert_snapshot(guest_author, replaced, Snapshot { files: draft.files.clone(), ..snapshot_fields }).await
     }
 
-    /// Puts `snapshot` in the place of `replaced`, and keeps the author.
+    /// Puts `snapshot` in the place of `replaced`, and keeps the author. Fields that are too long are shortened.
     pub(crate) async fn replace_snapshot(
         &mut self,
         replaced: &ListedSnapshot,
@@ -148,17 +154,17 @@ impl Writer {
         self.insert_snapshot(replaced.guest, Some(replaced.key.clone()), snapshot.clipped()).await
     }
 
-    /// Inserts a snapshot, and removes the one with the key `replaced`, if given. `by` is the guest that made it.
+    /// Inserts a snapshot, and removes the one with the key `replaced`, if given.
     pub(in crate::session) async fn insert_snapshot(
         &mut self,
-        by: Option<DeviceId>,
+        guest_author: Option<DeviceId>,
         replaced: Option<Bytes>,
         snapshot: Snapshot,
     ) -> Result<ListedSnapshot, SessionError> {
         snapshot.check().map_err(unwritable("the snapshot"))?;
         let keys = self.session.inner.keys.clone();
         let id = snapshot.id(&keys);
-        let key = self.session.snapshot_list().snapshot_key(&snapshot, by);
+        let key = self.session.snapshot_list().snapshot_key(&snapshot, guest_author);
         let replaced = replaced.filter(|replaced| *replaced != key).map(|replaced| (replaced, None));
         self.change_snapshots(replaced.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
         Ok(ListedSnapshot { id, guest: guest_of(&key), key, snapshot })
@@ -186,7 +192,8 @@ impl Writer {
             }
         }
         let root = tree::apply(&mut self.upload, &keys, &self.working.snapshots, changes.clone()).await?;
-        // A guest applies these changes again to an empty tree, once an owner has copied its earlier snapshots.
+        // Once the other devices have copied a guest's earlier snapshots, it drops them by rebuilding its tree from
+        // only these changes.
         if is_guest {
             self.guest_snapshot_changes.extend(changes);
         }

@@ -3,6 +3,10 @@
 //! To *seal* a chunk is to compress and encrypt it, and to *pack* it is to append it to the open stripe. Chunks are
 //! sealed in parallel and packed in order. A *source* is a reader of a file's bytes. A very short file is stored
 //! *inline*, in its tree entry, and has no chunks.
+//! The pool that seals chunks also finds duplicates: among the chunks that this upload *remembers*, and in the vault's
+//! deduplication index. A repack, which moves chunks out of old stripes, uses `copy_of`, `begin_moving` and
+//! `pack_moved`.
+//!
 
 use std::collections::{HashSet, VecDeque};
 use std::io::Read;
@@ -200,7 +204,7 @@ impl Upload {
         let packed_here =
             self.sealers.remembered(&chunk.id).filter(|copy| matches!(copy.pointer.stripe, StripeRef::Open(_)));
         let copy = packed_here.or_else(indexed).filter(|copy| copy.size == chunk.size)?;
-        self.reused_after_prune |= self.was_pruned;
+        self.record_reuse();
         Some(copy.pointer)
     }
 
@@ -218,8 +222,14 @@ impl Upload {
     /// Returns a reference to the chunk with this id, if the vault has it.
     pub(in crate::session::write) fn reuse(&mut self, id: &ChunkId) -> Option<ChunkRef> {
         let chunk = self.sealers.find(id)?;
-        self.reused_after_prune |= self.was_pruned;
+        self.record_reuse();
         Some(chunk)
+    }
+
+    /// Records that a stored chunk was reused. If a prune has run since the upload began, it may have omitted that
+    /// chunk's stripe, and the commit must then ask the nodes to keep it.
+    fn record_reuse(&mut self) {
+        self.reused_after_prune |= self.was_pruned;
     }
 
     /// Packs the next chunks of a file.
@@ -245,19 +255,19 @@ impl Upload {
         progress: &Progress,
     ) -> Result<ChunkRef, SessionError> {
         stats.chunks += 1;
-        let placed = |sequence| self.placed_stripe(sequence);
-        let new = match self.sealers.reseal_if_unreadable(&self.destination, chunk, &placed).await? {
+        let id_if_stored = |sequence| self.id_if_stored(sequence);
+        let new = match self.sealers.reseal_if_unreadable(&self.destination, chunk, &id_if_stored).await? {
             SealOutcome::Known { chunk, .. } => {
-                self.reused_after_prune |= self.was_pruned;
+                self.record_reuse();
                 return Ok(chunk);
             }
             SealOutcome::New(new) => new,
         };
         // An equal chunk may have been packed since this one was sealed.
         if let Some(known) = self.sealers.find_recent(&new.id)
-            && self.sealers.confirm_readable(&self.destination.cluster, &known, &placed).await
+            && self.sealers.confirm_readable(&self.destination.cluster, &known, &id_if_stored).await
         {
-            self.reused_after_prune |= self.was_pruned;
+            self.record_reuse();
             return Ok(known);
         }
         self.charge_quota(new.stored_len() as u64).await?;
@@ -267,8 +277,8 @@ impl Upload {
         self.pack(&new).await
     }
 
-    /// The id of one of this upload's stripes, if that is certain to be on the nodes.
-    fn placed_stripe(&self, sequence: u64) -> Option<StripeId> {
+    /// Returns the id of this upload's stripe with this running number, if that stripe is certain to be on the nodes.
+    fn id_if_stored(&self, sequence: u64) -> Option<StripeId> {
         let is_idle = self.tracker.status.lock().pending == 0;
         if is_idle { self.stripe_id(sequence) } else { None }
     }
@@ -282,15 +292,16 @@ impl Upload {
         self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
         let UploadDestination { cluster, keys, .. } = &*self.destination;
         let scheme = self.scheme;
-        let open_len = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
-        self.allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, open_len).await;
-        if !self.allowance.try_reserve(bytes)
-            && let QuotaAllowance::Left(_, quota) = self.allowance
-            && !(self.may_exceed_quota && open_len as u64 + bytes <= quota.free_with_excess(scheme))
-        {
-            return Err(SessionError::OverQuota(quota));
+        // Nor do they count the open stripe, and a gateway's large files that are still on their way.
+        let uncounted_bytes = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
+        self.allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, uncounted_bytes).await;
+        if self.allowance.try_reserve(bytes) {
+            return Ok(());
         }
-        Ok(())
+        let QuotaAllowance::Left(_, quota) = self.allowance else { return Ok(()) };
+        // A gateway sets `may_exceed_quota` for files that may use the small excess that nodes allow.
+        let fits_in_excess = self.may_exceed_quota && uncounted_bytes as u64 + bytes <= quota.free_with_excess(scheme);
+        if fits_in_excess { Ok(()) } else { Err(SessionError::OverQuota(quota)) }
     }
 
     /// Appends a new chunk to the open data stripe, closing that stripe first if it is full.
@@ -302,6 +313,7 @@ impl Upload {
         let pointer = match self.data.packer.append(chunk) {
             Some(pointer) => pointer,
             None => {
+                // The stripe is within our limit, but the packer's own limit is reached.
                 self.close_stripe(LaneKind::Data, NextStripe::Follows).await?;
                 let too_long = || SessionError::Internal("a chunk is longer than a block".into());
                 self.data.packer.append(chunk).ok_or_else(too_long)?

@@ -1,7 +1,8 @@
 //! Lets an upload store and load *objects*: tree nodes, chunk lists and commits.
 //!
-//! An object may point into a stripe that is still open or being coded. Such a stripe has no id yet, only a *sequence*
-//! number. Data and metadata go into separate stripes, in two *lanes*.
+//! A stripe is first open, then closed, then coded, and finally stored on the nodes. Coding gives it its id. Until then
+//! a pointer names it by a *sequence* number (`StripeRef::Open`, even once it is closed). Data and metadata go into
+//! separate stripes, in two *lanes*.
 
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
@@ -9,12 +10,13 @@ use potluck_proto::id::ChunkId;
 use super::{LaneKind, NextStripe, Upload};
 use crate::session::write::recording::CatalogRecording;
 use crate::vault::pack::PackOutcome as Packed;
-use crate::vault::pointer::{PendingPointer, StripeRef, Unsealed};
+use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
 use crate::vault::tree::NodeCache;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
-/// Up to this many data bytes share a new metadata stripe. They take more space there, but a separate stripe costs each
-/// home an extra record and sync. More would slow a search of the history, which fetches them with each commit.
+/// An open data stripe of up to this many bytes is moved into the next metadata stripe. That saves each node a record
+/// and a sync, at the cost of more parity. A higher limit would slow searches of the history, which fetch these bytes
+/// too.
 const SHARED_STRIPE_DATA_LIMIT: usize = 16 << 10;
 
 impl NodeStore for Upload {
@@ -28,19 +30,7 @@ impl NodeStore for Upload {
         if let Some(encrypted) = in_open_stripe {
             return fetcher.open_object(pointer.hash, encrypted.stored()?.into()).await;
         }
-        // The object's stripe is closed. Wait until it has an id.
-        if let StripeRef::Open(sequence) = pointer.stripe
-            && self.stripe_id(sequence).is_none()
-        {
-            self.tracker.wait(|status| status.coded.contains_key(&sequence).then_some(())).await?;
-        }
-        let newly_coded_id = |sequence| self.tracker.status.lock().coded.get(&sequence).copied();
-        let location = pointer.resolve(|sequence| self.stripe_id(sequence).or_else(|| newly_coded_id(sequence)))?;
-        let is_from_this_upload = pointer.stripe != StripeRef::Sealed(location.stripe);
-        if is_from_this_upload {
-            // The stripe may still be in flight.
-            self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
-        }
+        let location = self.wait_until_stored(pointer).await?;
         fetcher.object_from(&self.source, &location).await
     }
 
@@ -51,13 +41,8 @@ impl NodeStore for Upload {
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
         let id = object.id(self.sealer.keys());
         let kind = if object.needs_extra_parity() { LaneKind::Metadata } else { LaneKind::Data };
-        // Move a small amount of data into the new metadata stripe.
-        if kind == LaneKind::Metadata
-            && self.metadata.packer.open_len() == 0
-            && self.data.packer.open_len() <= SHARED_STRIPE_DATA_LIMIT
-        {
-            self.data.packer.swap_open(&mut self.metadata.packer);
-            std::mem::swap(&mut self.data.contents, &mut self.metadata.contents);
+        if kind == LaneKind::Metadata {
+            self.move_small_data_into_metadata_stripe();
         }
         if self.lane(kind).packer.open_len() >= self.lane(kind).stripe_limit {
             self.close_stripe(kind, NextStripe::Follows).await?;
@@ -67,6 +52,7 @@ impl NodeStore for Upload {
             let lane = if kind == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
             match lane.packer.append_object(&mut self.sealer, id, object)? {
                 Packed::At(pointer) => {
+                    // List the object for the catalog, unless this upload records nothing there.
                     if self.recording != CatalogRecording::Off {
                         lane.contents.objects.push(pointer);
                     }
@@ -84,6 +70,34 @@ impl NodeStore for Upload {
                     self.tracker.wait(|status| status.coded.contains_key(&sequence).then_some(())).await?;
                 }
             }
+        }
+    }
+}
+
+impl Upload {
+    /// Returns the location of an object that is not in an open stripe, once it can be read from the nodes.
+    async fn wait_until_stored(&self, pointer: &PendingPointer) -> Result<Pointer, VaultError> {
+        if let StripeRef::Open(sequence) = pointer.stripe
+            && self.stripe_id(sequence).is_none()
+        {
+            self.tracker.wait(|status| status.coded.contains_key(&sequence).then_some(())).await?;
+        }
+        // The tracker has the ids that `collect_stripe_ids` has not passed on to the packers yet.
+        let newly_coded_id = |sequence| self.tracker.status.lock().coded.get(&sequence).copied();
+        let location = pointer.resolve(|sequence| self.stripe_id(sequence).or_else(|| newly_coded_id(sequence)))?;
+        let is_from_this_upload = matches!(pointer.stripe, StripeRef::Open(_));
+        if is_from_this_upload {
+            // The stripe may still be in flight. The tracker only counts those, so wait for all of them.
+            self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
+        }
+        Ok(location)
+    }
+
+    /// If the metadata stripe is still empty, starts it with the open data stripe's bytes, provided that they are few.
+    fn move_small_data_into_metadata_stripe(&mut self) {
+        if self.metadata.packer.open_len() == 0 && self.data.packer.open_len() <= SHARED_STRIPE_DATA_LIMIT {
+            self.data.packer.swap_open(&mut self.metadata.packer);
+            std::mem::swap(&mut self.data.contents, &mut self.metadata.contents);
         }
     }
 }

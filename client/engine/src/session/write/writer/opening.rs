@@ -1,8 +1,11 @@
 //! Opens a `Writer`: locks a seat, reads the heads from a quorum, chooses the erasure coding scheme, and merges the
 //! heads into the state that the writer will change.
 //!
-//! A *seat* is a slot in the device's folder that holds a writer's version vector counter. An *owner* is any device
-//! that is not a guest. A guest's *former* heads are those that it has replaced before an owner merged them.
+//! Several processes may write at once on one device, and each needs its own entry in the version vector. So each locks
+//! a *seat*, a slot in the device's folder that holds such an entry.
+//!
+//! A writer has two states: `base` is the vault as a reader sees it, and `working` is what the next commit will
+//! contain. They differ for a guest, whose commits have only its own snapshots.
 
 use std::time::Duration;
 
@@ -35,41 +38,40 @@ const SCHEME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polling interval for a seat.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Takes a seat, reads and merges the heads, and chooses the scheme. `lost` names heads to abandon instead of merging
-/// them.
+/// An automatic scheme with at most this many parity shards is used without first probing which nodes are up.
+const MAX_PARITY_WITHOUT_PROBE: usize = 2;
+
+/// Takes a seat, reads and merges the heads, and chooses the scheme. The heads of `state_to_abandon` are superseded
+/// instead of merged.
 pub(super) async fn open_writer(
     session: &Session,
     quorum_timeout: Duration,
-    lost: Option<&LostState>,
+    state_to_abandon: Option<&LostState>,
 ) -> Result<Writer, SessionError> {
     if !session.rights().contains(Rights::WRITE) {
         return Err(SessionError::NoRight("store anything"));
     }
     let seat = lock_seat(session).await?;
     let mut heads = read_quorum_heads(session, quorum_timeout).await?;
-    check_for_rollback(session, &mut heads, lost)?;
+    check_for_rollback(session, &mut heads, state_to_abandon)?;
     let rollback_guard = RollbackGuard::new(session, &heads);
-    // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
-    let owners = heads.heads.iter().filter(|head| !head.is_from_guest());
-    let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
-    if let Some(lost) = lost {
-        lost.remove_lost_heads(&mut heads);
+    let live_set = newest_live_set_number(&heads);
+    if let Some(state_to_abandon) = state_to_abandon {
+        state_to_abandon.remove_lost_heads(&mut heads);
     }
 
-    ensure_cluster_can_store(session, &heads).await?;
+    fail_early_if_too_few_nodes(session, &heads).await?;
+    // Besides the current heads, merge those that guests have replaced before any other device merged them.
     let former_heads = if session.is_guest() { Vec::new() } else { session.history().former_heads(&heads.heads).await };
     let mut base = session.history().state_of(&heads).await?;
     let (mut upload, header_scheme) = start_upload(session, &base, live_set).await?;
 
     let mut to_merge = session.history().heads_to_merge(&heads.heads);
     to_merge.splice(..0, former_heads);
-    let mut working =
-        MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
     // With no head or several, there is something to commit even without changes: the first state, or the merge.
     let needs_commit = !session.is_guest() && to_merge.len() != 1;
-    session.history().merge(&mut upload, &mut working, &to_merge).await?;
+    let mut working = merge_working_state(session, &mut upload, &heads, &to_merge).await?;
     if session.is_guest() {
-        session.history().adopt_owners_live_set(&mut working, &heads.heads).await;
         prepare_guest_state(&mut working, &base, &to_merge, &seat)?;
     }
     if !working.skipped_heads.is_empty() {
@@ -77,22 +79,52 @@ pub(super) async fn open_writer(
         heads.heads.retain(|head| !working.skipped_heads.contains(&head.id()));
         base = session.history().state_of(&heads).await?;
     }
-    if let Some(lost) = lost {
-        lost.supersede(&mut working);
+    if let Some(state_to_abandon) = state_to_abandon {
+        state_to_abandon.supersede(&mut working);
         seat.reset_chunk_index()?;
     }
 
     record_written_scheme(session, &base, header_scheme).await?;
     let mut writer = Writer::new(session.clone(), seat, base, rollback_guard, working, upload);
-    writer.needs_commit = needs_commit || lost.is_some();
-    writer.has_moved_data = lost.is_some();
-    writer.heads_read_at = heads.stale.is_none().then(Instant::now);
+    let is_abandoning = state_to_abandon.is_some();
+    writer.needs_commit = needs_commit || is_abandoning;
+    // Abandoning may leave the tree ids unchanged, as moving data does, and the commit must not be skipped for that.
+    writer.has_moved_data = is_abandoning;
+    let has_settled_quorum = heads.stale.is_none();
+    writer.heads_read_at = has_settled_quorum.then(Instant::now);
     Ok(writer)
 }
 
-/// Records the heads as seen. Fails if this device has seen a newer state, unless the writer abandons a `lost` state.
-fn check_for_rollback(session: &Session, heads: &mut Heads, lost: Option<&LostState>) -> Result<(), SessionError> {
-    match (heads.rollback.take(), lost) {
+/// Returns the number of the last prune's live set. Guests cannot prune, so their heads do not count.
+fn newest_live_set_number(heads: &Heads) -> u64 {
+    let non_guest_heads = heads.heads.iter().filter(|head| !head.is_from_guest());
+    non_guest_heads.map(|head| head.live_set).max().unwrap_or(0)
+}
+
+/// Merges the heads `to_merge` into a writer's working state. A guest merges only its own, and so takes the live set
+/// from the other `heads`.
+async fn merge_working_state(
+    session: &Session,
+    upload: &mut Upload,
+    heads: &Heads,
+    to_merge: &[SignedHead],
+) -> Result<MergedState, SessionError> {
+    let mut working =
+        MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
+    session.history().merge(upload, &mut working, to_merge).await?;
+    if session.is_guest() {
+        session.history().adopt_owners_live_set(&mut working, &heads.heads).await;
+    }
+    Ok(working)
+}
+
+/// Records the heads as seen. Fails if this device has seen a newer state, unless the writer abandons a lost state.
+fn check_for_rollback(
+    session: &Session,
+    heads: &mut Heads,
+    state_to_abandon: Option<&LostState>,
+) -> Result<(), SessionError> {
+    match (heads.rollback.take(), state_to_abandon) {
         (Some(rollback), None) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
         (Some(_), Some(_)) => session.history().accept_heads(heads),
         (None, _) => session.history().record_as_seen(heads),
@@ -100,14 +132,14 @@ fn check_for_rollback(session: &Session, heads: &mut Heads, lost: Option<&LostSt
 }
 
 /// Fails early if the cluster cannot store with this device's scheme, unless the vault records another one by now.
-async fn ensure_cluster_can_store(session: &Session, heads: &Heads) -> Result<(), SessionError> {
+async fn fail_early_if_too_few_nodes(session: &Session, heads: &Heads) -> Result<(), SessionError> {
     session.ensure_writable()?;
-    if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
+    if session.scheme_choice().chosen().is_none() && session.scheme().m() > MAX_PARITY_WITHOUT_PROBE {
         // Find out how many nodes are up, because the automatic scheme depends on that.
         session.cluster().probe_nodes(session.scheme().degraded_minimum()).await;
     }
     let scheme = session.scheme_choice().effective();
-    let Err(refusal) = ensure_storable(session, scheme).await else { return Ok(()) };
+    let Err(refusal) = ensure_enough_nodes_for(session, scheme).await else { return Ok(()) };
     let adopt_recorded =
         async { session.scheme_choice().adopt_recorded(&session.history().state_of(heads).await?).await };
     match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, adopt_recorded).await {
@@ -121,7 +153,7 @@ async fn ensure_cluster_can_store(session: &Session, heads: &Heads) -> Result<()
 async fn start_upload(session: &Session, base: &State, live_set: u64) -> Result<(Upload, Scheme), SessionError> {
     session.scheme_choice().adopt_recorded(base).await?;
     let scheme = session.scheme_choice().effective();
-    ensure_storable(session, scheme).await?;
+    ensure_enough_nodes_for(session, scheme).await?;
     let signer = pack::StripeSigner {
         cert: session.inner.cert.clone(),
         key: session.inner.secrets.device.clone(),
@@ -131,15 +163,15 @@ async fn start_upload(session: &Session, base: &State, live_set: u64) -> Result<
     Ok((Upload::new(UploadDestination::of(session), signer, scheme, header_scheme)?, header_scheme))
 }
 
-/// Checks the `working` state that a guest has merged from its `own_heads`, and decides what its commit must protect.
+/// Checks the `working` state that a guest has merged from its `own_heads`, and decides whether its commit must ask the
+/// nodes to keep its older stripes.
 fn prepare_guest_state(
     working: &mut MergedState,
     base: &State,
     own_heads: &[SignedHead],
     seat: &WriterSeat,
 ) -> Result<(), SessionError> {
-    // A guest's earlier backups are already protected under their live set. The commit needs to protect them again only
-    // if there has been a prune since.
+    // That is needed only if there has been a prune since the guest's earlier backups.
     working.needs_prune_protection = base.live_set != Some(working.live_set.hash)
         || own_heads.iter().any(|head| LiveSetId::named_by(head) != working.live_set);
     if working.snapshots.as_ref().is_some_and(|root| root.count >= MAX_GUEST_ENTRIES) {
@@ -170,7 +202,7 @@ async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) 
 }
 
 /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
-async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
+async fn ensure_enough_nodes_for(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
     let cluster = &session.inner.cluster;
     let needed = scheme.degraded_minimum();
     let ring = cluster.members().ring();

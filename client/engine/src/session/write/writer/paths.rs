@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Writer, lossy};
+use super::{Writer, path_text};
 use crate::session::SessionError;
 use crate::vault::entry::Entry;
 use crate::vault::{path, tree};
@@ -32,7 +32,7 @@ impl Writer {
         let resolved = resolve_path(self, path.as_ref()).await?;
         if !recursive && resolved.entries.keys().any(|key| *key != resolved.key) {
             let is = "a directory that is not empty";
-            return Err(SessionError::WrongKind { path: lossy(path.as_ref()), is });
+            return Err(SessionError::WrongKind { path: path_text(path.as_ref()), is });
         }
         let count = resolved.entries.len() as u64;
         for key in resolved.entries.into_keys() {
@@ -63,7 +63,7 @@ async fn resolve_path(writer: &Writer, path: &[u8]) -> Result<ResolvedPath, Sess
     }
     let entries = entries_below(writer, &dir).await?;
     if entries.is_empty() && !dir.is_empty() {
-        return Err(SessionError::NotFound(lossy(path)));
+        return Err(SessionError::NotFound(path_text(path)));
     }
     Ok(ResolvedPath { key: dir, entries })
 }
@@ -86,7 +86,7 @@ async fn entries_below(writer: &Writer, dir: &Bytes) -> Result<BTreeMap<Bytes, E
 
 /// Moves or copies a file, or a directory with its contents. Returns the number of entries.
 async fn transfer(writer: &mut Writer, from: &[u8], to: &[u8], mode: Transfer) -> Result<u64, SessionError> {
-    let wrong_kind = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
+    let wrong_kind = |path: &[u8], is| Err(SessionError::WrongKind { path: path_text(path), is });
     let resolved = resolve_path(writer, from).await?;
     let is_dir = resolved.key.is_empty() || resolved.key.ends_with(b"/");
     let target = if is_dir { path::dir(to)? } else { path::file(to)? };

@@ -1,0 +1,84 @@
+//! Keeps a record of the weakest scheme among a vault's stripes, so that a device can warn about old data with too
+//! little parity without scanning the vault.
+//!
+//! The record is in the device's settings. *Recoding* rewrites such data with the current scheme.
+
+use potluck_proto::capacity::planner::{failures_tolerated, is_worth_recoding};
+use potluck_proto::stripe::Scheme;
+
+use super::WeakStripes;
+use crate::local::catalog::stripes::StripeFacts;
+use crate::local::home;
+use crate::session::write::scheme_choice::SchemeChoice;
+use crate::session::{SessionError, State};
+
+impl SchemeChoice<'_> {
+    /// Returns a warning with advice if older data is known to have a weaker scheme and this device may recode it.
+    #[must_use]
+    pub fn weak_scheme_warning(self) -> Option<String> {
+        let weakest = self.recorded_weakest_scheme();
+        let scheme = self.session.scheme();
+        let node_count = self.session.cluster().members().ring().len();
+        let is_significant = is_worth_recoding(weakest, scheme, node_count)
+            || self.chosen().is_some_and(|chosen| weakest.m() < chosen.m());
+        if !is_significant || self.session.may_remove().is_err() {
+            return None;
+        }
+
+        let tolerance = match failures_tolerated(weakest, node_count) {
+            0 => "is lost with any node that holds a part of it".to_string(),
+            1 => "survives the loss of only one node".to_string(),
+            losses => format!("survives the loss of only {losses} nodes"),
+        };
+        Some(format!(
+            "some older data is coded {weakest} and {tolerance}: 'potluck vault recode --prune' converts it to \
+             {scheme}, like new data"
+        ))
+    }
+
+    /// Returns the smallest shard count among the vault's stripes, according to this device's settings.
+    #[must_use]
+    pub(crate) fn fewest_shards(self) -> usize {
+        let weakest = self.session.inner.profile().weakest_scheme_in_use.unwrap_or(self.session.scheme());
+        weakest.n().min(self.session.scheme().n())
+    }
+
+    /// Records that all data in the vault has this scheme or a stronger one.
+    pub fn set_coded(self, scheme: Scheme) -> Result<(), SessionError> {
+        self.session.change_profile(|settings| home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..settings })
+    }
+
+    /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
+    /// computer's scheduled backups.
+    pub(crate) fn record_recode(self, recoded: &WeakStripes) -> Result<(), SessionError> {
+        let scheme = recoded.weakest_remaining.unwrap_or(self.session.scheme());
+        self.session.folder().set_widest_scheme(recoded.widest.unwrap_or(scheme))?;
+        if let Some(nightly) = self.session.folder().nightly_device() {
+            nightly
+                .set_settings(&home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..nightly.settings()? })?;
+        }
+        self.set_coded(scheme)
+    }
+
+    /// Returns the weakest scheme of the vault's data that is recorded on this computer.
+    pub(crate) fn recorded_weakest_scheme(self) -> Scheme {
+        self.session
+            .folder()
+            .weakest_scheme(self.session.cluster().members().ring().len())
+            .unwrap_or(self.session.scheme())
+    }
+
+    /// Returns the weakest scheme in a state and its snapshots, or `None` if no stripe header is found.
+    pub(crate) async fn scan_weakest_scheme(self, state: &State) -> Result<Option<Scheme>, SessionError> {
+        let mut needed = self.session.liveness().survey_state(state).await;
+        let mut weakest = None::<Scheme>;
+        if let Some(part) = needed.unreadable.pop() {
+            return Err(part.error);
+        }
+        let mut visit_stripe = |_, _, facts: Option<StripeFacts>| {
+            weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
+        };
+        self.session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
+        Ok(weakest)
+    }
+}
