@@ -1,17 +1,16 @@
 //! Lists the computers that back up into a vault, for `status`, retention and recovery. Nothing here deletes a
 //! snapshot.
 //!
-//! A computer has one or two devices: its own key, and a guest key for nightly backups. A backup belongs to the device
-//! that signed it, whatever host name it gives. A *series* is the backups with the same signer, paths and tags.
+//! A computer has a main device (that is, a key), and may have a *nightly device*: a guest that only makes its
+//! scheduled backups. A backup belongs to the device that signed it, whatever host name it gives.
 //!
-//! What is known about a computer comes from two sources (layout: FORMAT.md, "Computers"):
+//! A computer's settings come from two sources (layout: FORMAT.md, "Computers"):
 //!
-//! - *Facts* are the settings that each scheduled backup carries. A thief with a guest key can forge them.
-//! - *Notes* are small trusted records in the snapshot tree, which only a device that may prune can write. An agent
-//!   that may prune records its settings in such a note.
+//! - Each scheduled backup carries them as `BackupFacts`. A thief with a guest's key can forge those.
+//! - An agent that may prune writes them into a *note*, a small record in the vault that no guest can write.
 //!
-//! A computer's *retention preference* says whether its user consents to the automatic deletion of old backups, and how
-//! many daily, weekly, monthly and yearly ones are kept.
+//! One setting is the *retention preference*: whether the user consents to the automatic deletion of old backups, and
+//! how many daily, weekly, monthly and yearly ones are kept.
 
 mod baselines;
 pub(crate) mod comparison;
@@ -45,7 +44,8 @@ pub(crate) const DELETED_FILE_RETENTION_MS: u64 = 91 * DAY_MS;
 /// This allows for weekly backups.
 pub(crate) const CURRENT_BACKUP_AGE_MS: u64 = 8 * DAY_MS;
 
-/// The maximum numbers of backups that are searched for a computer's last scheduled one: per series, and in total.
+/// The maximum numbers of backups that are searched for a computer's last scheduled one: per series (the backups with
+/// the same signer, paths and tags), and in total.
 const MAX_SEARCHED_PER_SERIES: usize = 4;
 const MAX_SEARCHED_BACKUPS: usize = 16;
 
@@ -78,7 +78,7 @@ pub(crate) enum ComputerStatus {
 pub(crate) struct ComputerRecord {
     /// The name under which it was added, or else its host name.
     pub(crate) name: String,
-    /// Its own key, and its nightly key if the vault records that they belong together.
+    /// Its main device, and its nightly device if the vault records that they belong together.
     pub(crate) devices: BTreeSet<DeviceId>,
     /// The name that `potluck device revoke` takes.
     pub(crate) device_name: Option<String>,
@@ -101,7 +101,7 @@ pub(crate) struct ComputerRecord {
     /// The large losses (mass deletions or rewrites of its files) of the last 90 days that are noted in the vault,
     /// oldest first.
     pub(crate) losses: Vec<LargeLoss>,
-    /// Its retention preference, if a key that may prune has signed that.
+    /// Its retention preference, if that comes from a source that no guest can forge.
     pub(crate) signed_retention: Option<RetentionPreference>,
     /// Its device that was made only for scheduled backups.
     pub(crate) nightly_device: Option<DeviceId>,
@@ -130,8 +130,8 @@ impl ComputerRecord {
         signer_of(listed).is_some_and(|signer| self.devices.contains(&signer))
     }
 
-    /// Fills in the fields that come from the computer's backups and its notes.
-    async fn add_backups(
+    /// Fills in the name, the time of the last backup and the settings, from the computer's backups and notes.
+    async fn fill_from_backups(
         &mut self,
         session: &Session,
         state: &State,
@@ -147,17 +147,21 @@ impl ComputerRecord {
         }
 
         let noted_settings = notes.agent_settings(&self.devices);
-        match last_scheduled(session, state, &backups).await? {
-            Some((backup, facts)) => self.add_scheduled_backup(backup, facts, noted_settings),
-            None => {
-                self.signed_retention = noted_settings.map(|settings| settings.retention);
-                self.retention = self.signed_retention.unwrap_or(self.retention);
-                self.is_scheduled = noted_settings.is_some_and(|settings| settings.backs_up);
-                // Only an agent that may prune can note its settings.
-                self.may_prune = noted_settings.is_some();
-            }
+        if let Some((backup, facts)) = last_scheduled_backup(session, state, &backups).await? {
+            self.fill_from_scheduled_backup(backup, facts, noted_settings);
+        } else if let Some(settings) = noted_settings {
+            self.fill_from_note(settings);
         }
         Ok(())
+    }
+
+    /// Fills in the settings of a computer that has a note, but no scheduled backup.
+    fn fill_from_note(&mut self, settings: NotedAgentSettings) {
+        self.signed_retention = Some(settings.retention);
+        self.retention = settings.retention;
+        self.is_scheduled = settings.backs_up;
+        // Only an agent that may prune can write a note.
+        self.may_prune = true;
     }
 
     /// Returns the computer's backups, except those that are dated in the future. Snapshots of the vault's live files
@@ -178,7 +182,7 @@ impl ComputerRecord {
     }
 
     /// Fills in the computer's settings from its last scheduled backup, and from its agent's note if there is one.
-    fn add_scheduled_backup(
+    fn fill_from_scheduled_backup(
         &mut self,
         backup: &ListedSnapshot,
         facts: BackupFacts,
@@ -188,25 +192,33 @@ impl ComputerRecord {
         // The backup shows that there was a schedule. Only the note can say that the schedule has been turned off
         // since.
         self.is_scheduled = noted_settings.is_none_or(|settings| settings.backs_up);
-        self.signed_retention = trusted_retention(backup, facts, noted_settings);
+        self.signed_retention = find_trusted_retention(backup, facts, noted_settings);
         self.retention = self.signed_retention.unwrap_or(facts.retention);
 
-        // When the user protects the key with a passphrase, the agent can neither prune nor remove its old note. So a
-        // backup that denies the right to prune overrides the note.
+        // A preference is trusted only if a device that may prune has written it, so the computer has such a device.
+        let has_pruning_device = self.signed_retention.is_some();
+        // When the user protects that device with a passphrase, the agent can neither prune nor remove its old note. So
+        // a backup that denies the right to prune overrides the note.
         let backup_denies_pruning = facts.may_prune == Some(false);
-        self.may_prune = self.signed_retention.is_some() && !backup_denies_pruning;
+        self.may_prune = has_pruning_device && !backup_denies_pruning;
     }
 
     /// Fills in the fields that come from the vault's list of devices.
-    fn add_device(&mut self, device: &Device, now_ms: u64) {
+    fn fill_from_device(&mut self, device: &Device, now_ms: u64) {
         self.device_name = Some(device.name.clone());
         self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
         if device.is_nightly() {
             self.nightly_device = Some(device.cert.device());
-            self.is_scheduled |= self.signed_retention.is_none();
+            // A nightly device exists only for a schedule, so assume one unless trusted settings have decided the
+            // matter.
+            if self.signed_retention.is_none() {
+                self.is_scheduled = true;
+            }
         }
-        // Prefer a guest's device name, which the owner chose. The guest itself can claim any host name.
-        if self.name.is_empty() || (device.cert.guest_number().is_some() && !device.is_nightly()) {
+        // The owner chose a guest's device name, whereas the guest itself can claim any host name. The name of a
+        // nightly device is generated, and does not identify its computer.
+        let is_named_by_owner = device.cert.guest_number().is_some() && !device.is_nightly();
+        if self.name.is_empty() || is_named_by_owner {
             self.name.clone_from(&device.name);
         }
         if device.cert.is_expired(now_ms) {
@@ -248,6 +260,7 @@ impl ComputerRecord {
 /// Returns when the last complete one of these backups ended.
 fn last_backup_end_ms(backups: &[&ListedSnapshot], now_ms: u64) -> Option<u64> {
     let end_times = backups.iter().filter(|listed| listed.snapshot.complete).map(|listed| {
+        // `made_ms` is the snapshot's date, corrected for a clock that was set back.
         let made_ms = listed.snapshot.made_ms(now_ms);
         // A forged duration must not make a backup look recent indefinitely.
         made_ms.checked_add(listed.snapshot.took_ms).filter(|end_ms| *end_ms <= now_ms + DAY_MS).unwrap_or(made_ms)
@@ -257,7 +270,7 @@ fn last_backup_end_ms(backups: &[&ListedSnapshot], now_ms: u64) -> Option<u64> {
 
 /// Returns a computer's retention preference, if it comes from a source that a guest cannot forge. `facts` are those of
 /// `backup`, the computer's last scheduled backup.
-fn trusted_retention(
+fn find_trusted_retention(
     backup: &ListedSnapshot,
     facts: BackupFacts,
     noted_settings: Option<NotedAgentSettings>,
@@ -293,27 +306,16 @@ pub(crate) async fn list_with_notes(
     notes: &ComputerNotes,
 ) -> Result<Vec<ComputerRecord>, SessionError> {
     let now_ms = session.now_ms();
-    let admitted = session.devices().list(state).await?;
-    let writers = admitted
-        .iter()
-        .filter(|device| device.cert.rights().contains(Rights::WRITE))
-        .map(|device| device.cert.device());
-    let single_devices = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
-    let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(single_devices));
-
-    // Each device belongs to the first group that has it: this computer, then a computer that the notes describe, and
-    // otherwise a computer of its own.
-    let mut assigned = BTreeSet::new();
+    let admitted_devices = session.devices().list(state).await?;
     let mut computers = Vec::new();
-    for mut devices in groups {
-        devices.retain(|device| assigned.insert(*device));
+    for devices in group_devices_by_computer(session, &admitted_devices, snapshots, notes) {
         let Some(first_device) = devices.first().copied() else { continue };
         let mut computer =
             ComputerRecord { devices, is_this_computer: computers.is_empty(), ..ComputerRecord::default() };
-        computer.add_backups(session, state, snapshots, notes).await?;
-        for device in &admitted {
+        computer.fill_from_backups(session, state, snapshots, notes).await?;
+        for device in &admitted_devices {
             if computer.devices.contains(&device.cert.device()) {
-                computer.add_device(device, now_ms);
+                computer.fill_from_device(device, now_ms);
             }
         }
         if computer.name.is_empty() {
@@ -321,6 +323,7 @@ pub(crate) async fn list_with_notes(
                 if computer.is_this_computer { sanitize_host_name(session.host()) } else { first_device.short() };
         }
         if computer.is_this_computer {
+            // For this computer, the keys on the disk are better evidence than the vault's records.
             computer.may_prune = session.folder().shared_folder().can_prune_unattended()?;
         }
         computer.status = computer.determine_status(session, snapshots, notes);
@@ -331,10 +334,37 @@ pub(crate) async fn list_with_notes(
     Ok(computers)
 }
 
-/// Notes in the vault that this computer replaces the one with the `old` devices. It revokes nothing.
-pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
+/// Returns the devices of each computer, starting with this computer. A device that belongs neither to this computer
+/// nor to one that the notes describe counts as a computer by itself.
+fn group_devices_by_computer(
+    session: &Session,
+    admitted_devices: &[Device],
+    snapshots: &[ListedSnapshot],
+    notes: &ComputerNotes,
+) -> Vec<BTreeSet<DeviceId>> {
+    let writers = admitted_devices
+        .iter()
+        .filter(|device| device.cert.rights().contains(Rights::WRITE))
+        .map(|device| device.cert.device());
+    let signers = snapshots.iter().filter_map(signer_of);
+
+    let mut groups = vec![own_devices(session)];
+    groups.extend(notes.computers());
+    groups.extend(writers.chain(signers).map(|device| BTreeSet::from([device])));
+
+    // A device stays only in the first group that has it.
+    let mut assigned_devices = BTreeSet::new();
+    for devices in &mut groups {
+        devices.retain(|device| assigned_devices.insert(*device));
+    }
+    groups.retain(|devices| !devices.is_empty());
+    groups
+}
+
+/// Notes in the vault that this computer replaces the one with the `old_devices`. It revokes nothing.
+pub async fn note_successor(session: &Session, old_devices: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = ComputerNotes::read_all(session, &session.state().await?).await?;
-    for device in old - &own_devices(session) {
+    for device in old_devices - &own_devices(session) {
         let noted = notes.successor(session, &[device].into());
         if noted.is_none_or(|(by, _)| by != session.device()) {
             notes.set(
@@ -347,11 +377,11 @@ pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Resu
 }
 
 /// Removes the note that [`note_successor`] has written.
-pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
+pub async fn withdraw_successor(session: &Session, old_devices: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = ComputerNotes::read_all(session, &session.state().await?).await?;
     let this_device = session.device().to_string();
     notes.remove(|about, note| {
-        old.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == this_device)
+        old_devices.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == this_device)
     });
     Box::pin(notes.commit(session)).await
 }
@@ -365,11 +395,11 @@ pub(crate) async fn successor(
     Ok(ComputerNotes::read_available(session, state).await?.successor(session, devices))
 }
 
-/// Returns this computer's own key and its nightly key, whichever of them the session uses.
+/// Returns this computer's main device and its nightly device, whichever of them the session uses.
 pub(crate) fn own_devices(session: &Session) -> BTreeSet<DeviceId> {
-    let folder = session.folder().shared_folder();
-    let folders = folder.nightly_device().into_iter().chain([folder]);
-    folders.flat_map(|folder| folder.device()).chain([session.device()]).collect()
+    let main_device_folder = session.folder().shared_folder();
+    let device_folders = main_device_folder.nightly_device().into_iter().chain([main_device_folder]);
+    device_folders.flat_map(|folder| folder.device()).chain([session.device()]).collect()
 }
 
 /// Shortens a host name and removes its control characters, for use in notes and messages.
@@ -378,14 +408,14 @@ pub(crate) fn sanitize_host_name(host: &str) -> String {
 }
 
 /// Returns the newest of a computer's backups that was made on a schedule, with its facts.
-async fn last_scheduled<'a>(
+async fn last_scheduled_backup<'a>(
     session: &Session,
     state: &State,
     backups: &[&'a ListedSnapshot],
 ) -> Result<Option<(&'a ListedSnapshot, BackupFacts)>, SessionError> {
-    let mut counts = BTreeMap::<String, usize>::new();
+    let mut count_by_series = BTreeMap::<String, usize>::new();
     let is_among_newest = |listed: &&ListedSnapshot| {
-        let count = counts.entry(series_of(listed)).or_default();
+        let count = count_by_series.entry(series_of(listed)).or_default();
         *count += 1;
         *count <= MAX_SEARCHED_PER_SERIES
     };
@@ -393,8 +423,9 @@ async fn last_scheduled<'a>(
     for listed in searched {
         match BackupFacts::read(session, state, listed).await {
             Ok(Some(facts)) => return Ok(Some((listed, facts))),
+            // Skip a backup whose data is lost. Skip any unreadable backup by a guest too, so that a guest cannot make
+            // the whole list fail.
             Err(error) if !is_loss(&error) && listed.guest.is_none() => return Err(error),
-            // A guest must not be able to make the whole list fail by writing an unreadable backup.
             Ok(None) | Err(_) => {}
         }
     }

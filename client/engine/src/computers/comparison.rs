@@ -3,12 +3,15 @@
 //! A large loss may be an accident or ransomware, so it triggers a warning and protects the earlier backup from
 //! retention. `loss_rule` says how many files make a loss large. Nothing here changes the vault.
 //!
-//! Not every changed file is lost. These do not count: a file that has moved, a file that every backup finds rewritten,
-//! and a picture in which only the metadata (EXIF tags) was edited. Two terms describe files that the user was not
-//! working on:
+//! Up to three backups take part. In the order of time, they are `previous`, `older` and `newer`. The loss happens
+//! between the last two, and the first only shows which files were changing anyway.
 //!
-//! - A *settled* file had the same content in the two backups before the loss.
-//! - A *dormant* file was last modified more than 30 days ago.
+//! These changes are no loss:
+//!
+//! - A file has moved: its content appears under another path.
+//! - A file is in regular use: both `older` and `newer` have changed it.
+//! - Only the metadata (EXIF tags) of a picture was edited.
+//! - A file that nobody would miss has changed, such as one in the desktop's trash (`is_ignored`, `is_expendable`).
 //!
 //! A *key* is a path as a snapshot's tree stores it. A *precious* file is a photo, a video or a document.
 
@@ -34,10 +37,11 @@ use crate::vault::tree::Difference;
 const MAX_COMPARED_CHUNKS: usize = 4096;
 const MAX_CHANGED_FILES: usize = 500_000;
 
-/// A version older than this is *dormant*, and any change to it counts as a rewrite. A file in daily use never is.
+/// A file is *dormant* if it was not modified for this long. Any change of a dormant file counts as a rewrite.
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
-/// If a folder had more than this many files for each lost one, their exact number no longer affects the loss rule.
+/// A loss can be large by being a quarter of its folder. Counting the folder's files can therefore stop once there are
+/// more than four for each lost file.
 const MAX_COUNTED_FILES_PER_LOST_FILE: u64 = 4;
 
 /// Returns the ids of a file's first `MAX_COMPARED_CHUNKS` chunks.
@@ -71,7 +75,10 @@ impl BackupPair {
         session: &Session,
         difference: &Difference,
     ) -> Result<bool, SessionError> {
-        let Some(old) = difference.left.as_ref().filter(|old| old.kind != EntryKind::Dir) else { return Ok(false) };
+        let Some(old) = &difference.left else { return Ok(false) };
+        if old.kind == EntryKind::Dir {
+            return Ok(false);
+        }
         let Some(new) = &difference.right else { return Ok(true) };
         if session.snapshot_list().same_content(old, new) {
             return Ok(false);
@@ -79,9 +86,10 @@ impl BackupPair {
         if is_precious(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
             return Ok(true);
         }
-        let old = chunk_ids(&self.older, old).await?;
-        let new = chunk_ids(&self.newer, new).await?;
-        Ok(2 * old.intersection(&new).count() <= old.len())
+        let old_chunks = chunk_ids(&self.older, old).await?;
+        let new_chunks = chunk_ids(&self.newer, new).await?;
+        let remaining_chunk_count = old_chunks.intersection(&new_chunks).count();
+        Ok(2 * remaining_chunk_count <= old_chunks.len())
     }
 
     /// Returns whether a version in the older backup was last modified long before the newer backup.
@@ -91,7 +99,7 @@ impl BackupPair {
         if !old.modified_ns().is_some_and(is_long_ago) {
             return Ok(false);
         }
-        if Attributes::of(old).is_ok_and(|it| it.ctime_ns != 0 && is_long_ago(it.ctime_ns)) {
+        if Attributes::of(old).is_ok_and(|attributes| attributes.ctime_ns != 0 && is_long_ago(attributes.ctime_ns)) {
             return Ok(true);
         }
         // Some programs, such as those for encrypted containers, restore the modification time after each write. So the
@@ -110,21 +118,34 @@ pub(super) struct LossScope<'a> {
     /// The paths that the newer backup covers, that is, was asked to back up and did not exclude. A missing file
     /// outside them does not count as deleted.
     pub(super) coverage: &'a mut Coverage,
-    /// A file is compared with the last backup that covered it, so the pair need not be adjacent. This is the coverage
-    /// of the backups between them, whose paths are skipped here.
+    /// The coverage of the backups that were made between the older and the newer one. Their paths are skipped, because
+    /// each file is compared only with the last backup that covered it. For example, Monday's backup has `/a` and `/b`,
+    /// and Tuesday's only `/a`. Comparing Wednesday's with Monday's then skips `/a`.
     pub(super) between: &'a mut [Coverage],
 }
 
-/// The files for which a backup has only an outdated version, because there was no space for the current one.
+/// The files for which a backup has only an outdated version. For example, a mailbox changed on Tuesday but the cluster
+/// was full, so Tuesday's backup has Monday's version. That mailbox is in regular use, although the two backups agree.
 pub(super) struct OutdatedVersions {
     keys: HashSet<Bytes>,
+    /// When the backup was made.
     made_ms: u64,
 }
 
 impl OutdatedVersions {
     pub(super) fn from_gaps(gaps: &Gaps, made_ms: u64) -> Self {
-        let space_gaps = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.earlier_versions > 0);
-        Self { keys: space_gaps.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
+        let mut keys = HashSet::new();
+        for gap in gaps.all() {
+            let was_out_of_space = gap.kind == GapKind::Room;
+            let has_outdated_version = gap.earlier_versions > 0;
+            if was_out_of_space
+                && has_outdated_version
+                && let Ok(key) = path::file(&gap.path)
+            {
+                keys.insert(key);
+            }
+        }
+        Self { keys, made_ms }
     }
 
     /// Returns whether one of these files was modified again after that backup, which shows that it is in regular use.
@@ -141,7 +162,8 @@ struct LostFile {
     folder_index: usize,
     /// It is a photo, a video or a document.
     is_precious: bool,
-    /// The file was not in active use: the two backups before the loss had the same version.
+    /// The file was not in active use: the two backups before the loss had the same version. Losing most of a folder's
+    /// files is a large loss even in a small folder, if they were settled.
     is_settled: bool,
     is_deleted: bool,
     /// It is a picture of about its old size, so perhaps only its metadata has changed.
@@ -169,27 +191,28 @@ struct FolderLoss {
 pub(super) async fn count_files_in_large_losses(
     session: &Session,
     pair: &BackupPair,
-    outdated: &OutdatedVersions,
+    outdated_versions: &OutdatedVersions,
     scope: LossScope<'_>,
 ) -> Result<u64, SessionError> {
+    // `path::dir` converts a folder's path to its key, and fails for an invalid path.
     let folder_keys = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
     let mut search = LossSearch {
         session,
         pair,
-        outdated,
+        outdated_versions,
         folder_keys: &folder_keys,
         lost_files: Vec::new(),
         new_content_counts: HashMap::new(),
-        pictures_by_folder: vec![RewrittenPictures::default(); folder_keys.len()],
+        picture_samples: vec![RewrittenPictures::default(); folder_keys.len()],
         twice_rewritten_pictures: Vec::new(),
-        first_rewrites: RewrittenPictures::default(),
+        first_rewrite_sample: RewrittenPictures::default(),
     };
     search.collect_lost_files(scope).await?;
     search.add_twice_rewritten_pictures().await?;
     let losses = search.count_by_folder();
 
     let mut lost_file_count = 0;
-    for ((folder_key, loss), pictures) in folder_keys.iter().zip(losses).zip(search.pictures_by_folder) {
+    for ((folder_key, loss), pictures) in folder_keys.iter().zip(losses).zip(search.picture_samples) {
         lost_file_count += count_if_large(pair, folder_key, loss, &pictures).await?;
     }
     Ok(lost_file_count)
@@ -200,7 +223,7 @@ struct LossSearch<'a> {
     session: &'a Session,
     pair: &'a BackupPair,
     /// The files of which the older backup has only an outdated version.
-    outdated: &'a OutdatedVersions,
+    outdated_versions: &'a OutdatedVersions,
     /// The backed-up folders that are compared.
     folder_keys: &'a [Bytes],
     lost_files: Vec<LostFile>,
@@ -208,11 +231,11 @@ struct LossSearch<'a> {
     /// moves.
     new_content_counts: HashMap<u64, u64>,
     /// For each folder, a sample of its rewritten pictures.
-    pictures_by_folder: Vec<RewrittenPictures>,
+    picture_samples: Vec<RewrittenPictures>,
     /// The pictures that both backups of the pair have rewritten.
     twice_rewritten_pictures: Vec<LostFile>,
     /// A sample of the older backup's changes to those pictures.
-    first_rewrites: RewrittenPictures,
+    first_rewrite_sample: RewrittenPictures,
 }
 
 impl LossSearch<'_> {
@@ -233,7 +256,7 @@ impl LossSearch<'_> {
             let (Some(old), Some(folder_index)) = (old, folder_index) else { continue };
 
             let is_expected_change = match new {
-                Some(new) => self.outdated.has_changed_again(key, new),
+                Some(new) => self.outdated_versions.has_changed_again(key, new),
                 None => !scope.coverage.covers(key).await?,
             };
             if is_expected_change || any_covers(scope.between, key).await? {
@@ -270,27 +293,37 @@ impl LossSearch<'_> {
         };
         let is_settled =
             previous_version.as_ref().is_some_and(|version| self.session.snapshot_list().same_content(version, old));
-        let destination = match &previous_version {
-            // Both backups have rewritten the file, so it is in regular use. Only pictures get a second check.
-            Some(version) if new.is_some() && !is_settled => {
-                let is_similar_picture = self.first_rewrites.add(key, version, old);
-                if !is_similar_picture {
-                    return Ok(());
-                }
-                &mut self.twice_rewritten_pictures
+
+        // A file that both backups have changed is in regular use, and so is not lost. The exception is a picture whose
+        // first change may have been a mere edit of its tags: `add_twice_rewritten_pictures` decides on those.
+        let is_rewritten_twice = previous_version.is_some() && new.is_some() && !is_settled;
+        if is_rewritten_twice && let Some(previous_version) = &previous_version {
+            if !RewrittenPictures::is_picture_of_similar_size(key, previous_version, old) {
+                return Ok(());
             }
-            _ => &mut self.lost_files,
-        };
-        // Offering a file for the sample also shows whether it is a picture of about its old size.
-        let may_be_metadata_edit = new.is_some_and(|new| self.pictures_by_folder[folder_index].add(key, old, new));
-        destination.push(LostFile {
+            self.first_rewrite_sample.add(key, previous_version, old);
+        }
+
+        let mut may_be_metadata_edit = false;
+        if let Some(new) = new
+            && RewrittenPictures::is_picture_of_similar_size(key, old, new)
+        {
+            may_be_metadata_edit = true;
+            self.picture_samples[folder_index].add(key, old, new);
+        }
+        let lost_file = LostFile {
             content_hash: content_hash(self.session, old),
             folder_index,
             is_precious: is_precious(&key[self.folder_keys[folder_index].len()..]),
             is_settled,
             is_deleted: new.is_none(),
             may_be_metadata_edit,
-        });
+        };
+        if is_rewritten_twice {
+            self.twice_rewritten_pictures.push(lost_file);
+        } else {
+            self.lost_files.push(lost_file);
+        }
         Ok(())
     }
 
@@ -299,7 +332,7 @@ impl LossSearch<'_> {
     async fn add_twice_rewritten_pictures(&mut self) -> Result<(), SessionError> {
         if let Some(previous) = &self.pair.previous
             && self.twice_rewritten_pictures.len() as u64 >= MIN_LOST_FILES
-            && Box::pin(self.first_rewrites.have_only_new_tags(previous, &self.pair.older)).await?
+            && Box::pin(self.first_rewrite_sample.have_only_new_tags(previous, &self.pair.older)).await?
         {
             self.lost_files.append(&mut self.twice_rewritten_pictures);
         }
@@ -377,7 +410,9 @@ pub(super) async fn count_large_loss_in_moved_folder(
     // The old contents that the newer backup has not shown yet, each with whether its file is precious.
     let mut missing_contents = HashMap::new();
     let mut scan = older.scan(old_key.clone());
-    while let Some((key, entry)) = scan.next().await?.filter(|_| missing_contents.len() < MAX_CHANGED_FILES) {
+    while let Some((key, entry)) = scan.next().await?
+        && missing_contents.len() < MAX_CHANGED_FILES
+    {
         let moved_key = [&new_key, &key[old_key.len()..]].concat();
         if entry.kind != EntryKind::Dir && !is_expendable(&key, &old_key) && coverage.covers(&moved_key).await? {
             missing_contents.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));

@@ -1,13 +1,15 @@
 //! Groups snapshots into *histories*, one for each computer, for browsing earlier versions of a file.
 //!
-//! A history has all backups of a computer, whatever folders they cover and whichever of its devices signed them. A
-//! computer that was recovered from another's backups continues the history of that predecessor; each computer in such
-//! a chain is a *generation*. A backup can forge its host name and its *setup record* (its computer's settings), so a
-//! history decides only what is shown together, and never what is deleted. A file's *key* is its path in a snapshot.
+//! A history has all backups of a computer, whichever of its devices signed them. A computer that was recovered from
+//! another's backups continues the history of that predecessor; each computer in such a chain is a *generation*.
 //!
-//! A computer may have two devices: its own key, and a guest key for nightly backups. A backup that was made with
-//! `--host NAME` records no device, and is grouped by that name. *Notes* are the vault's trusted records about its
-//! computers.
+//! Paths are translated between generations. If the old computer had `/home/ann` and its successor has `/home/anna`,
+//! then the old backups of `/home/ann/cv.txt` appear as earlier versions of `/home/anna/cv.txt`. A *key* is such a path
+//! as a snapshot's tree stores it.
+//!
+//! The home folder comes from the *setup record*, the computer's settings that each nightly backup carries. A backup
+//! can forge that record and its host name, so a history decides only what is shown together, and never what is
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -49,27 +51,27 @@ pub struct SnapshotOrigin {
     /// The history is of another computer, whose home folder has another path than the one here.
     pub(crate) has_foreign_home: bool,
     /// Applied in order, these map the snapshot's keys to those of the history's current computer.
-    maps: Vec<PathMap>,
+    path_maps: Vec<PathMap>,
 }
 
 impl SnapshotOrigin {
     /// Returns the key that a file of the snapshot has on the history's current computer.
     #[must_use]
     pub(crate) fn current_key(&self, stored: &Bytes) -> Bytes {
-        self.maps.iter().fold(stored.clone(), |key, map| map.apply(&key))
+        self.path_maps.iter().fold(stored.clone(), |key, map| map.apply(&key))
     }
 
     /// The inverse of [`SnapshotOrigin::current_key`]. Returns `None` if no key of the snapshot maps to `current`.
     #[must_use]
     pub(crate) fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
-        self.maps.iter().rev().try_fold(current.clone(), |key, map| map.invert(&key))
+        self.path_maps.iter().rev().try_fold(current.clone(), |key, map| map.invert(&key))
     }
 }
 
 /// One computer, without its predecessors.
 #[derive(Debug, Clone, Default)]
 struct Generation {
-    /// Empty for the backups that were made with `--host`.
+    /// Empty for the backups that were made with `--host NAME`. They record no device, and are grouped by that name.
     devices: BTreeSet<DeviceId>,
     is_this_computer: bool,
     successor: Option<DeviceId>,
@@ -89,6 +91,10 @@ impl Generation {
         }
     }
 
+    /// Returns whether it has made a nightly backup. Only those record a home folder.
+    fn backs_up_nightly(&self) -> bool {
+        self.home.is_some()
+    }
     fn last_ms(&self) -> u64 {
         self.active_ms.as_ref().map_or(0, |times| *times.end())
     }
@@ -98,28 +104,29 @@ impl Generation {
     fn is_continued_by(&self, other: &Self) -> bool {
         let are_concurrent = match (&self.active_ms, &other.active_ms) {
             (Some(period), Some(other_period)) => {
-                let both_back_up_nightly = self.home.is_some() && other.home.is_some();
+                let both_back_up_nightly = self.backs_up_nightly() && other.backs_up_nightly();
                 both_back_up_nightly && period.start() < other_period.end() && other_period.start() < period.end()
             }
             _ => false,
         };
-        self.successor.is_some_and(|by| other.devices.contains(&by))
-            || (!self.host.is_empty() && self.host == other.host && !are_concurrent)
+        let is_successor = self.successor.is_some_and(|successor| other.devices.contains(&successor));
+        let has_same_host_name = !self.host.is_empty() && self.host == other.host;
+        is_successor || (has_same_host_name && !are_concurrent)
     }
 
-    /// Returns the maps from this generation's paths to those of its history's current computer. `recovered` is the
-    /// mapping of that computer's recovery, if it is known.
-    fn path_maps(&self, current_home: &str, recovered: Option<&RecoveredPaths>) -> Vec<PathMap> {
+    /// Returns the maps from this generation's paths to those of its history's current computer. `recovered_paths` is
+    /// the mapping of that computer's recovery, if it is known.
+    fn path_maps(&self, current_home: &str, recovered_paths: Option<&RecoveredPaths>) -> Vec<PathMap> {
         if self.is_this_computer {
             return Vec::new();
         }
         let home = self.home.as_deref().unwrap_or_default();
-        if let Some(recovered) = recovered
+        if let Some(recovered_paths) = recovered_paths
             && self.successor.is_some()
         {
             // The recovery maps only the paths of the last predecessor. So if that had `/home/anna` and this generation
             // had `/home/ann`, first map `/home/ann` to `/home/anna`.
-            return vec![PathMap::of_homes(home, &recovered.old_home), recovered.map.clone()];
+            return vec![PathMap::of_homes(home, &recovered_paths.old_home), recovered_paths.map.clone()];
         }
         vec![PathMap::of_homes(home, current_home)]
     }
@@ -129,40 +136,28 @@ impl Generation {
 pub(crate) struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
 
 impl Histories {
-    /// Builds the histories. `snapshots` must be those of `state`, sorted by time. `recovered` is the path mapping of
-    /// this computer's recovery, if it had one. Unreadable setup records are ignored.
+    /// Builds the histories. `snapshots` must be those of `state`, sorted by time. `recovered_paths` is the path
+    /// mapping of this computer's recovery, if it had one. Unreadable setup records are ignored.
     pub(crate) async fn read(
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
-        recovered: Option<&RecoveredPaths>,
+        recovered_paths: Option<&RecoveredPaths>,
     ) -> Result<Self, SessionError> {
         let mut generations = read_generations(session, state, snapshots).await?;
-        record_backups(session, &mut generations, snapshots);
-        Ok(Self::from_generations(generations, recovered))
+        assign_backups_to_generations(session, &mut generations, snapshots);
+        Ok(Self::from_generations(generations, recovered_paths))
     }
 
     /// Joins the generations that continue each other into histories, and maps their paths.
-    fn from_generations(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
+    fn from_generations(generations: Vec<Generation>, recovered_paths: Option<&RecoveredPaths>) -> Self {
         let histories = group_into_histories(generations);
         let this_computer = histories.values().flatten().find(|generation| generation.is_this_computer);
         let local_home = this_computer.and_then(|generation| generation.home.clone()).unwrap_or_else(local_home_folder);
 
         let mut origins = Vec::new();
-        for (history, mut generations) in histories {
-            // The history's current computer sorts last.
-            generations.sort_by_key(|generation| (generation.is_this_computer, generation.last_ms()));
-            let is_this_computer = generations.iter().any(|generation| generation.is_this_computer);
-            let name = generations.last().map(|generation| generation.host.clone()).unwrap_or_default();
-            let last_home = generations.iter().rev().find_map(|generation| generation.home.clone());
-            let current_home = if is_this_computer { local_home.clone() } else { last_home.unwrap_or_default() };
-            let has_foreign_home = !current_home.is_empty() && current_home != local_home;
-            let recovered = if is_this_computer { recovered } else { None };
-            for generation in generations {
-                let maps = generation.path_maps(&current_home, recovered);
-                let origin = SnapshotOrigin { history, name: name.clone(), is_this_computer, has_foreign_home, maps };
-                origins.push((generation, Arc::new(origin)));
-            }
+        for (history, generations) in histories {
+            origins.extend(origins_of_history(history, generations, &local_home, recovered_paths));
         }
         Self(origins)
     }
@@ -176,19 +171,53 @@ impl Histories {
         }
         let host = &listed.snapshot.host;
         let by_signer = self.0.iter().find(|(generation, _)| generation.has_made(listed));
-        let known = by_signer.or_else(|| self.0.iter().find(|(generation, _)| generation.host == *host));
-        Some(known.map(|(_, origin)| origin.clone()).unwrap_or_else(|| {
-            let history = self.0.len();
-            let maps = Vec::new();
-            Arc::new(SnapshotOrigin {
-                history,
-                name: host.clone(),
-                is_this_computer: false,
-                has_foreign_home: true,
-                maps,
-            })
+        let by_host_name = || self.0.iter().find(|(generation, _)| generation.host == *host);
+        if let Some((_, origin)) = by_signer.or_else(by_host_name) {
+            return Some(origin.clone());
+        }
+        // The computer is unknown. It gets a number that no history has, and its home folder is assumed to differ from
+        // the one here.
+        let unused_history_number = self.0.len();
+        Some(Arc::new(SnapshotOrigin {
+            history: unused_history_number,
+            name: host.clone(),
+            is_this_computer: false,
+            has_foreign_home: true,
+            path_maps: Vec::new(),
         }))
     }
+}
+
+/// Pairs each generation of one history with the origin of its snapshots. `local_home` is this computer's home folder,
+/// and `local_recovery` is the path mapping of its recovery, if it had one.
+fn origins_of_history(
+    history: usize,
+    mut generations: Vec<Generation>,
+    local_home: &str,
+    local_recovery: Option<&RecoveredPaths>,
+) -> Vec<(Generation, Arc<SnapshotOrigin>)> {
+    // The history's current computer sorts last.
+    generations.sort_by_key(|generation| (generation.is_this_computer, generation.last_ms()));
+    let is_this_computer = generations.iter().any(|generation| generation.is_this_computer);
+    let newest_host = generations.last().map(|generation| generation.host.clone()).unwrap_or_default();
+
+    // The paths of all generations are translated into this home folder.
+    let target_home = if is_this_computer {
+        local_home.to_owned()
+    } else {
+        generations.iter().rev().find_map(|generation| generation.home.clone()).unwrap_or_default()
+    };
+    let has_foreign_home = !target_home.is_empty() && target_home != local_home;
+    let history_recovery = if is_this_computer { local_recovery } else { None };
+
+    let mut origins = Vec::new();
+    for generation in generations {
+        let path_maps = generation.path_maps(&target_home, history_recovery);
+        let origin =
+            SnapshotOrigin { history, name: newest_host.clone(), is_this_computer, has_foreign_home, path_maps };
+        origins.push((generation, Arc::new(origin)));
+    }
+    origins
 }
 
 /// Returns a generation for each of the vault's computers, still without its host name and the times of its backups.
@@ -226,7 +255,7 @@ async fn read_generations(
 }
 
 /// Records each backup's time and host name in its generation. A backup that belongs to none starts a new generation.
-fn record_backups(session: &Session, generations: &mut Vec<Generation>, snapshots: &[ListedSnapshot]) {
+fn assign_backups_to_generations(session: &Session, generations: &mut Vec<Generation>, snapshots: &[ListedSnapshot]) {
     for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_live_files()) {
         let index = generations.iter().position(|generation| generation.has_made(listed)).unwrap_or(generations.len());
         if index == generations.len() {
@@ -289,21 +318,24 @@ pub(crate) fn local_home_folder() -> String {
     }
 }
 
-/// Returns a computer's newest setup record. That of a revoked or backup-only device is emptied, as it may be forged.
+/// Returns a computer's newest setup record. If an untrusted guest has signed it, it may be forged, so an empty record
+/// is returned instead.
 async fn last_setup(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
     computer: &ComputerRecord,
 ) -> Option<ComputerSetup> {
-    let mut seen = BTreeSet::new();
+    let mut seen_path_sets = BTreeSet::new();
     let backups =
         snapshots.iter().rev().filter(|listed| computer.has_signed(listed) && !listed.snapshot.is_of_live_files());
-    let newest =
-        Vec::from_iter(backups.filter(|listed| seen.insert(&listed.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
+    let newest = Vec::from_iter(
+        backups.filter(|listed| seen_path_sets.insert(&listed.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS),
+    );
     for listed in newest {
         if let Ok(Some(setup)) = read_setup(session, state, listed).await {
-            let is_trusted = listed.guest.is_none() || session.snapshot_list().counts_as_own(listed);
+            let is_by_owner = listed.guest.is_none();
+            let is_trusted = is_by_owner || session.snapshot_list().counts_as_own(listed);
             return Some(if is_trusted { setup } else { ComputerSetup::default() });
         }
     }

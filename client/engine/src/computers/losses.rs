@@ -6,6 +6,8 @@
 //! Each file of a new backup is compared with its *baseline*: the last earlier backup that *covered* the file, which
 //! means that it included the file's path and did not exclude it. So one new backup may have several baselines. A loss
 //! refers to the baseline that still has the files, and protects that backup from retention for 90 days.
+//!
+//! A loss that was found once is *noted*: stored in the vault, in a record that no guest can write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +52,8 @@ impl LargeLoss {
         let recent_losses = losses.iter().filter(|loss| now_ms.abs_diff(loss.found_ms) < days * DAY_MS);
         let found_ms = recent_losses.clone().map(|loss| loss.found_ms).max()?;
         // One run may have compared several backups, and so found several losses at the same time.
-        let (latest_losses, earlier): (Vec<_>, Vec<_>) = recent_losses.partition(|loss| loss.found_ms == found_ms);
+        let (latest_losses, earlier_losses): (Vec<_>, Vec<_>) =
+            recent_losses.partition(|loss| loss.found_ms == found_ms);
         let with_oldest_baseline = *latest_losses.iter().min_by_key(|loss| loss.before_ms)?;
         let text = format!(
             "{} deleted or rewritten since {}",
@@ -63,9 +66,9 @@ impl LargeLoss {
             advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
-        if let Some(oldest) = earlier.iter().copied().min_by_key(|loss| loss.before_ms) {
+        if let Some(oldest) = earlier_losses.iter().copied().min_by_key(|loss| loss.before_ms) {
             let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short_id(id))).unwrap_or_default();
-            let files = files_were(earlier);
+            let files = files_were(earlier_losses);
             let date = human::date(oldest.before_ms);
             advice +=
                 &format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.");
@@ -134,9 +137,11 @@ pub(crate) fn complete_backups<'a>(
     without_superseded_versions(&Vec::from_iter(complete))
 }
 
-/// Keeps only the last version of each backup in a `sorted` list. A backup has several versions after an `--erase` was
-/// undone, and the partly erased one must not look like a loss. All of a guest's backups are kept, because a thief can
-/// give a backup any time.
+/// Keeps only the last version of each backup in a list that is sorted by time.
+///
+/// `--erase` rewrites a backup without a path. Undoing that brings the original back, so that the backup exists in two
+/// versions, and the one without the path must not look like a loss. All of a guest's backups are kept, because a thief
+/// can give a backup any time.
 pub(crate) fn without_superseded_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let are_versions_of_one_backup = |left: &&ListedSnapshot, right: &&ListedSnapshot| {
         let are_both_by_owner = left.guest.is_none() && right.guest.is_none();
@@ -161,9 +166,15 @@ pub(crate) async fn find_large_losses(
     } else {
         Box::pin(moved_folders(session, state, last_backup, new)).await?
     };
-    let mut folders_by_baselines = BTreeMap::<_, Vec<Bytes>>::new();
-    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !former_paths.contains_key(*path)) {
-        folders_by_baselines.entry(baselines_by_paths(earlier, folder)).or_default().push(folder.clone());
+    // Folders that have the same baselines are compared together, in one pass over each pair of trees.
+    let mut folders_by_baselines = BTreeMap::<Vec<usize>, Vec<Bytes>>::new();
+    for folder in &new.snapshot.paths {
+        let is_absolute_path = folder.starts_with(b"/");
+        let has_moved = former_paths.contains_key(folder);
+        if is_absolute_path && !has_moved {
+            let baseline_indexes = baselines_by_paths(earlier, folder);
+            folders_by_baselines.entry(baseline_indexes).or_default().push(folder.clone());
+        }
     }
 
     let state = state.with_catalog();
@@ -203,10 +214,16 @@ impl LossFinder<'_> {
         let Some(&newest_index) = baselines.first() else { return Ok(()) };
         let Self { session, state, earlier, new, .. } = *self;
         let open_reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
-        let reopened = reopened_folders(&open_reader(earlier[newest_index]), &open_reader(new), folders).await?;
+        let no_longer_excluded =
+            reopened_folders(&open_reader(earlier[newest_index]), &open_reader(new), folders).await?;
         baselines.extend(
-            baselines_before_exclusions(&earlier[..newest_index], open_reader, &reopened, &mut self.new_coverage)
-                .await?,
+            baselines_before_exclusions(
+                &earlier[..newest_index],
+                open_reader,
+                &no_longer_excluded,
+                &mut self.new_coverage,
+            )
+            .await?,
         );
         baselines.sort_by_key(|index| std::cmp::Reverse(*index));
         baselines.dedup();
@@ -226,9 +243,9 @@ impl LossFinder<'_> {
                 baseline.snapshot.time_ms,
             );
             // The backup before the baseline shows which files change all the time, and so are not lost.
-            for (previous_index, folders) in by_previous_backup(&earlier[..index], baseline, folders) {
+            for (index_before_baseline, folders) in group_by_backup_before(&earlier[..index], baseline, folders) {
                 let pair = BackupPair {
-                    previous: previous_index.map(|index| open_reader(earlier[index])),
+                    previous: index_before_baseline.map(|index| open_reader(earlier[index])),
                     older: open_reader(baseline),
                     newer: open_reader(new),
                     newer_ms: new.snapshot.made_ms(session.now_ms()),
@@ -276,17 +293,20 @@ impl LossFinder<'_> {
     }
 }
 
-/// Groups folders by the index of their backup before `older`: the last `earlier` one that has the whole folder, or the
-/// same paths as `older`.
-fn by_previous_backup(
+/// Finds, for each folder, the backup that came before `baseline`, and groups the folders by that backup's index in
+/// `earlier`. It is the last one that has the whole folder, or the same paths as `baseline`.
+///
+/// The index can differ between folders. If `/a` was backed up on Monday, `/b` on Tuesday, and the baseline has both,
+/// then `/a` gets Monday's backup and `/b` gets Tuesday's.
+fn group_by_backup_before(
     earlier: &[&ListedSnapshot],
-    older: &ListedSnapshot,
+    baseline: &ListedSnapshot,
     folders: &[Bytes],
 ) -> BTreeMap<Option<usize>, Vec<Bytes>> {
     let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
     for folder in folders {
         let is_comparable =
-            |listed: &&ListedSnapshot| has_folder(listed, folder) || listed.snapshot.paths == older.snapshot.paths;
+            |listed: &&ListedSnapshot| has_folder(listed, folder) || listed.snapshot.paths == baseline.snapshot.paths;
         groups.entry(earlier.iter().rposition(is_comparable)).or_default().push(folder.clone());
     }
     groups

@@ -2,7 +2,8 @@
 //! JSON, which the web UI also uses.
 //!
 //! The nodes give a *verdict* on the stored data: Yes, Careful, No or Unknown. A *concern* is a problem that they
-//! cannot see, such as an overdue backup. Concerns can make the answer worse, but never better.
+//! cannot see, such as an overdue backup. The *answer* is the verdict, made worse by the worst concern. Both have the
+//! type `Verdict`.
 //!
 //! The answer exists in two scopes. The one for this member's vault is shown to the user. The one for the whole cluster
 //! decides the exit code.
@@ -28,13 +29,15 @@ pub struct Concern {
     pub advice: String,
 }
 
-/// Returns the index of the worst concern in `problems`, if it overrides the nodes' answer. A concern with the effect
-/// No, such as a lost backup, overrides any other answer. The remaining concerns only override a Yes, because any other
-/// answer is worse or may hide something worse.
+/// Returns the index of the worst concern in `problems`, if it overrides the nodes' verdict. `problems` must be sorted
+/// worst first.
+///
+/// A concern that demands the answer No, such as a lost backup, overrides Yes, Careful and Unknown. Any other concern
+/// demands Careful and only overrides Yes, since Unknown may hide something worse.
 fn overriding_concern(nodes_answer: SafetyAnswer, problems: &[Problem]) -> Option<usize> {
     let worst_index = problems.iter().position(|problem| problem.kind.is_concern())?;
     let worsens_to_no = problems[worst_index].effect == Effect::No && nodes_answer != SafetyAnswer::No;
-    (worsens_to_no || nodes_answer == SafetyAnswer::Yes).then_some(worst_index)
+    if worsens_to_no || nodes_answer == SafetyAnswer::Yes { Some(worst_index) } else { None }
 }
 
 /// Returns the nodes' verdict, made worse by the concern that overrides it, if there is one.
@@ -52,8 +55,9 @@ fn apply_concerns(nodes_verdict: Verdict, problems: &[Problem]) -> Verdict {
 }
 
 impl HealthStatus {
-    /// Returns a line for each thing that waits for a person or for the cluster. This is the JSON field `waiting`.
-    fn pending_lines(&self) -> Vec<String> {
+    /// Returns the JSON field `waiting`: a line for each task that the user or the cluster still has to do, such as
+    /// switching the user's node back on, or finishing an interrupted backup.
+    fn pending_task_lines(&self) -> Vec<String> {
         let problems = self.problems();
         let waiting_problems = problems.iter().filter(|problem| problem.kind.is_listed_as_waiting());
         waiting_problems.map(Problem::terminal_text).chain(self.all_pending_work()).collect()
@@ -78,7 +82,8 @@ impl HealthStatus {
         apply_concerns(self.nodes_vault_verdict(), &self.problems())
     }
 
-    /// Returns the index of the problem that [`HealthStatus::vault_verdict`] names.
+    /// Returns the index of the problem that [`HealthStatus::vault_verdict`] names: the overriding concern, or else the
+    /// problem that merely reports the nodes' verdict.
     #[must_use]
     pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
         let concern_index = overriding_concern(self.nodes_vault_verdict().answer, problems);
@@ -98,7 +103,7 @@ impl HealthStatus {
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
             (SafetyAnswer::Unknown, None) if self.is_rolled_back => ExitCode::Damaged,
-            // The nodes are still counting their stripes. That alone exits with 0, which must not hide a concern.
+            // Unknown exits with 0 if the nodes are only still counting their stripes. That must not hide a concern.
             (SafetyAnswer::Unknown, None) if verdict.is_count_pending && !self.concerns().is_empty() => {
                 ExitCode::Careful
             }
@@ -124,6 +129,9 @@ impl Serialize for HealthStatus {
             .own_backups
             .as_ref()
             .map(|computer| json!({ "backed_up_ms": computer.backed_up_ms, "restores_only": computer.restores_only }));
+        // Scripts depend on these keys, so some keep older terms: "club" is the members, "guard" the theft protection,
+        // "room" the free space, and "odds" the durability. "safety" is the answer for the cluster, and "answer" the
+        // one for this vault.
         json!({
             "safety": self.cluster_verdict(),
             "answer": self.vault_verdict(),
@@ -152,7 +160,7 @@ impl Serialize for HealthStatus {
             "share": self.account(),
             "shares": reports.map(|reports| &reports.shares),
             "odds": reports.map(|reports| reports.durability),
-            "waiting": self.pending_lines(),
+            "waiting": self.pending_task_lines(),
         })
         .serialize(serializer)
     }

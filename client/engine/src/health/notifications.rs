@@ -1,12 +1,12 @@
 //! Decides which notifications the agent sends: one when a problem has lasted long enough, a reminder at intervals, and
 //! one when all is well again.
 //!
-//! The agent runs health *checks*. A *survey* is a check that also queries the cluster. The state between checks is
-//! kept in `agent.told`, which also feeds the agent's metrics and its *ping* to a monitoring service.
+//! The agent runs health checks, and keeps the state between them in the file `agent.told`. Most checks are local; a
+//! *survey* is one that also queries the cluster.
 //!
-//! A problem is *open* from the check that finds it until a check shows that it is resolved. Each kind of problem has a
-//! *cause*, which is the topic of its notification; the open problems of one cause share a notification. A problem's
-//! *event* number increases with each new occurrence, which is then notified without waiting for the reminder.
+//! A problem is *open* from the check that finds it until a check shows that it is resolved. It becomes *notifiable*
+//! once it has lasted for the delay that `policy.rs` sets for its kind. Problems with the same `NotificationCause`,
+//! such as "the data is at risk", share one notification.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,15 @@ use crate::nightly::{AgentFile, AgentJournal, NotificationCause, RunOutcome};
 /// The interval between two surveys.
 const SURVEY_INTERVAL_MS: u64 = 6 * HOUR_MS;
 
-/// The interval between two local checks while a notification is pending.
+/// The interval between two local checks while a notification is undelivered, or a short delay is running.
 const PENDING_CHECK_INTERVAL_MS: u64 = 15 * MINUTE_MS;
 
 /// The shorter interval between surveys while the nodes give no verdict, or report a problem that has not been notified
 /// yet. A friend's node may be up only in the evening.
 const SURVEY_RETRY_INTERVAL_MS: u64 = HOUR_MS;
 
+/// A problem with exactly this notification delay is checked more often, so that its notification is not late.
+const SHORT_DELAY_MS: u64 = HOUR_MS;
 /// The maximum number of problems of one kind in a notification.
 const MAX_PROBLEMS_PER_KIND: usize = 12;
 
@@ -65,7 +67,7 @@ pub struct NotificationState {
     pub redundancy_possible_since_ms: Option<u64>,
 }
 
-/// The time and the event number of a notification. It is stored as a pair.
+/// When a notification was sent, and which occurrence of the problem it reported. It is stored as a pair.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(from = "(u64, u64)", into = "(u64, u64)")]
 struct SentNotification {
@@ -94,15 +96,17 @@ struct OpenProblem {
     /// The source of facts that must answer before the problem can count as resolved.
     #[serde(rename = "witness")]
     source: Option<FactSource>,
-    /// The highest event number of these problems.
+    /// Increases each time that the problem occurs anew. A new occurrence is notified without waiting for the reminder.
     event: u64,
+    /// When the oldest of these problems began.
     since_ms: Option<u64>,
-    /// When it was last seen, and its total duration. Long gaps between checks count only in part.
+    /// When a check last found it.
     seen_ms: u64,
+    /// How long it has lasted. A long pause between checks, as when the computer sleeps, counts only in part.
     lasted_ms: u64,
-    /// It has lasted long enough for a notification.
+    /// It has lasted long enough for a notification, or was included in one about another problem.
     #[serde(rename = "is_ripe")]
-    has_delay_elapsed: bool,
+    is_notifiable: bool,
 }
 
 impl OpenProblem {
@@ -116,7 +120,7 @@ impl OpenProblem {
         // Keep the source that is the hardest to reach, which sorts last.
         self.source = problems.iter().map(|problem| problem.source).max();
         self.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
-        self.has_delay_elapsed |= problems.iter().any(|problem| self.lasted_ms >= problem.notification_delay_ms);
+        self.is_notifiable |= problems.iter().any(|problem| self.lasted_ms >= problem.notification_delay_ms);
     }
 
     /// Whether a check of this computer alone can resolve the problem.
@@ -161,7 +165,7 @@ impl NotificationState {
 
     /// Whether the nodes have reported a problem that has not lasted long enough for a notification yet.
     fn has_unconfirmed_node_problem(&self) -> bool {
-        self.open.values().any(|open| open.source == Some(FactSource::Nodes) && !open.has_delay_elapsed)
+        self.open.values().any(|open| open.source == Some(FactSource::Nodes) && !open.is_notifiable)
     }
 
     /// Whether a backup may have resolved an open problem in a way that only a survey can show.
@@ -189,18 +193,18 @@ impl NotificationState {
     /// Whether a check is due, with or without a survey.
     #[must_use]
     pub fn is_check_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
-        let has_news = journal.revision != self.revision;
-        let is_pending = !self.outbox.is_empty()
-            // A problem whose delay is one hour is checked more often, so that its notification is not late.
-            || self.open.iter().any(|(kind, open)| !open.has_delay_elapsed && kind.policy().wait_ms == HOUR_MS);
-        has_news
+        let has_journal_changed = journal.revision != self.revision;
+        let is_short_delay_running =
+            self.open.iter().any(|(kind, open)| !open.is_notifiable && kind.policy().wait_ms == SHORT_DELAY_MS);
+        let needs_frequent_checks = !self.outbox.is_empty() || is_short_delay_running;
+        has_journal_changed
             || self.is_survey_due(journal, now_ms)
-            || (is_pending && now_ms.abs_diff(self.checked_ms) >= PENDING_CHECK_INTERVAL_MS)
+            || (needs_frequent_checks && now_ms.abs_diff(self.checked_ms) >= PENDING_CHECK_INTERVAL_MS)
     }
 
     /// Returns the open problems that have lasted long enough for a notification.
     fn notifiable(&self) -> impl DoubleEndedIterator<Item = (ProblemKind, &OpenProblem)> {
-        self.open.iter().filter(|(_, open)| open.has_delay_elapsed).map(|(kind, open)| (*kind, open))
+        self.open.iter().filter(|(_, open)| open.is_notifiable).map(|(kind, open)| (*kind, open))
     }
 
     /// Returns the causes of the problems that have lasted long enough, worst first, each with its worst problem's
@@ -217,7 +221,7 @@ impl NotificationState {
         self.open.iter().filter_map(|(kind, open)| Some((*kind, open.since_ms?))).collect()
     }
 
-    /// Whether the ping to the monitoring service should report a failure.
+    /// Whether the agent's regular ping to a monitoring service should report a failure.
     #[must_use]
     pub fn fails_ping(&self) -> bool {
         self.notifiable().any(|(kind, _)| kind.policy().fails_ping)
@@ -238,19 +242,23 @@ impl NotificationState {
         self.notified_event(cause).is_some()
     }
 
-    /// Like `has_notified`, but returns the newest event that the notification has covered.
+    /// Returns the number of the newest occurrence that was notified for an open cause, if that notification has been
+    /// delivered.
     #[must_use]
     pub fn notified_event(&self, cause: NotificationCause) -> Option<u64> {
-        // The notification has been delivered if it is waiting on fewer channels than are configured.
-        let channel_count =
-            self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
-        let waiting_count = self.outbox.iter().filter(|pending| pending.notification.cause == cause.name()).count();
-        let is_delivered = waiting_count < channel_count.max(1);
-        if !is_delivered {
+        if !self.is_delivered(cause) {
             return None;
         }
         let kinds = self.open.keys().filter(|kind| kind.policy().cause == cause);
         kinds.filter_map(|kind| self.last_notified.get(kind)).map(|sent| sent.event).max()
+    }
+
+    /// Whether a cause's notification has left the outbox of at least one channel, or is in no outbox at all.
+    fn is_delivered(&self, cause: NotificationCause) -> bool {
+        let channel_count =
+            self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
+        let undelivered_count = self.outbox.iter().filter(|pending| pending.notification.cause == cause.name()).count();
+        undelivered_count == 0 || undelivered_count < channel_count
     }
 
     /// Records a check, and queues the notifications that are due on `channels`. `sender` is this computer's name.
@@ -261,6 +269,8 @@ impl NotificationState {
         sender: &str,
         now_ms: u64,
     ) {
+        // If this computer's clock is wrong, reminders go by the nodes' time, so that a jump of the clock triggers
+        // none.
         let corrected_now_ms = findings.corrected_now_ms.unwrap_or(now_ms);
         let due_causes = self.update_problems(findings, now_ms);
         self.drop_obsolete_notifications(channels);
@@ -292,10 +302,10 @@ impl NotificationState {
         let mut urgency = Urgency::Normal;
         for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
             // Omit remote problems that are still within their delay: the nodes may only be asleep.
-            if !open.has_delay_elapsed && !open.is_local() {
+            if !open.is_notifiable && !open.is_local() {
                 continue;
             }
-            open.has_delay_elapsed = true;
+            open.is_notifiable = true;
             self.last_notified.insert(*kind, SentNotification { sent_ms, event: open.event });
             self.needs_all_clear |= !kind.is_minor();
             urgency = urgency.max(kind.policy().urgency);
@@ -306,7 +316,8 @@ impl NotificationState {
         self.enqueue(&notification, urgency, channels);
     }
 
-    /// Queues "all is well again" once only minor problems remain, but never on a computer that has been replaced.
+    /// Queues "all is well again" once only minor problems remain (mostly those that do not affect the data's safety),
+    /// but never on a computer that has been replaced.
     fn enqueue_all_clear_if_due(&mut self, channels: &[NotificationChannel], sender: &str) {
         self.needs_all_clear &= !self.open.contains_key(&ProblemKind::ComputerReplaced);
         if self.needs_all_clear && self.open.keys().all(|kind| kind.is_minor()) {
@@ -339,7 +350,7 @@ impl NotificationState {
                 let is_reminder_due = corrected_now_ms.abs_diff(sent.sent_ms) >= kind.policy().reminder_ms;
                 is_reminder_due || open.event > sent.event
             });
-            if open.has_delay_elapsed && is_due {
+            if open.is_notifiable && is_due {
                 due_causes.insert(kind.policy().cause);
             }
         }

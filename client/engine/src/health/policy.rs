@@ -15,21 +15,24 @@ pub(super) const OVERDUE_MS: u64 = 2 * DAY_MS;
 /// The notification delay for a problem that offline nodes may explain. Until then, they are assumed to be asleep.
 pub(super) const OFFLINE_NOTIFICATION_DELAY_MS: u64 = 4 * DAY_MS;
 
-/// The best possible answer to "is the data safe?" while a problem lasts. `None` leaves the answer unchanged.
+/// The best possible answer to "is the data safe?" while a problem lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "all but `None` are named for an answer")]
 pub enum Effect {
+    /// The problem leaves the answer unchanged.
     None,
+    /// It cannot be determined whether the data is safe.
     Unknown,
+    /// The data is at risk, or something needs the user's attention.
     Careful,
+    /// Data is lost or unreadable.
     No,
 }
 
 /// How one kind of problem is treated.
 #[derive(Debug, Clone, Copy)]
 pub struct Policy {
-    /// The kind's name for scripts.
+    /// The kind's name. It is stored on disk and used by scripts, so never change it.
     pub name: &'static str,
     /// How it affects the answer.
     pub(crate) effect: Effect,
@@ -41,10 +44,10 @@ pub struct Policy {
     pub urgency: Urgency,
     /// Whether the agent's ping to a monitoring service reports a failure once `wait_ms` has passed.
     pub(crate) fails_ping: bool,
-    /// The topic of its notification. Problems with the same cause share one notification.
+    /// The topic of its notification. Problems with the same topic share one notification.
     pub(crate) cause: NotificationCause,
-    /// The name under which `status --json` lists it as a *concern*: a problem that worsens the answer, although the
-    /// nodes cannot see it. For example, an overdue backup is the concern "overdue".
+    /// The category under which `status --json` lists it in the field `concerns`, such as "overdue". Only a problem
+    /// that worsens the answer, and that the nodes cannot see, has one.
     pub(crate) concern: Option<&'static str>,
 }
 
@@ -85,12 +88,9 @@ macro_rules! table {
 
 // The columns are the fields of `Policy`. The kinds `Verdict…` restate the nodes' own answer.
 //
-// `wait` is in hours. 1 lets a computer catch up after waking, 6 gives repair time to work, 24 outlasts a day with a
+// A comment explains the row below it. `reminder` is in days, and `wait` in hours:
+// 1 lets a computer catch up after waking, 6 gives repair time to work, 24 outlasts a day with a
 // wrong clock, and 96 outlasts nodes that are off for a long weekend. Longer waits are for advice that is not urgent.
-// `reminder` is in days.
-//
-// Keep the names: older versions keyed the agent's file `agent.told` by cause, and these keys are now read as names of
-// kinds.
 table! {
 //  kind                    name          effect   wait  reminder  urgency  ping   cause               concern
     VerdictNo               "no"          No       0     7         Urgent   true   DataNotSafe         None;
@@ -98,7 +98,9 @@ table! {
     VerdictCareful          "careful"     Careful  6     7         High     false  DataAtRisk          None;
     VerdictUnknown          "unknown"     Unknown  96    7         High     false  DataAtRisk          None;
     CommitsUnreadable       "unread"      Careful  6     7         High     false  DataAtRisk          Some("unread");
+    // The cluster's founder has ended the vault.
     VaultEnded              "ended"       Careful  0     7         Urgent   true   DataAtRisk          Some("ended");
+    // A device has tried to delete data that is still needed.
     FaultyPrune             "theft"       Careful  0     7         Urgent   true   BackupsDeleted      Some("deleted");
     VaultEmptied            "emptied"     Careful  6     7         High     false  DataAtRisk          Some("deleted");
     DataDamaged             "damaged"     Careful  0     7         Urgent   true   Maintenance         Some("failed");
@@ -109,7 +111,9 @@ table! {
     BackupFailed            "failed"      Careful  0     7         High     true   Failed              Some("failed");
     BackupPostponed         "postponed"   Careful  48    7         High     false  Overdue             Some("failed");
     SettingsUnreadable      "settings"    Careful  0     7         High     false  Maintenance         Some("failed");
+    // The local file with the user's decisions is damaged.
     ChoicesUnreadable       "choices"     Careful  0     7         High     false  DataAtRisk          Some("failed");
+    // Each `Gap…` is a reason why the last backup lacks files.
     GapMissingDisk          "disk"        Careful  0     7         High     true   Failed              Some("gap");
     GapNoSpace              "full"        Careful  0     7         High     true   LowSpace            Some("gap");
     GapDamagedFile          "rotten"      Careful  0     7         High     false  DamagedFile         Some("gap");
@@ -127,31 +131,40 @@ table! {
     NodeStolen              "stolen"      None     0     3         Urgent   false  Cluster             None;
     MassDeletionInVault     "deleted"     None     0     7         Urgent   false  BackupsDeleted      None;
     MassDeletionOnComputer  "shrunk"      None     0     30        High     false  FilesDisappeared    None;
+    // A recovery has not restored some files as they last were.
     RecoveryDecision        "recovered"   None     0     30        High     false  Recovered           None;
     FileMayBeDamaged        "altered"     None     0     365       High     false  DamagedFile         None;
     MountConflict           "conflict"    None     0     365       High     false  DataAtRisk          None;
+    // Another computer has erased a path from this one's backups.
     PathErased              "erased"      None     0     365       High     false  LeftOut             None;
+    // A folder that may be the user's own is skipped as a cache.
     CacheLeftOut            "cache"       None     0     365       High     false  LeftOut             None;
     OwnNodeDown             "node-down"   None     6     7         High     false  DataAtRisk          None;
     OwnDiskFailing          "node-disk"   None     0     7         High     false  DataAtRisk          None;
     OwnDiskTooSmall         "node-space"  None     24    90        Normal   false  Cluster             None;
+    // The node publishes its address on the DHT, and the user has not decided on that.
     DhtUndecided            "dht"         None     0     365       Normal   false  Cluster             None;
     LowSpace                "room"        None     0     7         High     false  LowSpace            None;
     RetentionShortened      "thinning"    None     0     7         High     false  RetentionShortened  None;
+    // Retention will soon be applied to another computer's backups.
     RetentionAnnounced      "adopted"     None     0     21        Normal   false  RetentionAnnounced  None;
     NoRetention             "unpruned"    None     96    365       Normal   false  Unpruned            None;
     CatalogUnusable         "catalog"     None     6     30        Normal   false  Maintenance         None;
+    // A mounted cloud drive or encrypted folder is not backed up.
     MountLeftOut            "mount"       None     0     365       Normal   false  LeftOut             None;
     HeadReplicasLost        "behind"      None     96    30        Normal   false  Cluster             None;
     NodeLongAbsent          "absent"      None     0     14        Normal   false  Cluster             None;
     CapacityDropped         "less-room"   None     24    365       Normal   false  Cluster             None;
     NoOwnNode               "spaceless"   None     96    30        Normal   false  Cluster             None;
     RepairNeedsNode         "unrepaired"  None     96    90        Normal   false  Cluster             None;
+    // No member can invite new ones.
     NoInviter               "inviter"     None     96    90        Normal   false  Cluster             None;
     WeakScheme              "scheme"      None     240   365       Normal   false  Cluster             None;
     MemberDeparted          "departed"    None     720   90        Normal   false  Cluster             None;
     NodesOutdated           "outdated"    None     720   365       Normal   false  Cluster             None;
+    // The addresses on the printed recovery sheet are out of date.
     SheetOutdated           "sheet"       None     0     30        Normal   false  SheetOutdated       None;
+    // Another member's backups have stopped.
     FriendOverdue           "friend"      None     0     7         Normal   false  FriendOverdue       None;
     NodeJoined              "joined"      None     0     30        Normal   false  Joined              None;
     PhraseReminder          "words"       None     24    30        Normal   false  PhraseReminder      None;
@@ -184,7 +197,7 @@ impl ProblemKind {
         )
     }
 
-    /// Whether `status --json` lists this kind in its field `waiting`.
+    /// Whether `status --json` lists this kind in its field `waiting`, among the tasks that are still to be done.
     pub(super) fn is_listed_as_waiting(self) -> bool {
         matches!(
             self,

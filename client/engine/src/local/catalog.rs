@@ -1,8 +1,10 @@
 //! The catalog: a local cache of the vault's metadata, so that a job need not fetch it from the cluster again.
 //!
-//! It is one SQLite database, shared by all processes on the computer. Each record is encrypted and authenticated, and
-//! states a fact that never changes. So a lost, stale or damaged record is only a cache miss, which costs time or a
-//! second upload. No failure of the catalog fails a job. See LOCAL-STATE.md, "Catalog", for the layout.
+//! It is one SQLite database, shared by all processes on the computer. Nothing is stored only here, and the contents of
+//! its records are encrypted and authenticated. So a lost, stale or damaged record is only a cache miss, which costs
+//! time or a second upload. No failure of the catalog fails a job. See LOCAL-STATE.md, "Catalog", for the layout.
+//!
+//! This file opens the database and handles its errors. The submodules make the queries.
 
 pub(crate) mod chunks;
 pub(crate) mod fault;
@@ -32,11 +34,24 @@ use crate::vault::keys::VaultKeys;
 /// The database's file name. A version with different tables must use another name.
 const FILE: &str = "1.db";
 
-/// The schema. A stripe is keyed by the first eight bytes of its id, as in a live set. `role` distinguishes the
-/// computer's devices, `sweep` is the stored name for a live set, and a `name` is a keyed hash.
+/// The schema.
 ///
-/// `stripes.rs` and `objects.rs` use the first four tables, `journal.rs` the last two, and the deduplication index in
-/// `chunks.rs` the others.
+/// | table | module | a row holds |
+/// |---|---|---|
+/// | `stripes` | `stripes` | a stripe's id, and some fields of its header |
+/// | `sweep` | `stripes` | the newest live set that was applied to the catalog; there is only one row |
+/// | `objects` | `objects` | a tree node, chunk list or commit |
+/// | `footprints` | `objects` | the byte ranges of stripes that a subtree needs |
+/// | `roles` | `chunks` | the state of one device's deduplication index |
+/// | `packs` | `chunks` | the locations of some chunks in one stripe |
+/// | `chunks` | `chunks` | which pack has a chunk |
+/// | `covered` | `chunks` | a subtree whose chunks are all in packs |
+/// | `uncommitted` | `chunks` | a stripe that no commit references yet |
+/// | `jobs` | `journal` | when a long job last saved its progress |
+/// | `notes` | `journal` | a part of that progress |
+///
+/// In every table, `stripe` is the first eight bytes of a stripe's id, `role` selects one of the computer's devices,
+/// `name` is a keyed hash, and `sealed` is an encrypted record.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS stripes (stripe INTEGER PRIMARY KEY, id BLOB, sweep INTEGER, facts BLOB);
     CREATE TABLE IF NOT EXISTS sweep (one INTEGER PRIMARY KEY, number INTEGER, list BLOB);
@@ -68,12 +83,13 @@ pub(crate) struct Catalog {
     folder: PathBuf,
     cipher: RecordCipher,
     /// Holds `None` if the catalog is disabled or could not be opened.
-    open: OnceLock<Option<Database>>,
+    database: OnceLock<Option<Database>>,
     /// The first failure to use the catalog, which is reported to the user.
     first_fault: OnceLock<CatalogFault>,
     /// Whether this session has emptied the database after corruption. It does so only once.
     was_reset: AtomicBool,
-    is_file_synced: AtomicBool,
+    /// Whether this session has synced the database's main file, which it does only once.
+    is_main_file_synced: AtomicBool,
 }
 
 /// The open database.
@@ -81,9 +97,9 @@ struct Database {
     /// With two connections, a read never waits for a write.
     reading: Mutex<Connection>,
     writing: Mutex<Connection>,
-    /// Another file on the same disk, for querying free space. Closing a second handle of the database itself would
-    /// drop SQLite's locks.
-    tag_file: File,
+    /// The folder's `CACHEDIR.TAG`, which serves to query the disk's free space. A second handle of the database itself
+    /// would not do, because closing it would drop SQLite's locks.
+    cachedir_tag: File,
 }
 
 type OpenError = Box<dyn std::error::Error>;
@@ -93,16 +109,16 @@ impl Catalog {
         Self {
             folder,
             cipher: RecordCipher::new(&keys.content, &[]),
-            open: OnceLock::new(),
+            database: OnceLock::new(),
             first_fault: OnceLock::new(),
             was_reset: false.into(),
-            is_file_synced: false.into(),
+            is_main_file_synced: false.into(),
         }
     }
 
     /// Disables the catalog, for a session that reads its vault from a local disk anyway.
     pub(crate) fn disable(&self) {
-        self.open.get_or_init(|| None);
+        self.database.get_or_init(|| None);
     }
 
     /// Returns the first fault that this session's jobs have encountered.
@@ -112,26 +128,30 @@ impl Catalog {
 
     /// Tests whether the catalog can be written now. The result is not saved, because a full disk could not store it.
     pub(crate) fn probe(&self) -> Option<CatalogFault> {
-        let probe = |open: &Database| {
-            if is_nearly_full(&open.tag_file) {
-                return Some(self.disk_full());
-            }
-            open.try_write().err().map(|error| self.unusable(&error))
-        };
-        match self.database() {
-            Some(open) => probe(open),
-            // Opening failed earlier in this session, but the cause may be gone by now.
-            None => Database::at(&self.folder).map_or_else(|error| Some(self.unusable(&error)), |open| probe(&open)),
+        if let Some(database) = self.database() {
+            return self.probe_database(database);
         }
+        // Opening failed earlier in this session, but the cause may be gone by now.
+        match Database::open(&self.folder) {
+            Ok(database) => self.probe_database(&database),
+            Err(error) => Some(self.classify_error(&error)),
+        }
+    }
+
+    fn probe_database(&self, database: &Database) -> Option<CatalogFault> {
+        if is_nearly_full(&database.cachedir_tag) {
+            return Some(self.disk_full());
+        }
+        database.try_write().err().map(|error| self.classify_error(&error))
     }
 
     /// Makes all records so far survive a power cut.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        let Some(open) = self.database() else { return Ok(()) };
+        let Some(database) = self.database() else { return Ok(()) };
         // A new database's main file has not been synced, and the log is useless without it. Only SQLite may open that
         // file, so a checkpoint does the sync.
-        if !self.is_file_synced.swap(true, Ordering::Relaxed) {
-            let checkpoint = open.writing.lock().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+        if !self.is_main_file_synced.swap(true, Ordering::Relaxed) {
+            let checkpoint = database.writing.lock().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
             checkpoint.map_err(io::Error::other)?;
         }
         durable::sync_data(&File::options().write(true).open(self.folder.join(format!("{FILE}-wal")))?)
@@ -143,16 +163,18 @@ impl Catalog {
 
     /// Classifies an error. The free space is checked, because a full disk causes many kinds of errors that do not
     /// mention it.
-    fn unusable(&self, error: &dyn std::fmt::Display) -> CatalogFault {
-        let nearest = self.folder.ancestors().find_map(|folder| File::open(folder).ok());
-        if nearest.is_some_and(|folder| is_nearly_full(&folder)) {
+    fn classify_error(&self, error: &dyn std::fmt::Display) -> CatalogFault {
+        let existing_folder = self.folder.ancestors().find_map(|folder| File::open(folder).ok());
+        if existing_folder.is_some_and(|folder| is_nearly_full(&folder)) {
             return self.disk_full();
         }
         CatalogFault::Unusable { folder: self.folder.clone(), why: error.to_string() }
     }
 
+    /// Returns the database, which the first call opens.
     fn database(&self) -> Option<&Database> {
-        self.open.get_or_init(|| Database::at(&self.folder).inspect_err(|error| self.record_error(error)).ok()).as_ref()
+        let open = || Database::open(&self.folder).inspect_err(|error| self.record_error(error)).ok();
+        self.database.get_or_init(open).as_ref()
     }
 
     /// Runs a query. Returns `None` if it finds no row or fails.
@@ -163,7 +185,7 @@ impl Catalog {
 
     /// Makes a change that adds records, unless the disk is nearly full.
     fn write_if_space<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        if is_nearly_full(&self.database()?.tag_file) {
+        if is_nearly_full(&self.database()?.cachedir_tag) {
             self.record_fault(self.disk_full());
             return None;
         }
@@ -172,13 +194,8 @@ impl Catalog {
 
     /// Makes a change in one transaction.
     fn write<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        let done = self.database()?.writing.lock().transaction_with_behavior(TransactionBehavior::Immediate).and_then(
-            |transaction| {
-                let result = change(&transaction)?;
-                transaction.commit().map(|()| result)
-            },
-        );
-        done.map_err(|error| self.handle_error(&error)).ok()
+        let result = self.database()?.write_in_transaction(change);
+        result.map_err(|error| self.handle_error(&error)).ok()
     }
 
     /// Handles a database error. The first sign of corruption resets the database; other errors are recorded as faults.
@@ -190,14 +207,16 @@ impl Catalog {
             self.record_error(error);
             return;
         }
-        if let Some(Err(error)) = self.database().map(|open| reset_database(&open.writing.lock(), error)) {
+        let Some(database) = self.database() else { return };
+        let reset_result = reset_database(&database.writing.lock(), error);
+        if let Err(error) = reset_result {
             self.record_error(&error);
         }
     }
 
     /// Records an error as a fault. Only the session's first fault is logged.
     pub(crate) fn record_error(&self, error: &dyn std::fmt::Display) {
-        self.record_fault(self.unusable(error));
+        self.record_fault(self.classify_error(error));
     }
 
     fn record_fault(&self, fault: CatalogFault) {
@@ -208,20 +227,23 @@ impl Catalog {
     }
 }
 
-fn is_nearly_full(on_disk: &File) -> bool {
-    space(on_disk).is_ok_and(|(size, free)| free < MIN_FREE_BYTES.min(size / 10))
+fn is_nearly_full(any_file_on_disk: &File) -> bool {
+    space(any_file_on_disk).is_ok_and(|(size, free)| free < MIN_FREE_BYTES.min(size / 10))
 }
 
 impl Database {
-    fn at(folder: &Path) -> Result<Self, OpenError> {
+    /// Opens or creates the database in `folder`. A corrupt one is emptied.
+    fn open(folder: &Path) -> Result<Self, OpenError> {
         durable::make_inner_folder(folder)?;
-        let tag_file = mark_as_cache(folder)?;
+        let cachedir_tag = mark_as_cache(folder)?;
         let path = folder.join(FILE);
         if !path.exists() {
             // Create the file first: SQLite would neither make it private nor give it to the folder's owner.
             durable::open(&path)?;
         }
-        let connect = || Connection::open(&path).and_then(|it| it.busy_timeout(BUSY_TIMEOUT).map(|()| it));
+        let connect = || {
+            Connection::open(&path).and_then(|connection| connection.busy_timeout(BUSY_TIMEOUT).map(|()| connection))
+        };
         let writing = connect()?;
         match prepare(&writing) {
             Err(error) if is_corruption(&error) => reset_database(&writing, &error)?,
@@ -229,9 +251,16 @@ impl Database {
         }
         let reading = connect()?;
         reading.execute_batch(SETTINGS)?;
-        Ok(Self { reading: Mutex::new(reading), writing: Mutex::new(writing), tag_file })
+        Ok(Self { reading: Mutex::new(reading), writing: Mutex::new(writing), cachedir_tag })
     }
 
+    fn write_in_transaction<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> rusqlite::Result<T> {
+        let mut connection = self.writing.lock();
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let result = change(&transaction)?;
+        transaction.commit()?;
+        Ok(result)
+    }
     /// Rewrites one page unchanged, without waiting for other processes.
     fn try_write(&self) -> rusqlite::Result<()> {
         let writing = self.writing.lock();
@@ -265,8 +294,11 @@ fn prepare(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Returns whether the error indicates a corrupt database, rather than a problem with the disk or another process.
 fn is_corruption(error: &rusqlite::Error) -> bool {
-    let is_of_file = |code| matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown);
-    error.sqlite_error_code().is_none_or(is_of_file)
+    match error.sqlite_error_code() {
+        Some(code) => matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown),
+        // The error arose outside SQLite, as when a damaged row has a value of the wrong type.
+        None => true,
+    }
 }
 
 /// Empties the database in place, because other processes may have the file open.

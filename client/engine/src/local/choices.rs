@@ -1,8 +1,8 @@
 //! `choices.json`: the decisions that the user has made on this computer, mostly about which warnings to silence. See
 //! LOCAL-STATE.md, "Choices", for the layout.
 //!
-//! The file stays on the computer, so a stolen device cannot silence warnings on the others. Losing it only brings
-//! warnings back.
+//! Other computers do not use the file, so a stolen device cannot silence their warnings. Each nightly backup includes
+//! a shortened copy, from which a recovery sets up the computer's replacement.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,19 +14,20 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// The most erased paths that go into the backed-up record of a computer's setup, whose size is limited.
+/// The most erased paths in the backed-up copy of the file, whose size is limited.
 const MAX_ERASED_IN_SETUP: usize = 16;
 
-/// A member's choices for one vault on this computer. The device that runs its scheduled (*nightly*) backups shares
-/// them.
+/// A member's choices for one vault on this computer. The separate device that runs this computer's nightly backups
+/// uses the same file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserChoices {
-    /// Gaps (files that backups lack) of this kind at or below this path are accepted permanently.
+    /// The gaps (files that backups lack) that cause no warning. An entry accepts all gaps of its kind at or below its
+    /// path.
     pub accepted: BTreeSet<(GapKind, String)>,
     /// This computer only restores or mounts, and needs no backup.
     pub restores_only: bool,
-    /// The folders of the live files in which a program rotates its own backups, so that deletions there are normal.
+    /// The folders in the vault's mount in which a program rotates its own backups, so that deletions there are normal.
     /// Each ends in a slash.
     pub rotating: BTreeSet<String>,
     /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
@@ -39,19 +40,19 @@ pub struct UserChoices {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "awaits_friend")]
     pub awaits_second_node: bool,
-    /// The paths that were erased from all backups, if that has changed the profile (the settings) of the nightly
-    /// backups.
+    /// The erased paths for which the settings of the nightly backups were changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub erased: Vec<ErasedPath>,
 }
 
-/// A path that was erased from the backups, and what that has changed in the nightly profile.
+/// A path that was *erased*: every snapshot that had it was rewritten without it. The record also says what was changed
+/// in the nightly backups' settings (their *profile*), so that the path is not backed up again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedPath {
     /// The path that was erased.
     pub path: String,
-    /// Identifies the newest backup that contained it, by an id that survives rewriting; `None` until that backup has
-    /// been rewritten.
+    /// Identifies the newest backup that contained the path. Unlike a snapshot's id, this id stays the same when the
+    /// snapshot is rewritten. It is `None` until the path has been removed from that backup.
     pub(crate) backup: Option<String>,
     /// The folders that were removed from the profile's `paths`.
     pub dropped: Vec<PathBuf>,
@@ -60,7 +61,7 @@ pub struct ErasedPath {
     /// When it was erased, in milliseconds since 1970. Version 0.6.0 did not record that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) erased_ms: Option<u64>,
-    /// The mount point of the disk on which it was, unless that was the top folder.
+    /// The mount point of the disk on which it was; `None` for `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mount_point: Option<PathBuf>,
 }
@@ -87,15 +88,15 @@ impl UserChoices {
         vault.change_state(change)
     }
 
-    /// Shortens the file's JSON text for the record of a computer's setup, by dropping the oldest erased paths.
+    /// Shortens the file's JSON text for the backed-up copy, by dropping the oldest erased paths.
     pub(crate) fn abridge(text: String) -> String {
-        match serde_json::from_str::<Self>(&text) {
-            Ok(mut choices) if choices.erased.len() > MAX_ERASED_IN_SETUP => {
-                choices.erased.drain(..choices.erased.len() - MAX_ERASED_IN_SETUP);
-                serde_json::to_string(&choices).unwrap_or(text)
-            }
-            _ => text,
+        let Ok(mut choices) = serde_json::from_str::<Self>(&text) else { return text };
+        let surplus_count = choices.erased.len().saturating_sub(MAX_ERASED_IN_SETUP);
+        if surplus_count == 0 {
+            return text;
         }
+        choices.erased.drain(..surplus_count);
+        serde_json::to_string(&choices).unwrap_or(text)
     }
 
     /// Marks a gap as accepted if a choice covers it. The gap then takes the accepted path, so that many gaps can share
@@ -115,7 +116,7 @@ impl UserChoices {
         gaps.all().iter().map(|gap| self.apply_to_gap(gap.clone())).collect()
     }
 
-    /// Returns whether a path of the live files lies in one of the `rotating` folders.
+    /// Returns whether a path in the vault's mount lies in one of the `rotating` folders.
     pub(crate) fn is_in_rotating_folder(&self, key: &[u8]) -> bool {
         self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }

@@ -32,7 +32,7 @@ pub struct CopyStatus {
     pub failure: Option<String>,
     /// When damaged files were last found in it.
     pub damaged_ms: Option<u64>,
-    /// The number of stripes that its last state lacks, because the cluster no longer had them either.
+    /// The number of stripes that its last update could not copy, because the cluster no longer had them.
     #[serde(rename = "lost")]
     pub lost_stripe_count: u64,
     /// The id of the disk that was last seen at its path. The fields above describe that disk.
@@ -47,24 +47,31 @@ impl CopyStatus {
     /// The age at which the user is reminded to plug the disk in.
     pub const OLD_MS: u64 = 30 * DAY_MS;
 
-    /// Returns whether the copy should be updated once its disk is available: after a new backup (the last was at
-    /// `backup_ms`), or after a day, since other devices write too. A failed update is retried after an hour.
+    /// Returns whether the copy should be updated once its disk is available: after a new backup, or after a day, since
+    /// other devices write too. A failed update is retried after an hour.
     #[must_use]
-    pub fn is_due(&self, backup_ms: Option<u64>, now_ms: u64) -> bool {
-        let is_outdated =
-            |ms: u64| now_ms.abs_diff(ms) >= DAY_MS || backup_ms.is_some_and(|backup| ms < backup && backup <= now_ms);
-        let may_retry = self.failure.is_none() || now_ms.abs_diff(self.tried_ms) >= HOUR_MS;
-        may_retry && self.updated_ms.is_none_or(is_outdated)
+    pub fn is_due(&self, last_backup_ms: Option<u64>, now_ms: u64) -> bool {
+        let has_just_failed = self.failure.is_some() && now_ms.abs_diff(self.tried_ms) < HOUR_MS;
+        if has_just_failed {
+            return false;
+        }
+        let Some(updated_ms) = self.updated_ms else { return true };
+        let has_newer_backup = last_backup_ms.is_some_and(|backup_ms| updated_ms < backup_ms && backup_ms <= now_ms);
+        has_newer_backup || now_ms.abs_diff(updated_ms) >= DAY_MS
     }
 
     /// Makes this status describe `disk`, and moves the previous disk's status to `other_disks`.
     fn switch_to_disk(&mut self, disk: u64, now_ms: u64) {
-        if self.disk.is_some_and(|last| last != disk) {
-            let mut others = std::mem::take(&mut self.other_disks);
-            let known = others.extract_if(.., |other| other.disk == Some(disk)).next();
-            others.insert(0, std::mem::replace(self, known.unwrap_or(Self { tried_ms: now_ms, ..Self::default() })));
-            others.truncate(MAX_OTHER_DISKS);
-            self.other_disks = others;
+        if self.disk.is_some_and(|previous_disk| previous_disk != disk) {
+            let mut other_disks = std::mem::take(&mut self.other_disks);
+            let new_status = match other_disks.iter().position(|status| status.disk == Some(disk)) {
+                Some(index) => other_disks.remove(index),
+                None => Self { tried_ms: now_ms, ..Self::default() },
+            };
+            let previous_status = std::mem::replace(self, new_status);
+            other_disks.insert(0, previous_status);
+            other_disks.truncate(MAX_OTHER_DISKS);
+            self.other_disks = other_disks;
         }
         self.disk = Some(disk);
     }
@@ -94,6 +101,7 @@ pub struct RegisteredCopies {
 
 impl StateFile for RegisteredCopies {
     const NAME: &str = "copies.json";
+    // The file records what the user has decided, so a damaged one is reported rather than dropped.
     const IS_DECISION: bool = true;
 }
 
@@ -111,21 +119,17 @@ impl RegisteredCopies {
 
     /// Registers a copy, unless it is registered already.
     pub fn register(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
-        Self::change(vault, |all| {
-            all.entry(path.into()).or_insert(CopyStatus { tried_ms: now_ms, ..CopyStatus::default() });
+        Self::change(vault, |statuses| {
+            statuses.entry(path.into()).or_insert(CopyStatus { tried_ms: now_ms, ..CopyStatus::default() });
         })
     }
 
     /// Registers a copy that belonged to the computer that this one replaces, and was last updated at `updated_ms`.
     pub fn inherit(vault: &VaultFolder, path: &Path, updated_ms: Option<u64>, now_ms: u64) -> io::Result<()> {
-        // Skip a copy that is already registered here, but mounted below another user's name. The last two components
-        // of its path are then the same.
-        let is_alike = |registered: &PathBuf| registered.iter().rev().take(2).eq(path.iter().rev().take(2));
         Self::change(vault, |all| {
-            if !all
-                .keys()
-                .any(|registered| registered == path || (is_alike(registered) && registered.exists() && !path.exists()))
-            {
+            let is_already_registered =
+                all.keys().any(|registered| registered == path || is_mounted_elsewhere(path, registered));
+            if !is_already_registered {
                 all.insert(path.into(), CopyStatus { updated_ms, tried_ms: now_ms, ..CopyStatus::default() });
             }
         })
@@ -133,16 +137,17 @@ impl RegisteredCopies {
 
     /// Unregisters a copy. Returns whether it was registered.
     pub fn forget(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
-        Self::change(vault, |all| all.remove(path).is_some())
+        Self::change(vault, |statuses| statuses.remove(path).is_some())
     }
 
     /// Records which disk is at a copy's path now.
     pub fn record_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
         let vault_dir = potluck_sys::os::canonical(vault.shared_dir())?;
         let mounted = MountedDisks::now();
-        disks::change_known_disks(vault, |known| known.record(path, &vault_dir, true, &mounted))?;
-        Self::change(vault, |all| {
-            let Some(status) = all.get_mut(path) else { return };
+        let rotates_disks = true;
+        disks::change_known_disks(vault, |known| known.record(path, &vault_dir, rotates_disks, &mounted))?;
+        Self::change(vault, |statuses| {
+            let Some(status) = statuses.get_mut(path) else { return };
             status.switch_to_disk(disk, now_ms);
             status.mount_point = mounted.mount_point_unless_shared(path, &vault_dir);
         })
@@ -150,19 +155,29 @@ impl RegisteredCopies {
 
     /// Updates the path of each copy whose disk is now mounted elsewhere.
     pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
-        for old in Self::of(vault).all.keys() {
-            let moved = disks::known_disks(vault).find_moved(old, false, &MountedDisks::now());
-            let Some(new) = moved.filter(|new| !Self::of(vault).all.contains_key(new)) else { continue };
-            disks::record_moved_folder(vault, old, &new)?;
-            Self::change(vault, |all| all.remove(old).map(|status| all.insert(new, status)))?;
+        for old_path in Self::of(vault).all.keys() {
+            let has_unknown_disk = false;
+            let Some(new_path) = disks::known_disks(vault).find_moved(old_path, has_unknown_disk, &MountedDisks::now())
+            else {
+                continue;
+            };
+            if Self::of(vault).all.contains_key(&new_path) {
+                continue;
+            }
+            disks::record_moved_folder(vault, old_path, &new_path)?;
+            Self::change(vault, |all| {
+                if let Some(status) = all.remove(old_path) {
+                    all.insert(new_path, status);
+                }
+            })?;
         }
         Ok(())
     }
 
-    /// Records that a copy no longer has a complete state.
+    /// Records that a copy no longer holds the result of any complete update.
     pub(crate) fn record_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
-        Self::change(vault, |all| {
-            if let Some(status) = all.get_mut(path) {
+        Self::change(vault, |statuses| {
+            if let Some(status) = statuses.get_mut(path) {
                 status.updated_ms = None;
             }
         })
@@ -170,8 +185,8 @@ impl RegisteredCopies {
 
     /// Records that an update has found damage.
     pub fn record_damage(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
-        Self::change(vault, |all| {
-            if let Some(status) = all.get_mut(path) {
+        Self::change(vault, |statuses| {
+            if let Some(status) = statuses.get_mut(path) {
                 status.damaged_ms = Some(now_ms);
             }
         })
@@ -183,17 +198,26 @@ impl RegisteredCopies {
         path: &Path,
         outcome: Result<(u64, u64), (String, u64)>,
     ) -> io::Result<()> {
-        Self::change(vault, |all| match (all.get_mut(path), outcome) {
-            (Some(status), Ok((begun_ms, lost))) => {
-                status.updated_ms = Some(begun_ms);
-                status.lost_stripe_count = lost;
-                status.failure = None;
+        Self::change(vault, |all| {
+            let Some(status) = all.get_mut(path) else { return };
+            match outcome {
+                Ok((started_ms, lost_stripe_count)) => {
+                    status.updated_ms = Some(started_ms);
+                    status.lost_stripe_count = lost_stripe_count;
+                    status.failure = None;
+                }
+                Err((reason, failed_ms)) => {
+                    status.tried_ms = failed_ms;
+                    status.failure = Some(reason);
+                }
             }
-            (Some(status), Err((why, now_ms))) => {
-                status.tried_ms = now_ms;
-                status.failure = Some(why);
-            }
-            (None, _) => {}
         })
     }
+}
+
+/// Returns whether the copy that a former computer had at `former_path` seems to be the one at `local_path`. Mount
+/// points often contain the user's name, so `/media/alice/disk/copy` may have become `/media/al/disk/copy`.
+fn is_mounted_elsewhere(former_path: &Path, local_path: &Path) -> bool {
+    let have_same_last_two_names = local_path.iter().rev().take(2).eq(former_path.iter().rev().take(2));
+    have_same_last_two_names && local_path.exists() && !former_path.exists()
 }

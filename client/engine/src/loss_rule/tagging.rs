@@ -35,9 +35,14 @@ pub(crate) struct RewrittenPictures {
 }
 
 impl RewrittenPictures {
+    /// Returns whether a rewritten file is a picture of about its old size, so that perhaps only its tags have changed.
+    pub(crate) fn is_picture_of_similar_size(key: &[u8], old: &Entry, new: &Entry) -> bool {
+        is_picture(key) && old.size.abs_diff(new.size) <= TAGS_LIMIT.min(old.size / 2)
+    }
+
     /// Offers a rewritten file for the sample. Returns whether it is a picture of about its old size.
     pub(crate) fn add(&mut self, key: &[u8], old: &Entry, new: &Entry) -> bool {
-        if !is_picture(key) || old.size.abs_diff(new.size) > TAGS_LIMIT.min(old.size / 2) {
+        if !Self::is_picture_of_similar_size(key, old, new) {
             return false;
         }
         self.sample.insert(Digest::of(&[key, &old.identity()].concat()), (old.clone(), new.clone()));

@@ -1,6 +1,9 @@
 //! Records when a scheduled *profile* (a TOML file that describes a backup run) last succeeded or failed, so that
 //! `potluck status` can report overdue backups.
 //!
+//! A profile consists of *steps*, such as a command to run first (`Before`), and one or more backups. The steps of each
+//! kind are numbered from 1, and each backup may go to another vault.
+//!
 //! A failed run leaves nothing in the vault, so the record is a file in the local folder of the device that backs up.
 //! Layout: LOCAL-STATE.md, "Record of a profile".
 
@@ -22,7 +25,7 @@ const SUFFIX: &str = ".toml";
 /// The maximum number of characters that are kept of an error message.
 const MAX_REASON_CHARS: usize = 600;
 
-const UNREACHED: &str = "too few machines answered";
+const TOO_FEW_NODES: &str = "too few machines answered";
 const INTERRUPTED: &str = "it was interrupted";
 
 /// The results of one profile's backups into one vault. Times are milliseconds since 1970.
@@ -51,7 +54,7 @@ impl RunFailure {
     /// Whether a later run may succeed without the user's help.
     #[must_use]
     pub(crate) fn is_transient(&self) -> bool {
-        [UNREACHED, INTERRUPTED, ExitCode::Busy.meaning()].contains(&self.why.as_str())
+        [TOO_FEW_NODES, INTERRUPTED, ExitCode::Busy.meaning()].contains(&self.why.as_str())
     }
 }
 
@@ -101,44 +104,57 @@ impl ProfileRecord {
         fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(error_at(&path))
     }
 
-    /// Copies a profile's record to the device that backs up from now on, so that overdue backups are still detected.
-    /// If the `former` device has no record, the newest commit that it has seen counts as its last backup.
-    pub fn hand_over(former: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
-        let seen_ms = former.seen().ok().map(|seen| seen.committed_ms).filter(|ms| *ms > 0);
-        let guess =
-            seen_ms.map(|since_ms| Self { profile: profile.into(), since_ms, succeeded_ms: None, failure: None });
-        match Self::read(&Self::path(former, profile)?).ok().flatten().or(guess) {
-            Some(record) if !Self::exists(vault, profile) => record.write(&Self::path(vault, profile)?),
-            _ => Ok(()),
+    /// Copies a profile's record from the `former_device` device to the one that backs up from now on, so that overdue
+    /// backups are still detected. If there is no record, the profile counts as scheduled since the newest commit that
+    /// the former device has seen.
+    pub fn hand_over(former_device: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
+        let last_commit_ms = former_device.seen().map_or(0, |seen| seen.committed_ms);
+        let record = match Self::read(&Self::path(former_device, profile)?) {
+            Ok(Some(record)) => record,
+            _ if last_commit_ms > 0 => {
+                Self { profile: profile.into(), since_ms: last_commit_ms, succeeded_ms: None, failure: None }
+            }
+            _ => return Ok(()),
+        };
+        if Self::exists(vault, profile) {
+            return Ok(());
         }
+        record.write(&Self::path(vault, profile)?)
     }
 
     fn write(&self, path: &Path) -> Result<(), AgentError> {
         durable::replace(path, toml::to_string(self).map_err(error_at(path))?.as_bytes()).map_err(error_at(path))
     }
 
-    /// Updates a profile's record in each vault that it backs up to. `backups` has the vault of each backup step, in
-    /// order, where it is known. Returns a warning for each failure.
+    /// Updates a profile's record in each vault that it backs up to. `vault_per_backup_step` has the vault of each
+    /// backup step, in order, where it is known. Returns a warning for each failure.
     #[must_use]
     pub fn update_all(
         profile: &Path,
-        backups: &[Option<VaultFolder>],
+        vault_per_backup_step: &[Option<VaultFolder>],
         event: ProfileEvent<'_>,
         now_ms: u64,
     ) -> Vec<String> {
-        let failures = backups.iter().flatten().filter_map(|vault| {
-            let numbers = (1..=backups.len()).filter(|number| backups[number - 1].as_ref() == Some(vault));
-            Self::update(vault, profile, event, &Vec::from_iter(numbers), now_ms).err()
-        });
-        failures.map(|why| format!("'potluck status' will not know how this profile fares: {why}")).collect()
+        let mut warnings = Vec::new();
+        for vault in vault_per_backup_step.iter().flatten() {
+            let step_numbers = Vec::from_iter(
+                (1..=vault_per_backup_step.len())
+                    .filter(|number| vault_per_backup_step[number - 1].as_ref() == Some(vault)),
+            );
+            if let Err(why) = Self::update(vault, profile, event, &step_numbers, now_ms) {
+                warnings.push(format!("'potluck status' will not know how this profile fares: {why}"));
+            }
+        }
+        warnings
     }
 
-    /// Updates a profile's record in one vault. `backups` are the numbers of the backup steps that go to that vault.
+    /// Updates a profile's record in one vault. `step_numbers` are the numbers of the backup steps that go to that
+    /// vault.
     pub fn update(
         vault: &VaultFolder,
         profile: &Path,
         event: ProfileEvent<'_>,
-        backups: &[usize],
+        step_numbers: &[usize],
         now_ms: u64,
     ) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
@@ -151,7 +167,7 @@ impl ProfileRecord {
             // Keep the path as it is spelled now, because the timer is looked up by that spelling.
             ProfileEvent::Installed => record.profile = profile.into(),
             ProfileEvent::Ran { done, errors, .. } => {
-                let why = backups.iter().find_map(|number| failure_reason(done, errors, *number));
+                let why = step_numbers.iter().find_map(|number| failure_reason(done, errors, *number));
                 if why.is_none() {
                     record.succeeded_ms = Some(now_ms);
                 }
@@ -163,23 +179,31 @@ impl ProfileRecord {
 }
 
 /// Returns why the backup step with this number has failed, or `None` if it has succeeded.
-fn failure_reason(done: &[FinishedStep], errors: &[(StepId, String)], number: usize) -> Option<String> {
-    let step = StepId { kind: StepKind::Backup, number };
-    let backup = done.iter().find(|done| done.step == step);
-    let error = errors.iter().rfind(|(id, _)| *id == step);
-    Some(match backup.map(|done| (done.result, done.result.code)) {
-        // Files without space are reported through the snapshot's gaps.
-        Some((ending, _)) if ending.is_success() || (ending.is_out_of_space() && !ending.missed_whole_source) => {
-            return None;
-        }
-        Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
-        Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
-        // `None` means that the backup step has not run at all.
-        None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),
-        None | Some((_, ExitCode::Interrupted)) => INTERRUPTED.into(),
-        Some((_, ExitCode::Busy)) => ExitCode::Busy.meaning().into(),
-        Some((_, code)) => match error {
-            Some((_, text)) => text.trim_end_matches('.').chars().take(MAX_REASON_CHARS).collect(),
+fn failure_reason(finished_steps: &[FinishedStep], errors: &[(StepId, String)], step_number: usize) -> Option<String> {
+    let step = StepId { kind: StepKind::Backup, number: step_number };
+    let Some(backup) = finished_steps.iter().find(|finished| finished.step == step) else {
+        // The backup step has not run at all.
+        let has_run_preceding_command = finished_steps.iter().any(|finished| finished.step.kind == StepKind::Before);
+        let reason = if has_run_preceding_command { "the command before it failed" } else { INTERRUPTED };
+        return Some(reason.into());
+    };
+
+    let result = backup.result;
+    // Files for which there was no space are reported through the snapshot's gaps instead.
+    let lacks_only_space = result.is_out_of_space() && !result.missed_whole_source;
+    if result.is_success() || lacks_only_space {
+        return None;
+    }
+    // A backup that ran to its end fails only if it could not read one of its folders at all.
+    if result.is_finished {
+        return Some("a folder or a disk was missing".into());
+    }
+    Some(match result.code {
+        ExitCode::Unavailable => TOO_FEW_NODES.into(),
+        ExitCode::Interrupted => INTERRUPTED.into(),
+        ExitCode::Busy => ExitCode::Busy.meaning().into(),
+        code => match errors.iter().rfind(|(id, _)| *id == step) {
+            Some((_, message)) => message.trim_end_matches('.').chars().take(MAX_REASON_CHARS).collect(),
             None => code.meaning().into(),
         },
     })

@@ -95,6 +95,7 @@ impl RunReport {
 
     /// Returns how long to wait before the step is retried, or `None` if its result is final.
     pub fn retry_delay(&mut self, result: &StepResult) -> Option<Duration> {
+        // A step that ran to its end is not retried, whatever its exit code.
         if result.is_finished { None } else { self.retry_budget.delay_after(result.code) }
     }
 
@@ -134,10 +135,11 @@ impl RunReport {
     /// Returns the worst exit code of any step.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
-        self.finished_steps.iter().map(|done| done.result.code).max().unwrap_or(ExitCode::Success)
+        self.finished_steps.iter().map(|finished| finished.result.code).max().unwrap_or(ExitCode::Success)
     }
 
-    /// Returns the outcome of the backups. If any folder is selected, a success requires a snapshot.
+    /// Returns the outcome of the backups. If the steps have succeeded or were postponed to a later run, but there is
+    /// no snapshot, the run has failed all the same, unless it was interrupted or no folder is selected.
     #[must_use]
     pub fn outcome(&self) -> RunOutcome {
         let lacks_snapshot = self.snapshot_ids.is_empty() && self.exit() != ExitCode::Interrupted;
@@ -148,19 +150,19 @@ impl RunReport {
         }
     }
 
-    /// Writes the profile's metrics, and its record in each of `vaults`. That has the vault of each backup step, or
-    /// `None` where the vault is not known. A new record is created only if the run `is_scheduled`. Returns a warning
-    /// for each failure.
+    /// Writes the profile's metrics, and updates the profile's record in each vault that it backs up to. An element of
+    /// `vault_per_backup_step` is `None` if that step's vault is not known. A new record is created only if the run
+    /// `is_scheduled`. Returns a warning for each failure.
     #[must_use]
     pub fn write_metrics_and_records(
         &self,
         profile: &Profile,
-        vaults: &[Option<VaultFolder>],
+        vault_per_backup_step: &[Option<VaultFolder>],
         is_scheduled: bool,
         now_ms: u64,
     ) -> Vec<String> {
         let event = ProfileEvent::Ran { done: &self.finished_steps, is_scheduled, errors: &self.errors };
-        let mut failures = ProfileRecord::update_all(&profile.path, vaults, event, now_ms);
+        let mut failures = ProfileRecord::update_all(&profile.path, vault_per_backup_step, event, now_ms);
         if let Some(path) = &profile.metrics
             && let Err(error) = metrics::write(path, &profile.name, &self.finished_steps, &self.gaps, now_ms / 1000)
         {
@@ -172,7 +174,7 @@ impl RunReport {
     /// Records the outcome of the run that the agent has begun in its journal.
     pub fn record_outcome(&self, journal: &mut AgentJournal, now_ms: u64) {
         let outcome = self.outcome();
-        journal.end(outcome, self.finished_steps.iter().map(|done| done.result.left_out).sum(), now_ms);
+        journal.end(outcome, self.finished_steps.iter().map(|finished| finished.result.left_out).sum(), now_ms);
         if outcome == RunOutcome::Failed
             && let Some(run) = journal.runs.last_mut()
         {
@@ -181,9 +183,11 @@ impl RunReport {
         self.record_gaps_and_stuck_steps(journal, now_ms);
     }
 
-    /// Saves the maintenance state and the runs from `agent_journal`, the agent's own copy of the journal, with the
-    /// maintenance's exit `code`. The other fields are read from the disk again, because a manual run may have changed
-    /// them.
+    /// Saves the result of the automatic maintenance (retention, prune and checks) that follows a backup, and has ended
+    /// with `code`.
+    ///
+    /// `agent_journal` is the journal as the agent has it in memory. Only its maintenance state and its runs are saved.
+    /// The other fields are read from the disk again, because a manual run may have changed them.
     pub fn save_maintenance(
         vault: &VaultFolder,
         agent_journal: AgentJournal,
@@ -204,23 +208,24 @@ impl RunReport {
 
     /// Updates the journal's gaps and stuck steps, and returns whether they have changed.
     pub fn record_gaps_and_stuck_steps(&self, journal: &mut AgentJournal, now_ms: u64) -> bool {
-        let old = journal.clone();
+        let old_journal = journal.clone();
+        // Only a run that has made its backups, wholly or in part, knows the current gaps.
         if self.outcome().is_good() || self.outcome() == RunOutcome::Partial {
             journal.record_gaps(self.gaps.iter().cloned().collect(), now_ms);
         }
 
         for (&step, health) in &self.step_health {
             let since_ms =
-                old.stuck_steps.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
+                old_journal.stuck_steps.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
             journal.stuck_steps.retain(|stuck| stuck.step != step);
             journal.stuck_steps.extend(health.to_stuck_step(step, since_ms));
         }
-        journal.update_failed_step_flag(&old, self.outcome());
+        journal.update_failed_step_flag(&old_journal, self.outcome());
         // A new revision makes the agent run a health check.
         journal.revision += 1;
-        journal.stuck_steps != old.stuck_steps
-            || journal.gaps != old.gaps
-            || journal.has_failed_step != old.has_failed_step
+        journal.stuck_steps != old_journal.stuck_steps
+            || journal.gaps != old_journal.gaps
+            || journal.has_failed_step != old_journal.has_failed_step
     }
 }
 
@@ -234,12 +239,12 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let vault = Home::at(home.path().into()).vault("default").unwrap();
         std::fs::create_dir_all(vault.path()).unwrap();
-        let agents = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
-        let mut journal = agents.clone();
+        let agent_journal = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
+        let mut journal = agent_journal.clone();
         assert!(!RunReport::default().record_gaps_and_stuck_steps(&mut journal, 1));
         assert!(RunReport { is_idle: true, ..RunReport::default() }.record_gaps_and_stuck_steps(&mut journal, 2));
         journal.write(&vault).unwrap();
-        RunReport::save_maintenance(&vault, agents, ExitCode::Success, 3).unwrap();
+        RunReport::save_maintenance(&vault, agent_journal, ExitCode::Success, 3).unwrap();
         assert!(!AgentJournal::read(&vault).has_failed_step);
     }
 }

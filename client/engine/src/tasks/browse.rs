@@ -1,8 +1,11 @@
 //! Searches all snapshots for the web UI: by part of a name, for deleted files, or for the versions of one file.
 //!
-//! A *source* is a snapshot or the vault's live files. A *history* is the sequence of sources of one computer and of
-//! its predecessors, the computers that it has replaced. A predecessor's files may have had other paths, so a file has
-//! a *stored key* (its path in one snapshot) and a *current key* (its path on today's computer).
+//! A *source* is a snapshot or the vault's live files, those that a mount shows. A snapshot is either a computer's
+//! backup, or a saved state of the live files.
+//!
+//! A *history* is the backups of one computer and of its predecessors, the computers that it has replaced. The live
+//! files and their snapshots form a history too. A predecessor's files may have had other paths, so a file has a
+//! *stored key* (its path in one snapshot) and a *current key* (its path on today's computer).
 //!
 //! A backup *covers* a path if it was asked to back it up and did not exclude it. A file counts as deleted only if a
 //! later backup covers its path and lacks it.
@@ -60,15 +63,18 @@ impl BrowseSources {
     /// Lists the vault's sources. `recovered` is the path mapping of this computer's recovery, if it had one.
     pub async fn read(session: &Session, recovered: Option<&RecoveredPaths>) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let mut snapshots = match readable_snapshots(session, &state, &Unobserved).await? {
-            // If the snapshots exist but are unreachable, the strict listing returns that error.
-            none if none.is_empty() => session.snapshots(&state).await?,
-            listed => listed,
-        };
+        let mut snapshots = readable_snapshots(session, &state, &Unobserved).await?;
+        if snapshots.is_empty() {
+            // `readable_snapshots` skips what it cannot read. This call fails instead, if snapshots exist but are
+            // unreachable.
+            snapshots = session.snapshots(&state).await?;
+        }
+        // Move the snapshots that are dated in the future to the front, among the oldest: `false` sorts first.
         snapshots.sort_by_key(|listed| !listed.snapshot.is_dated_in_future(session.now_ms()));
         let histories = Box::pin(Histories::read(session, &state, &snapshots, recovered)).await?;
+        let newest_first = snapshots.into_iter().rev();
         let mut listed =
-            Vec::from_iter(snapshots.into_iter().rev().map(|it| BrowseSource::of(session, &state, it, &histories)));
+            Vec::from_iter(newest_first.map(|snapshot| BrowseSource::of(session, &state, snapshot, &histories)));
         if state.file_count > 0 {
             let reader = session.reader(&state);
             listed.push(BrowseSource {
@@ -97,7 +103,10 @@ impl BrowseSources {
 
 /// Groups the sources by history, keeping their order. The history with the newest source comes first.
 pub(super) fn group_by_history(sources: &[BrowseSource]) -> Vec<Vec<&BrowseSource>> {
-    let one_source_per_history = BTreeMap::from_iter(sources.iter().map(|source| (source.history_index(), source)));
+    let mut one_source_per_history = BTreeMap::new();
+    for source in sources {
+        one_source_per_history.insert(source.history_index(), source);
+    }
     let mut histories = Vec::from_iter(one_source_per_history.into_values().map(|source| source.history_in(sources)));
     histories.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
     histories
@@ -138,6 +147,7 @@ impl BrowseSource {
     /// Returns the `sources` that are in the same history as this one. The live files precede their snapshots.
     pub(super) fn history_in<'a>(&self, sources: &'a [BrowseSource]) -> Vec<&'a BrowseSource> {
         let mut history = Vec::from_iter(sources.iter().filter(|other| other.history_index() == self.history_index()));
+        // Only the live files have no snapshot, and `false` sorts first.
         history.sort_by_key(|source| source.snapshot.is_some());
         history
     }
@@ -154,6 +164,10 @@ impl BrowseSource {
         self.origin.as_ref().map_or_else(|| Some(current.clone()), |origin| origin.stored_key(current))
     }
 
+    /// Returns whether one computer made both sources. The sources of a computer share one `SnapshotOrigin`.
+    fn is_from_same_computer(&self, other: &Self) -> bool {
+        self.origin.as_ref().map(Arc::as_ptr) == other.origin.as_ref().map(Arc::as_ptr)
+    }
     fn coverage(&self) -> Coverage {
         match &self.snapshot {
             Some(listed) => Coverage::of(&listed.snapshot, self.reader.clone()),
@@ -181,7 +195,7 @@ impl BrowseSource {
 pub struct SearchQuery {
     /// A substring of the file name. Case and Unicode normalization are ignored.
     pub name_substring: String,
-    /// The key of the folder to look below. The current key also finds the folder in a predecessor's backups.
+    /// The current key of the folder to search in.
     pub below: Bytes,
     /// Matches only deleted files: those that a later backup covered but did not contain.
     pub only_deleted: bool,
@@ -234,33 +248,48 @@ async fn status_in_later_backups(
     current_key: &Bytes,
     later: &mut [LaterBackup<'_>],
 ) -> FileStatus {
-    let mut is_missing_on_successor = false;
+    for index in 0..later.len() {
+        let LaterBackup { source, coverage } = &mut later[index];
+        let Some(key) = source.stored_key(current_key) else { continue };
+        if !matches!(coverage.covers(&key).await, Ok(true)) {
+            continue;
+        }
+        let Ok(entry) = source.reader.get(&key).await else { continue };
+        if entry.is_some() {
+            return FileStatus::StillExists;
+        }
+        let is_missing_on_successor = !source.is_from_same_computer(found_in);
+        if is_missing_on_successor && was_excluded_by_own_computer(found_in, current_key, &mut later[index + 1..]).await
+        {
+            return FileStatus::Unknown;
+        }
+        return FileStatus::Deleted;
+    }
+    FileStatus::Unknown
+}
+
+/// Returns whether the computer that made `found_in` has excluded the file since. The newest of its `later` backups
+/// whose folders include the file decides.
+async fn was_excluded_by_own_computer(
+    found_in: &BrowseSource,
+    current_key: &Bytes,
+    later: &mut [LaterBackup<'_>],
+) -> bool {
     for LaterBackup { source, coverage } in later {
-        let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == found_in.origin.as_ref().map(Arc::as_ptr);
-        // Once a successor lacks the file, only the file's own computer can still show that it was excluded.
-        if is_missing_on_successor && !is_same_computer {
+        if !source.is_from_same_computer(found_in) {
             continue;
         }
         let Some(key) = source.stored_key(current_key) else { continue };
         let Ok(is_covered) = coverage.covers(&key).await else { continue };
-        if !is_covered {
-            if is_missing_on_successor && coverage.has_in_paths(&key) {
-                // The path is within the backed-up folders but not covered, so it was excluded.
-                return FileStatus::Unknown;
-            }
-            continue;
+        // A path that lies in the backed-up folders but is not covered was excluded.
+        if !is_covered && coverage.has_in_paths(&key) {
+            return true;
         }
-        let Ok(entry) = source.reader.get(&key).await else { continue };
-        if is_missing_on_successor {
-            return FileStatus::Deleted;
-        } else if entry.is_some() {
-            return FileStatus::StillExists;
-        } else if is_same_computer {
-            return FileStatus::Deleted;
+        if is_covered && source.reader.get(&key).await.is_ok() {
+            return false;
         }
-        is_missing_on_successor = true;
     }
-    if is_missing_on_successor { FileStatus::Deleted } else { FileStatus::Unknown }
+    false
 }
 
 /// Calls `on_hit` once for each matching path, newest source first, until it returns `Break`. Returns the parts of the
@@ -275,7 +304,9 @@ pub async fn search(
     for history in group_by_history(sources) {
         let mut filter =
             HitFilter { only_deleted: query.only_deleted, reported_keys: HashSet::new(), later_backups: Vec::new() };
-        // A search remembers the subtrees of newer sources and skips them, so there is one for each starting folder.
+        // Successive snapshots share most of their subtrees, and a `TreeSearch` skips those that it has already seen.
+        // It is tied to one folder, whose stored key may differ between sources, so there is one search for each such
+        // key.
         let mut tree_searches = BTreeMap::new();
         for source in history {
             let folder_key = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
@@ -283,7 +314,7 @@ pub async fn search(
             let tree_search =
                 tree_searches.entry(folder_key.clone()).or_insert_with(|| TreeSearch::new(folder_key.clone()));
             let reader = &source.reader;
-            // The newest source has no deleted files.
+            // The newest source has no deleted files. A search for those then only needs to learn its subtrees.
             let may_have_hits = !filter.later_backups.is_empty() || !query.only_deleted;
             tree_search.begin(&reader.root, may_have_hits);
             while let Some(batch) = tree_search.next(reader, reader.keys(), &is_match).await {
@@ -319,7 +350,8 @@ impl<'a> HitFilter<'a> {
     /// Returns the hit for a matching file, unless the file is not to be reported from this source.
     async fn accept(&mut self, source: &'a BrowseSource, key: Bytes, entry: Entry) -> Option<SearchHit<'a>> {
         let current_key = source.current_key(&key);
-        // The folders above a predecessor's home folder do not exist on its successor.
+        // A backup has entries for the folders that merely lead to its paths, such as `/home`. Those above a
+        // predecessor's home folder do not exist on its successor.
         let is_above_old_home =
             || current_key != key && Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only);
         if self.reported_keys.contains(&current_key) || is_above_old_home() {
@@ -363,9 +395,15 @@ pub async fn versions<'a>(
         Ok::<_, SessionError>(entry.map(|entry| FileVersion { source, key, entry }))
     }));
     let results: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
-    let unreadable_count = results.iter().filter(|version| version.is_err()).count();
-    let mut versions = Vec::from_iter(results.into_iter().flatten().flatten());
-    versions.retain(|version| version.entry.kind != EntryKind::Dir);
+    let mut unreadable_count = 0;
+    let mut versions = Vec::new();
+    for result in results {
+        match result {
+            Ok(Some(version)) if version.entry.kind != EntryKind::Dir => versions.push(version),
+            Ok(_) => {}
+            Err(_) => unreadable_count += 1,
+        }
+    }
     versions.dedup_by(|older, newer| session.snapshot_list().same_content(&older.entry, &newer.entry));
     (versions, unreadable_count)
 }

@@ -2,7 +2,7 @@
 //!
 //! Health checks use it to raise an alarm, and `undelete` and `theft` to decide what to undo. It compares the trees of
 //! sampled commits and uses the times that the nodes recorded, so it relies on nothing that the committing device says.
-//! A *step* is the change from one sampled state to a later one.
+//! A file is *lost* if it was deleted or rewritten.
 //!
 //! Files are compared by content, so a moved file is not lost. `loss_rule` says how many lost files are a large loss,
 //! and gives more weight to *precious* ones: photos, videos and documents.
@@ -29,7 +29,8 @@ const EXTRA_SAMPLES: usize = 8;
 /// Counting stops at this many lost files, which is a large loss in any vault.
 const MAX_COUNTED_FILES: usize = 5000;
 
-/// A larger vault is treated as having this many files, so that a count that has stopped still amounts to half of it.
+/// A larger vault is treated as having 10,000 files. A count that has stopped at 5,000 is then still half of the vault,
+/// and so a large loss.
 const MAX_ASSUMED_VAULT_FILES: u64 = 2 * MAX_COUNTED_FILES as u64;
 
 /// The maximum number of different contents that a comparison remembers before it ignores added files.
@@ -45,9 +46,6 @@ pub struct LargeDeletion {
     pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
-    /// The loss is large enough to report. This is false only for the intermediate results in this file.
-    #[serde(skip)]
-    is_large: bool,
     /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
     #[serde(skip)]
     pub(super) is_suspicious: bool,
@@ -56,14 +54,20 @@ pub struct LargeDeletion {
     is_rewrite: bool,
 }
 
-/// A sampled vault state, with the identities of its complete snapshots.
+/// The result of comparing two states. `deletion` may be small or even empty.
+struct MeasuredLoss {
+    deletion: LargeDeletion,
+    /// The loss is large enough to report.
+    is_large: bool,
+}
+/// One sampled state of the vault, with the identities of its complete snapshots.
 #[derive(Clone)]
-struct Sample {
+struct SampledState {
     state: State,
     complete_snapshots: BTreeSet<SnapshotIdentity>,
 }
 
-impl Sample {
+impl SampledState {
     async fn of(session: &Session, state: State) -> Result<Self, SessionError> {
         Ok(Self { complete_snapshots: session.snapshot_list().complete_snapshots(&state).await?, state })
     }
@@ -82,9 +86,10 @@ impl LargeDeletion {
 
         // Files may also have been rewritten slowly, so compare the first state with the current one.
         let first = &samples[0];
-        let total_loss = Self::between(session, first, &samples[samples.len() - 1]).await?;
+        let total_loss = MeasuredLoss::between(session, first, &samples[samples.len() - 1]).await?.deletion;
         let is_half_lost = 2 * total_loss.files >= first.state.file_count.min(MAX_ASSUMED_VAULT_FILES);
         if deletions.is_empty() && total_loss.files >= MIN_LOST_FILES && is_half_lost {
+            // A slow change may be ordinary work, so it does not count as suspicious.
             return Ok(vec![Self { is_suspicious: false, ..total_loss }]);
         }
 
@@ -107,58 +112,14 @@ impl LargeDeletion {
         since_ms: u64,
     ) -> Result<bool, SessionError> {
         let Some(first_ms) = commit_log.begins_ms() else { return Ok(false) };
-        let then =
-            Sample { state: commit_log.state_at(since_ms.max(first_ms)).await?, complete_snapshots: BTreeSet::new() };
-        let now = Sample { state: session.state().await?, complete_snapshots: BTreeSet::new() };
-        // Ordinary edits also add up over a long time, so the history must show a rewrite too.
-        Ok(Self::between(session, &then, &now).await?.is_rewrite
-            && Self::find(session, commit_log, &now.state).await?.iter().any(|found| found.is_rewrite))
-    }
-
-    /// Measures what was lost between two states, and classifies the loss.
-    async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
-        let erasures = Erasures::of(session.folder());
-        // A snapshot that `--erase` has rewritten on this computer is not deleted.
-        let deleted_snapshot_count = before
-            .complete_snapshots
-            .difference(&after.complete_snapshots)
-            .filter(|identity| !erasures.has_replaced(identity))
-            .count() as u64;
-        let are_all_snapshots_gone = deleted_snapshot_count > 0 && after.complete_snapshots.is_empty();
-        let are_most_snapshots_gone =
-            deleted_snapshot_count > 1 && 2 * deleted_snapshot_count >= before.complete_snapshots.len() as u64;
-
-        let before = &before.state;
-        let after = &after.state;
-        let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
-        let former_file_count = before.file_count.saturating_sub(lost.ignored).min(MAX_ASSUMED_VAULT_FILES);
-        if lost.loss.is_large(former_file_count) {
-            let [older, newer] = [before, after].map(|state| session.reader(state));
-            // A photo manager that only adds tags rewrites many pictures without destroying them.
-            if Box::pin(lost.pictures.have_only_new_tags(&older, &newer)).await? {
-                lost = LostFiles::between(session, before, after, PictureRewrites::Ignore).await?;
-            }
-        }
-        // If no file is left at all, even the normally ignored ones count.
-        let is_vault_empty = after.file_count == 0;
-        let lost_file_count = if is_vault_empty {
-            (lost.loss.files + lost.ignored).min(MAX_COUNTED_FILES as u64)
-        } else {
-            lost.loss.files
+        let then = SampledState {
+            state: commit_log.state_at(since_ms.max(first_ms)).await?,
+            complete_snapshots: BTreeSet::new(),
         };
-        let are_all_files_gone = lost_file_count > 0 && is_vault_empty;
-        let is_rewrite = lost.rewritten.is_large(former_file_count);
-        Ok(Self {
-            since_ms: before.committed_ms,
-            snapshots: deleted_snapshot_count,
-            files: lost_file_count,
-            is_large: are_all_snapshots_gone
-                || are_most_snapshots_gone
-                || are_all_files_gone
-                || lost.loss.is_large(former_file_count),
-            is_suspicious: is_rewrite || are_all_snapshots_gone,
-            is_rewrite,
-        })
+        let now = SampledState { state: session.state().await?, complete_snapshots: BTreeSet::new() };
+        // Ordinary edits also add up over a long time, so the history must show a rewrite too.
+        Ok(MeasuredLoss::between(session, &then, &now).await?.deletion.is_rewrite
+            && Self::find(session, commit_log, &now.state).await?.iter().any(|found| found.is_rewrite))
     }
 
     /// Describes the loss for the user, with the command that undoes it.
@@ -185,16 +146,71 @@ impl LargeDeletion {
     }
 }
 
+impl MeasuredLoss {
+    /// Measures what was lost between two states, and classifies the loss.
+    async fn between(session: &Session, before: &SampledState, after: &SampledState) -> Result<Self, SessionError> {
+        let deleted_snapshot_count = count_deleted_snapshots(session, before, after);
+        let are_all_snapshots_gone = deleted_snapshot_count > 0 && after.complete_snapshots.is_empty();
+        let are_most_snapshots_gone =
+            deleted_snapshot_count > 1 && 2 * deleted_snapshot_count >= before.complete_snapshots.len() as u64;
+
+        let (lost, former_file_count) = find_lost_files(session, &before.state, &after.state).await?;
+        // If no file is left at all, even the normally ignored ones count.
+        let is_vault_empty = after.state.file_count == 0;
+        let lost_file_count = if is_vault_empty {
+            (lost.loss.files + lost.ignored_count).min(MAX_COUNTED_FILES as u64)
+        } else {
+            lost.loss.files
+        };
+        let are_all_files_gone = lost_file_count > 0 && is_vault_empty;
+        let is_rewrite = lost.rewritten.is_large(former_file_count);
+
+        Ok(Self {
+            deletion: LargeDeletion {
+                since_ms: before.state.committed_ms,
+                snapshots: deleted_snapshot_count,
+                files: lost_file_count,
+                is_suspicious: is_rewrite || are_all_snapshots_gone,
+                is_rewrite,
+            },
+            is_large: are_all_snapshots_gone
+                || are_most_snapshots_gone
+                || are_all_files_gone
+                || lost.loss.is_large(former_file_count),
+        })
+    }
+}
+
+/// Counts the complete snapshots that `after` lacks. One that `--erase` has rewritten on this computer is not deleted.
+fn count_deleted_snapshots(session: &Session, before: &SampledState, after: &SampledState) -> u64 {
+    let erasures = Erasures::of(session.folder());
+    let missing = before.complete_snapshots.difference(&after.complete_snapshots);
+    missing.filter(|identity| !erasures.has_replaced(identity)).count() as u64
+}
+
+/// Returns the lost files, and the number of former files against which the size of that loss is judged.
+async fn find_lost_files(session: &Session, before: &State, after: &State) -> Result<(LostFiles, u64), SessionError> {
+    let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
+    let former_file_count = before.file_count.saturating_sub(lost.ignored_count).min(MAX_ASSUMED_VAULT_FILES);
+    if lost.loss.is_large(former_file_count) {
+        let [older, newer] = [before, after].map(|state| session.reader(state));
+        // A photo manager that only adds tags rewrites many pictures without destroying them.
+        if Box::pin(lost.pictures.have_only_new_tags(&older, &newer)).await? {
+            lost = LostFiles::between(session, before, after, PictureRewrites::Ignore).await?;
+        }
+    }
+    Ok((lost, former_file_count))
+}
 /// Loads a sample of the states in the searched period, oldest first. The last one is always `current_state`.
 async fn load_samples(
     session: &Session,
     commit_log: &CommitLog,
     current_state: &State,
-) -> Result<Vec<Sample>, SessionError> {
+) -> Result<Vec<SampledState>, SessionError> {
     let grace_period = session.access().lock_status().grace_period;
     let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_GRACE_PERIOD).as_millis() as u64);
-    // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner, with
-    // the recovery phrase.
+    // With a grace period, only the owner can have pruned a recent state, using the recovery phrase. That was intended,
+    // so such states are skipped.
     let mut commits =
         Vec::from_iter(commit_log.commits().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
     // Keep the last commit before the searched period as its starting point.
@@ -203,50 +219,59 @@ async fn load_samples(
     let loads = Vec::from_iter(sampled_times(&commits).into_iter().map(|time_ms| commit_log.state_at(time_ms)));
     let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
     let mut last_state = current_state.clone();
+    // Date the current state by the nodes' record of the last commit, like all other samples.
     last_state.committed_ms = commits.last().map_or(0, |commit| commit.time_ms);
     states.push(last_state);
     let mut samples = Vec::new();
     for state in states {
-        samples.push(Sample::of(session, state).await?);
+        samples.push(SampledState::of(session, state).await?);
     }
     Ok(samples)
 }
 
-/// Returns the large losses that happened in one step and have not been undone since, earliest first.
+/// Returns the large losses that happened suddenly and have not been undone since, earliest first.
 async fn find_sudden_losses(
     session: &Session,
     commit_log: &CommitLog,
-    samples: &[Sample],
+    samples: &[SampledState],
 ) -> Result<Vec<LargeDeletion>, SessionError> {
     let current = &samples[samples.len() - 1];
     let mut deletions_by_time = BTreeMap::new();
     for (index, before) in samples.iter().enumerate() {
-        // Retention forgets a few snapshots each day. So compare only with the next sample, and with the last one
-        // within a day.
-        let day_end_ms = before.state.committed_ms.saturating_add(DAY_MS);
-        let last_within_day = samples[index..].iter().skip(2).rfind(|sample| sample.state.committed_ms <= day_end_ms);
-        for after in samples.get(index + 1).into_iter().chain(last_within_day) {
-            let step_loss = LargeDeletion::between(session, before, after).await?;
-            let is_lasting_large_loss =
-                step_loss.is_large && LargeDeletion::between(session, before, current).await?.is_large;
-            if !is_lasting_large_loss {
+        for after in samples_to_compare(before, &samples[index + 1..]) {
+            let sudden_loss = MeasuredLoss::between(session, before, after).await?;
+            if !sudden_loss.is_large {
                 continue;
             }
-            // The extent is measured up to now, but only the steps themselves decide how suspicious the loss is.
+            let was_undone = !MeasuredLoss::between(session, before, current).await?.is_large;
+            if was_undone {
+                continue;
+            }
+            // Report all that was lost from the last intact state until now. But only the sudden losses decide how
+            // suspicious that is, since ordinary edits add up over time.
             let last_intact = last_intact_state(session, commit_log, before.clone()).await?;
-            let loss = LargeDeletion::between(session, &last_intact, current).await?;
-            let deletion = deletions_by_time.entry(loss.since_ms).or_insert(LargeDeletion {
+            let loss_until_now = MeasuredLoss::between(session, &last_intact, current).await?.deletion;
+            let deletion = deletions_by_time.entry(loss_until_now.since_ms).or_insert(LargeDeletion {
                 is_suspicious: false,
                 is_rewrite: false,
-                ..loss
+                ..loss_until_now
             });
-            deletion.is_suspicious |= step_loss.is_suspicious;
-            deletion.is_rewrite |= step_loss.is_rewrite;
+            deletion.is_suspicious |= sudden_loss.deletion.is_suspicious;
+            deletion.is_rewrite |= sudden_loss.deletion.is_rewrite;
         }
     }
     Ok(deletions_by_time.into_values().collect())
 }
 
+/// Returns the later samples with which `before` is compared: the next one, and the last one within a day. Over a
+/// longer time, the few snapshots that retention forgets each day would add up to a large loss.
+fn samples_to_compare<'s>(before: &SampledState, later_samples: &'s [SampledState]) -> Vec<&'s SampledState> {
+    let Some((next, after_next)) = later_samples.split_first() else { return Vec::new() };
+    let day_end_ms = before.state.committed_ms.saturating_add(DAY_MS);
+    let mut samples = vec![next];
+    samples.extend(after_next.iter().rfind(|sample| sample.state.committed_ms <= day_end_ms));
+    samples
+}
 /// Chooses the commit times whose states are compared: the first, the last of each day, the newest, and those that
 /// lasted longest.
 fn sampled_times(commits: &[&PastCommit]) -> BTreeSet<u64> {
@@ -270,8 +295,8 @@ fn sampled_times(commits: &[&PastCommit]) -> BTreeSet<u64> {
 async fn last_intact_state(
     session: &Session,
     commit_log: &CommitLog,
-    mut intact: Sample,
-) -> Result<Sample, SessionError> {
+    mut intact: SampledState,
+) -> Result<SampledState, SessionError> {
     let commits = commit_log.commits();
     let mut low = commits.partition_point(|commit| commit.time_ms <= intact.state.committed_ms);
     let mut high = commits.len();
@@ -281,8 +306,8 @@ async fn last_intact_state(
             high = middle;
             continue;
         };
-        let sample = Sample::of(session, state).await?;
-        let loss = LargeDeletion::between(session, &intact, &sample).await?;
+        let sample = SampledState::of(session, state).await?;
+        let loss = MeasuredLoss::between(session, &intact, &sample).await?.deletion;
         if loss.snapshots == 0 && loss.files == 0 {
             intact = sample;
             low = middle + 1;
@@ -307,7 +332,7 @@ struct LostFiles {
     /// The part of `loss` that was overwritten rather than deleted.
     rewritten: LossCounts,
     /// The number of changed or deleted files that never count as lost, such as caches.
-    ignored: u64,
+    ignored_count: u64,
     pictures: RewrittenPictures,
 }
 
@@ -366,8 +391,9 @@ impl LostFiles {
         picture_rewrites: PictureRewrites,
         balances: &mut ContentBalances,
     ) {
-        if is_ignored(&difference, &[]) {
-            self.ignored += u64::from(difference.left.is_some());
+        let root_folder = b"";
+        if is_ignored(&difference, root_folder) {
+            self.ignored_count += u64::from(difference.left.is_some());
             return;
         }
         let Difference { key, left: old, right: new } = difference;

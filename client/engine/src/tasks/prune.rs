@@ -3,6 +3,8 @@
 //! An unreadable part of the vault may refer to data that looks unused, so a prune refuses to run until the user has
 //! accepted each such *loss* by name. The types enforce the order [`Prune::plan`], [`Prune::accept`],
 //! [`AcceptedPrune::run`], so that this check cannot be skipped.
+//!
+//! A *state* is the vault's files and snapshots as of one commit. A writer's *base* is the state that it started from.
 
 pub mod reclaimable;
 pub(super) mod repair_step;
@@ -73,10 +75,10 @@ impl PruneOptions {
 /// A planned prune, whose losses have not been accepted yet.
 pub struct Prune {
     plan: PrunePlan,
-    /// Its *base* is the state that the plan was made for.
+    /// The plan was made for this writer's base.
     writer: Writer,
-    /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash. The
-    /// nodes must then be asked to keep those.
+    /// The writer's state was not committed, so the last prune did not know it, and may have released stripes that it
+    /// refers to. The nodes must then be asked to keep those.
     must_hold_stripes: bool,
     ends_grace_period: bool,
     accept_loss: Vec<String>,
@@ -131,36 +133,22 @@ impl PruneOutcome {
 }
 
 impl Prune {
-    /// Opens a writer and plans on the newest state. If data is lost, first repairs and commits what it can.
+    /// Opens a writer and plans on the newest state. Unlike [`PruneOptions::plan`], this can change the vault: it
+    /// commits the merge of other devices' heads, and repairs what it can of lost data.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, start) = open_writer(session, options, observer).await?;
         let mut plan = options.plan(session, writer.base(), observer).await?;
 
-        // Try to repair lost data. That commits, so it is skipped while a loss still needs the user's acceptance.
+        // A repair commits, so it is skipped while a loss still needs the user's acceptance.
         let is_committed = matches!(start, PruneStart::Committed);
-        if plan.lacks_data && is_committed {
-            let report = repair_step::repair_trees(&mut writer, observer).await?;
-            if let Some(text) = repair_step::describe_repair(&report) {
-                observer.notice(Notice::TreesRepaired(&text));
-                plan = options.plan(session, writer.base(), observer).await?;
-            }
+        if plan.lacks_data && is_committed && repair_lost_data(&mut writer, observer).await? {
+            plan = options.plan(session, writer.base(), observer).await?;
         }
-
-        let may_lack_commits_of_lost_nodes = writer.base().may_have_lost_commits;
-        if may_lack_commits_of_lost_nodes {
-            let is_accepted = matches!(start, PruneStart::AbandonedState) || options.accepts(LOSS_OF_COMMITS);
-            if !is_accepted {
-                return Err(TaskError::CommitsMayBeMissing);
-            }
-            writer.accept_loss();
-        }
-        if let PruneStart::FailedMerge(error) = start {
-            // Dropping lost data can make the merge succeed only if the plan has found some, and has examined the same
-            // files that the writer has.
-            let can_drop_losses = !plan.losses.all.is_empty() && pruning::has_files_of_base(&writer);
-            if !can_drop_losses {
-                return Err(error.into());
-            }
+        give_up_commits_on_lost_nodes(&mut writer, &start, options)?;
+        if let PruneStart::FailedMerge(error) = start
+            && !can_dropping_losses_fix_merge(&plan, &writer)
+        {
+            return Err(error.into());
         }
         Ok(Self {
             plan,
@@ -192,6 +180,37 @@ impl Prune {
     }
 }
 
+/// Points the vault's trees to other copies of lost data, and commits. Returns whether there is a repair to report.
+async fn repair_lost_data(writer: &mut Writer, observer: &dyn Observer) -> Result<bool, TaskError> {
+    let report = repair_step::repair_trees(writer, observer).await?;
+    let Some(text) = repair_step::describe_repair(&report) else { return Ok(false) };
+    observer.notice(Notice::TreesRepaired(&text));
+    Ok(true)
+}
+
+/// If lost nodes may have had newer commits, lets the writer go on without them. Fails unless the user has accepted
+/// that.
+fn give_up_commits_on_lost_nodes(
+    writer: &mut Writer,
+    start: &PruneStart,
+    options: &PruneOptions,
+) -> Result<(), TaskError> {
+    if !writer.base().may_have_lost_commits {
+        return Ok(());
+    }
+    let is_accepted = matches!(start, PruneStart::AbandonedState) || options.accepts(LOSS_OF_COMMITS);
+    if !is_accepted {
+        return Err(TaskError::CommitsMayBeMissing);
+    }
+    writer.accept_loss();
+    Ok(())
+}
+
+/// Returns whether a merge that has failed on lost data can succeed once the plan's losses are dropped. The plan names
+/// them by their paths in the writer's base, so the writer must not have merged in other files since.
+fn can_dropping_losses_fix_merge(plan: &PrunePlan, writer: &Writer) -> bool {
+    !plan.losses.all.is_empty() && pruning::has_files_of_base(writer)
+}
 impl AcceptedPrune {
     /// Returns the plan.
     #[must_use]
@@ -210,7 +229,8 @@ impl AcceptedPrune {
             Err(SessionError::Put(error)) if error.is_out_of_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
-        // Report the gifts, the files that are shared with other members. An unreadable one was ended.
+        // Report the gifts, the files that are shared with other members. The prune has ended those that it could not
+        // read.
         for (gift, _) in &gifts.readable {
             observer.notice(Notice::GiftKeepsData { gift: &gift.label(), until_ms: gift.code.until_ms() });
         }
@@ -223,6 +243,7 @@ impl AcceptedPrune {
 
         observer.notice(Notice::LiveSetPublished);
         let is_node_done = |reply: &FollowLiveSetReply| {
+            // A node reports how much of a grace period has elapsed only while that period is still running.
             let is_grace_period_running = reply.delay_elapsed.is_some();
             reply.live_set >= pruned.live_set && reply.done && !(ends_grace_period && is_grace_period_running)
         };
@@ -267,6 +288,7 @@ async fn open_writer(
     options: &PruneOptions,
     observer: &dyn Observer,
 ) -> Result<(Writer, PruneStart), TaskError> {
+    // Fail early if this device lacks the right to delete.
     session.may_remove()?;
     let mut writer = match waiting(observer, NEWEST_STATE, session.writer()).await {
         Ok(writer) => writer,

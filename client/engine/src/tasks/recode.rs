@@ -17,8 +17,18 @@ const NIGHTLY_TIME_LIMIT_MS: u64 = 16 * HOUR_MS;
 /// A planned recode: the weak stripes of a vault, as of the last scan.
 pub struct Recode<'a> {
     session: &'a Session,
+    /// The stripes to recode. For a nightly recode, only those that fit its budget.
     weak: WeakStripes,
-    is_nightly: bool,
+    scope: RecodeScope,
+}
+
+/// How much a recode does.
+#[derive(Clone, Copy)]
+enum RecodeScope {
+    /// All weak stripes, as the user has asked.
+    Everything,
+    /// One night's part, which is limited in time and in the space that it takes.
+    Nightly { budget_bytes: u64 },
 }
 
 /// The outcome of a recode.
@@ -55,7 +65,7 @@ impl RecodeOutcome {
 impl<'a> Recode<'a> {
     /// Finds the weak stripes of a state and its snapshots, without changing the vault.
     pub async fn plan(session: &'a Session, state: &State, observer: &dyn Observer) -> Result<Self, TaskError> {
-        Self::plan_within(session, state, None, observer).await
+        Self::plan_within(session, state, RecodeScope::Everything, observer).await
     }
 
     /// Plans one night's automatic recode: the weakest stripes, as far as the free space allows after a reserve for the
@@ -65,34 +75,42 @@ impl<'a> Recode<'a> {
         state: &State,
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
-        let budget = session.capacity().recode_budget(session.maintenance().steady_growth(state).await).await;
+        // The space for the next backups is estimated from the vault's usual growth.
+        let usual_growth = session.maintenance().steady_growth(state).await;
+        let budget_bytes = session.capacity().recode_budget(usual_growth).await;
         // The effective scheme differs while too few nodes are available for the chosen one.
-        if budget == 0 || session.scheme_choice().effective() != session.scheme() {
+        if budget_bytes == 0 || session.scheme_choice().effective() != session.scheme() {
             return Ok(None);
         }
-        let planned = Self::plan_within(session, state, Some(budget), observer).await?;
+        let planned = Self::plan_within(session, state, RecodeScope::Nightly { budget_bytes }, observer).await?;
         let weak = &planned.weak;
-        let nodes = session.cluster().members().ring().len();
+        let node_count = session.cluster().members().ring().len();
         let has_work_left = weak.unreadable_parts > 0
-            || weak.weakest_remaining.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
-        // If there is work but none of it fits into the budget, wait.
-        Ok((!weak.is_empty() || !has_work_left).then_some(planned))
+            || weak
+                .weakest_remaining
+                .is_some_and(|old_scheme| is_worth_recoding(old_scheme, session.scheme(), node_count));
+        let fits_nothing_into_budget = weak.is_empty();
+        if has_work_left && fits_nothing_into_budget {
+            return Ok(None);
+        }
+        Ok(Some(planned))
     }
 
-    /// Finds the weak stripes, limited to `budget` bytes for a nightly recode.
+    /// Finds the weak stripes that fit the scope.
     async fn plan_within(
         session: &'a Session,
         state: &State,
-        budget: Option<u64>,
+        scope: RecodeScope,
         observer: &dyn Observer,
     ) -> Result<Self, TaskError> {
-        let weak = waiting(
-            observer,
-            "nodes to tell how everything is coded",
-            session.maintenance().find_weak_within(state, budget),
-        )
-        .await?;
-        Ok(Self { session, weak, is_nightly: budget.is_some() })
+        let budget_bytes = match scope {
+            RecodeScope::Everything => None,
+            RecodeScope::Nightly { budget_bytes } => Some(budget_bytes),
+        };
+        let search = session.maintenance().find_weak_within(state, budget_bytes);
+        // `waiting` shows the user what a slow call is waiting for.
+        let weak = waiting(observer, "nodes to tell how everything is coded", search).await?;
+        Ok(Self { session, weak, scope })
     }
 
     /// Returns the stripes that remain to be recoded.
@@ -108,20 +126,25 @@ impl<'a> Recode<'a> {
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<RecodeOutcome, TaskError> {
-        let until_ms =
-            if self.is_nightly { self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS) } else { u64::MAX };
-        let RepackReport { chunks, unreadable: left, error } =
+        let until_ms = match self.scope {
+            RecodeScope::Everything => u64::MAX,
+            RecodeScope::Nightly { .. } => self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS),
+        };
+        let RepackReport { chunks, unreadable: unreadable_count, error } =
             recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
         observer.notice(Notice::RecodeCommitting);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
         // Scan again, because another device may have written with the old scheme meanwhile. A nightly recode does no
         // more work tonight, so its budget is zero.
-        let budget = if self.is_nightly { Some(0) } else { None };
-        *self = Self::plan_within(self.session, &self.session.state().await?, budget, observer).await?;
+        let scope = match self.scope {
+            RecodeScope::Everything => RecodeScope::Everything,
+            RecodeScope::Nightly { .. } => RecodeScope::Nightly { budget_bytes: 0 },
+        };
+        *self = Self::plan_within(self.session, &self.session.state().await?, scope, observer).await?;
         Ok(RecodeOutcome {
             chunks,
-            left,
+            left: unreadable_count,
             weak: self.weak.stripes(),
             stored_bytes: committed.bytes_stored,
             scheme: self.session.scheme().to_string(),
@@ -131,10 +154,12 @@ impl<'a> Recode<'a> {
         })
     }
 
-    /// Records the weakest remaining scheme, if it is known. Call this after the prune, because the recode is retried
-    /// each night until then.
+    /// Saves on this computer which scheme is now the weakest in the vault. The nightly recode runs for as long as that
+    /// scheme is weak, so call this only after the prune has freed the old stripes. It saves nothing if the last scan
+    /// has found stripes to recode, or could not read everything.
     pub fn finish(self) -> Result<(), TaskError> {
-        if self.weak.is_empty() && self.weak.unreadable_parts == 0 {
+        let is_weakest_scheme_known = self.weak.is_empty() && self.weak.unreadable_parts == 0;
+        if is_weakest_scheme_known {
             self.session.scheme_choice().record_recode(&self.weak)?;
         }
         Ok(())

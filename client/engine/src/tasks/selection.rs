@@ -1,11 +1,9 @@
 //! Resolves what the user has typed to snapshots: an id prefix, "latest", or a filter by host, tag and path.
 //!
 //! All commands that take a snapshot use these functions, so "latest" means the same everywhere. It prefers complete
-//! snapshots of trusted devices that are not dated in the future. A *predecessor* is a lost computer from whose backups
-//! this one was recovered.
+//! snapshots of trusted devices that are not dated in the future. The trusted devices are the owner's, and the guests
+//! that make the owner's nightly backups.
 //!
-//! A snapshot is *trusted* (`counts_as_own`) if one of the owner's own or nightly devices made it.
-//! `ListedSnapshot::guest` is set if a guest signed it, and `signer_of` returns that guest or else the owner's device.
 //! A snapshot's *roots* are the paths that it was made of.
 
 use std::collections::{BTreeSet, HashSet};
@@ -63,20 +61,8 @@ impl SnapshotFilter {
             criteria.push(format!("the tag \"{}\"", text::excerpt(tag)));
         }
         for path in &self.path {
-            // Try the path as typed (a backup of standard input has only a name), as an absolute path, and with its
-            // symbolic links followed. All are compared in Unicode's composed form (NFC).
-            let [written, followed] = absolute(path);
-            let stored_paths = [path, &written, &followed].map(|candidate| as_stored(candidate));
-            let spellings = stored_paths.each_ref().map(|stored_path| composed(stored_path.as_os_str().as_bytes()));
-            let has_root = |listed: &ListedSnapshot, spelling: &[u8]| {
-                listed.snapshot.paths.iter().any(|root| composed(root) == spelling)
-            };
-            // Use only the first spelling that occurs. If `/link` points to `/data` and both were backed up, `forget
-            // --path /link` must not touch the backups of `/data`.
-            let matched_spelling =
-                spellings.iter().find(|spelling| matching.iter().any(|listed| has_root(listed, spelling)));
-            matching.retain(|listed| matched_spelling.is_some_and(|spelling| has_root(listed, spelling)));
-            criteria.push(format!("the path {}", human::path(&followed)));
+            let resolved_path = retain_snapshots_with_root(&mut matching, path);
+            criteria.push(format!("the path {}", human::path(&resolved_path)));
         }
 
         if matching.is_empty() && !all.is_empty() {
@@ -86,19 +72,38 @@ impl SnapshotFilter {
     }
 }
 
+/// Keeps only the snapshots that have `path` among their roots. Returns the absolute path with its links followed.
+fn retain_snapshots_with_root(snapshots: &mut Vec<ListedSnapshot>, path: &Path) -> PathBuf {
+    // Try the path as typed (a backup of standard input has only a name), as an absolute path, and with its symbolic
+    // links followed. All are compared in Unicode's composed form (NFC).
+    let [absolute_path, resolved_path] = absolute(path);
+    let stored_paths = [path, absolute_path.as_path(), resolved_path.as_path()].map(as_stored);
+    let spellings = stored_paths.each_ref().map(|stored_path| composed(stored_path.as_os_str().as_bytes()));
+    let has_root =
+        |listed: &ListedSnapshot, spelling: &[u8]| listed.snapshot.paths.iter().any(|root| composed(root) == spelling);
+    // Use only the first spelling that occurs. If `/link` points to `/data` and both were backed up, `forget --path
+    // /link` must not touch the backups of `/data`.
+    let matched_spelling = spellings.iter().find(|spelling| snapshots.iter().any(|listed| has_root(listed, spelling)));
+    snapshots.retain(|listed| matched_spelling.is_some_and(|spelling| has_root(listed, spelling)));
+    resolved_path
+}
+
+fn is_trusted(session: &Session, listed: &ListedSnapshot) -> bool {
+    session.snapshot_list().counts_as_own(listed)
+}
 /// Returns a predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
 fn name_predicate(
     all: &[ListedSnapshot],
     wanted: &str,
     names: fn(&Snapshot) -> Vec<&str>,
 ) -> impl Fn(&ListedSnapshot) -> bool {
-    let exactly = move |listed: &ListedSnapshot| {
+    let matches_exactly = move |listed: &ListedSnapshot| {
         names(&listed.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
     };
-    let roughly =
+    let matches_roughly =
         move |listed: &ListedSnapshot| names(&listed.snapshot).iter().any(|name| text::same_name(name, wanted));
-    let has_exact_match = all.iter().any(exactly);
-    move |listed| if has_exact_match { exactly(listed) } else { roughly(listed) }
+    let has_exact_match = all.iter().any(matches_exactly);
+    move |listed| if has_exact_match { matches_exactly(listed) } else { matches_roughly(listed) }
 }
 
 /// Whether `path` is inside one of the snapshot's paths.
@@ -108,39 +113,52 @@ fn covers(snapshot: &Snapshot, path: &Path) -> bool {
 
 /// Returns whether `path` is or lies in `folder`, ignoring the differences in spelling that this system ignores.
 fn is_within(path: &[u8], folder: &[u8]) -> bool {
-    let [path, folder] = [path, folder].map(|it| Path::new("/").join(OsStr::from_bytes(&folded(it))));
+    let [path, folder] = [path, folder].map(|bytes| Path::new("/").join(OsStr::from_bytes(&folded(bytes))));
     path.starts_with(folder)
 }
 
-/// Returns the two meanings of a typed path: relative to the root, and relative to the working directory.
-fn interpretations(path: &OsString) -> [PathBuf; 2] {
-    let [_, followed] = absolute(Path::new(path));
-    [Path::new("/").join(path), as_stored(&followed)]
+/// A path that the user has typed. `a/b` may mean `/a/b`, or `a/b` in the working directory.
+struct TypedPath {
+    meanings: [PathBuf; 2],
 }
 
-/// Whether a snapshot overlaps each of the typed paths, in at least one of that path's two interpretations.
-fn overlaps_all(snapshot: &Snapshot, typed_paths: &[[PathBuf; 2]]) -> bool {
-    let overlaps = |path: &PathBuf| {
-        covers(snapshot, path) || snapshot.paths.iter().any(|root| is_within(root, path.as_os_str().as_bytes()))
-    };
-    typed_paths.iter().all(|alternatives| alternatives.iter().any(overlaps))
+impl TypedPath {
+    fn new(path: &OsString) -> Self {
+        let [_, resolved_path] = absolute(Path::new(path));
+        Self { meanings: [Path::new("/").join(path), as_stored(&resolved_path)] }
+    }
+
+    /// Whether the path, in either meaning, lies inside one of the snapshot's roots.
+    fn is_inside(&self, snapshot: &Snapshot) -> bool {
+        self.meanings.iter().any(|path| covers(snapshot, path))
+    }
+
+    /// Whether the path, in either meaning, lies inside one of the snapshot's roots or contains one.
+    fn overlaps(&self, snapshot: &Snapshot) -> bool {
+        let contains_root =
+            |path: &PathBuf| snapshot.paths.iter().any(|root| is_within(root, path.as_os_str().as_bytes()));
+        self.is_inside(snapshot) || self.meanings.iter().any(contains_root)
+    }
 }
 
-/// Like `overlaps_all`, but each path must lie completely inside the snapshot.
-fn covers_all(snapshot: &Snapshot, typed_paths: &[[PathBuf; 2]]) -> bool {
-    typed_paths.iter().all(|alternatives| alternatives.iter().any(|path| covers(snapshot, path)))
+fn overlaps_all(snapshot: &Snapshot, typed_paths: &[TypedPath]) -> bool {
+    typed_paths.iter().all(|path| path.overlaps(snapshot))
+}
+
+fn covers_all(snapshot: &Snapshot, typed_paths: &[TypedPath]) -> bool {
+    typed_paths.iter().all(|path| path.is_inside(snapshot))
 }
 
 /// If `name` is "latest", keeps only the snapshots that overlap each of `paths`, unless there are none.
 pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
-    let typed_paths: Vec<_> = paths.iter().map(interpretations).collect();
+    let typed_paths: Vec<_> = paths.iter().map(TypedPath::new).collect();
     if name == "latest" && snapshots.iter().any(|listed| overlaps_all(&listed.snapshot, &typed_paths)) {
         snapshots.retain(|listed| overlaps_all(&listed.snapshot, &typed_paths));
     }
 }
 
 /// Like [`pick`], for a command that reads these `paths`. Then "latest" is this computer's own backup of them, if it
-/// has a current one, and otherwise the newest backup of them.
+/// has one that is not stale, and otherwise the newest backup of them.
 pub fn pick_for_paths<'k>(
     observer: &dyn Observer,
     session: &Session,
@@ -151,7 +169,7 @@ pub fn pick_for_paths<'k>(
     if name != "latest" || paths.is_empty() {
         return pick(observer, session, snapshots, name);
     }
-    let mut candidates = current_backups(session, snapshots, paths);
+    let mut candidates = fresh_own_backups(session, snapshots, paths);
     if candidates.is_empty() {
         candidates = snapshots.to_vec();
         narrow_latest_to_paths(&mut candidates, name, paths);
@@ -160,41 +178,45 @@ pub fn pick_for_paths<'k>(
     snapshots.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
 }
 
-/// Returns this computer's backups of `paths`, or else its predecessors'. Returns none if those backups are all stale.
-fn current_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
+/// Returns this computer's backups of `paths`, or else those of the lost computers that it has replaced. Returns none
+/// if those backups are all stale.
+fn fresh_own_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
     let now_ms = session.now_ms();
     let devices = own_devices(session);
     let own_snapshots =
         Vec::from_iter(snapshots.iter().filter(|listed| is_by_this_computer(session, &devices, listed)));
     let predecessors = recovery::predecessors(session.folder());
     let inherited_snapshots = Vec::from_iter(snapshots.iter().filter(|listed| {
-        session.snapshot_list().counts_as_own(listed)
-            && signer_of(listed).is_some_and(|signer| predecessors.contains(&signer))
+        is_trusted(session, listed) && signer_of(listed).is_some_and(|signer| predecessors.contains(&signer))
     }));
 
-    // With a schedule, a backup is stale if it is much older than the computer's newest. Without one, no backup is.
-    let mut stale_before_ms = 0;
-    if session.folder().shared_folder().nightly_profile().exists() {
-        let newest_ms = own_snapshots.iter().filter_map(|listed| complete_backup_time_ms(listed, now_ms)).max();
-        stale_before_ms = newest_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS);
-    }
-
-    let typed_paths: Vec<_> = paths.iter().map(interpretations).collect();
+    let stale_before_ms = stale_before_ms(session, &own_snapshots, now_ms);
+    let typed_paths: Vec<_> = paths.iter().map(TypedPath::new).collect();
     // A backup of only part of the paths must not win over another computer's backup of all of them.
     let must_cover_all = snapshots.iter().any(|listed| covers_all(&listed.snapshot, &typed_paths));
-    let is_current = |listed: &ListedSnapshot| {
+    let is_fresh = |listed: &ListedSnapshot| {
         let covers_enough = !must_cover_all || covers_all(&listed.snapshot, &typed_paths);
         covers_enough && complete_backup_time_ms(listed, now_ms).is_some_and(|made_ms| made_ms >= stale_before_ms)
     };
     for mut backups in [own_snapshots, inherited_snapshots] {
         backups.retain(|listed| overlaps_all(&listed.snapshot, &typed_paths));
-        if backups.iter().copied().any(is_current) {
+        if backups.iter().copied().any(is_fresh) {
             return backups.into_iter().cloned().collect();
         }
     }
     Vec::new()
 }
 
+/// Returns the time before which a backup is stale. With a schedule, that is well before the computer's newest backup.
+/// Without one, no backup is stale.
+fn stale_before_ms(session: &Session, own_snapshots: &[&ListedSnapshot], now_ms: u64) -> u64 {
+    let has_schedule = session.folder().shared_folder().nightly_profile().exists();
+    if !has_schedule {
+        return 0;
+    }
+    let newest_ms = own_snapshots.iter().filter_map(|listed| complete_backup_time_ms(listed, now_ms)).max();
+    newest_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS)
+}
 /// Returns whether this computer, which has these `devices`, has made a snapshot.
 fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: &ListedSnapshot) -> bool {
     let Some(signer) = signer_of(listed) else { return hosts::has_used_host_name(session, &listed.snapshot.host) };
@@ -203,7 +225,7 @@ fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: 
     }
     // A revoked key with this host name may be this computer's former nightly key.
     let is_revoked = session.cluster().members().table().vault_states().has_revoked(session.vault_id(), signer);
-    is_revoked && session.snapshot_list().counts_as_own(listed) && listed.snapshot.host == session.host()
+    is_revoked && is_trusted(session, listed) && listed.snapshot.host == session.host()
 }
 
 /// Returns when a backup was made. Returns `None` if it is incomplete, is dated in the future, or is a snapshot of the
@@ -222,8 +244,9 @@ pub fn pick<'k>(
     name: &str,
 ) -> Result<&'k ListedSnapshot, TaskError> {
     let picked = match name {
-        "latest" => latest(snapshots, |listed| session.snapshot_list().counts_as_own(listed), session.now_ms())
-            .ok_or(TaskError::NoSnapshot)?,
+        "latest" => {
+            latest(snapshots, |listed| is_trusted(session, listed), session.now_ms()).ok_or(TaskError::NoSnapshot)?
+        }
         name => pick_by_id(snapshots, name)?,
     };
     if !picked.snapshot.complete {
@@ -237,17 +260,18 @@ pub fn pick<'k>(
 
 /// Warns if "latest" has skipped a newer snapshot, or has picked one that an untrusted guest made.
 fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[ListedSnapshot], picked: &ListedSnapshot) {
-    if let Some(ahead) = snapshots.iter().find(|listed| is_passed_over(session, listed, picked)) {
+    if let Some(ahead) = snapshots.iter().find(|listed| is_skipped_as_future(session, listed, picked)) {
         observer.notice(Notice::FutureSnapshotSkipped { ahead, picked });
     }
     let table = session.cluster().members().view().table;
-    let mut newer = snapshots.iter().rev().take_while(|other| other.key != picked.key);
-    if let Some(newer) =
-        newer.find(|other| other.guest.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by)))
-    {
+    let is_by_stolen_key = |listed: &&ListedSnapshot| {
+        listed.guest.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest))
+    };
+    let mut newer_snapshots = snapshots.iter().rev().take_while(|listed| listed.key != picked.key);
+    if let Some(newer) = newer_snapshots.find(is_by_stolen_key) {
         observer.notice(Notice::ByRevoked(newer));
     }
-    if picked.guest.is_some() && !session.snapshot_list().counts_as_own(picked) {
+    if picked.guest.is_some() && !is_trusted(session, picked) {
         observer.notice(Notice::ByGuest(picked));
     }
 }
@@ -275,9 +299,9 @@ pub async fn last_stable_version<'k>(
 }
 
 /// Returns whether a snapshot is not "latest" only because it is dated in the future.
-fn is_passed_over(session: &Session, listed: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
+fn is_skipped_as_future(session: &Session, listed: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
     let now_ms = session.now_ms();
-    session.snapshot_list().counts_as_own(listed)
+    is_trusted(session, listed)
         && listed.snapshot.is_dated_in_future(now_ms)
         && !latest.snapshot.is_dated_in_future(now_ms)
 }
@@ -316,8 +340,7 @@ pub fn other_latest_snapshots<'k>(
     asked: &[OsString],
 ) -> Vec<&'k ListedSnapshot> {
     const MAX_HINTS: usize = 5;
-    let lies_in_picked = |path: &OsString| interpretations(path).iter().any(|path| covers(&picked.snapshot, path));
-    if !asked.is_empty() && asked.iter().all(lies_in_picked) {
+    if !asked.is_empty() && asked.iter().all(|path| TypedPath::new(path).is_inside(&picked.snapshot)) {
         return Vec::new();
     }
     let mut hints = Vec::<&ListedSnapshot>::new();
@@ -325,21 +348,30 @@ pub fn other_latest_snapshots<'k>(
     for listed in snapshots.iter().rev().filter(|listed| listed.snapshot.complete) {
         let candidate = &listed.snapshot;
         let is_newest_of_series = seen_series.insert((candidate.device, &candidate.paths));
-        // A snapshot that the user already knows of makes a hint at this path unnecessary, unless the candidate is far
-        // larger.
-        let replaces_hint = |known: &Snapshot, path: &[u8]| {
-            let is_far_larger =
-                is_newest_of_series && known.device != candidate.device && known.size() < candidate.size() / 2;
-            !is_far_larger && known.host == candidate.host && covers(known, Path::new(&OsStr::from_bytes(path)))
+        let is_mentioned = |root: &[u8]| {
+            let mut mentioned_snapshots = hints.iter().chain([&picked]).map(|mentioned| &mentioned.snapshot);
+            mentioned_snapshots.any(|mentioned| {
+                let may_be_of_lost_computer =
+                    is_newest_of_series && is_far_larger_by_other_device(candidate, mentioned);
+                !may_be_of_lost_computer && has_path_of_host(mentioned, root, &candidate.host)
+            })
         };
-        let is_known_path = |path: &[u8]| {
-            replaces_hint(&picked.snapshot, path) || hints.iter().any(|hint| replaces_hint(&hint.snapshot, path))
-        };
-        if hints.len() < MAX_HINTS && !candidate.paths.iter().all(|path| is_known_path(path)) {
+        let has_new_root = candidate.paths.iter().any(|root| !is_mentioned(root));
+        if has_new_root && hints.len() < MAX_HINTS {
             hints.push(listed);
         }
     }
     hints
+}
+
+/// Whether another device made `candidate`, and it is more than twice as large as `mentioned`.
+fn is_far_larger_by_other_device(candidate: &Snapshot, mentioned: &Snapshot) -> bool {
+    mentioned.device != candidate.device && mentioned.size() < candidate.size() / 2
+}
+
+/// Whether a snapshot is of this host and includes this path, as one of `/home` includes `/home/ann`.
+fn has_path_of_host(snapshot: &Snapshot, path: &[u8], host: &str) -> bool {
+    snapshot.host == host && covers(snapshot, Path::new(&OsStr::from_bytes(path)))
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 //!
 //! It needs the recovery phrase. Each step is idempotent, so an interrupted run is finished by running it again.
 //!
-//! A *locked* computer has only a device key, and not the recovery phrase or the master secret that it encodes. Only
-//! such a computer can be shut out by rotating the keys.
+//! Rotating the keys shuts out the stolen computer only if that was *locked*: it had a device key of its own, and not
+//! the recovery phrase or the master secret that the phrase encodes. The vault lists the device of each locked
+//! computer.
 //!
-//! A *nightly* device is the guest key with which a computer makes its scheduled backups. A computer has one whether or
-//! not it is locked.
+//! The vault also lists the *nightly* devices, the guest keys with which computers make their scheduled backups. A
+//! computer has one whether or not it is locked.
 
 mod exposure;
 
@@ -51,7 +52,8 @@ pub struct LockOutReport {
 }
 
 impl<'a> TheftResponse<'a> {
-    /// Reads the list of devices, without changing the vault. The session's computer must be locked.
+    /// Reads the list of devices, without changing the vault. The computer that responds to the theft must itself be
+    /// locked.
     pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
         let mut devices = session.devices().list(&session.offline().blank_state().await?).await?;
         devices.retain(|device| device.cert.device() != session.device());
@@ -73,12 +75,12 @@ impl<'a> TheftResponse<'a> {
     /// restores everything deleted within the grace period, and reverts changed files only after a mass rewrite.
     pub async fn lock_out(
         self,
-        revoked: Vec<String>,
+        stolen_names: Vec<String>,
         since_ms: Option<u64>,
         observer: &dyn Observer,
     ) -> Result<LockOutReport, TaskError> {
         let session = self.session;
-        let names = Vec::from_iter(revoked.iter().map(String::as_str));
+        let names = Vec::from_iter(stolen_names.iter().map(String::as_str));
         if let Some(unknown) = names.iter().find(|name| self.devices.iter().all(|device| device.name != **name)) {
             return Err(TaskError::UnknownDevice(unknown.to_string()));
         }
@@ -90,29 +92,34 @@ impl<'a> TheftResponse<'a> {
             undone => Some(undone?),
         };
 
-        let secret_exposed = self.may_thief_have_secret(&commit_log, &revoked);
+        let secret_exposed = self.may_thief_have_secret(&commit_log, &stolen_names);
         let losses = waiting(observer, "the vault's history", remaining_losses(session)).await.ok();
-        let (still_missing, still_lost) = losses.unzip();
+        let (forgotten_snapshot_count, remaining_deletions) = losses.unzip();
         let MemberNode { node, admitted } = MemberNode::look_up(session);
-        let remaining =
-            self.devices().filter(|device| !revoked.contains(&device.name)).map(|device| device.name.clone()).collect();
+        let remaining = self
+            .devices()
+            .filter(|device| !stolen_names.contains(&device.name))
+            .map(|device| device.name.clone())
+            .collect();
         Ok(LockOutReport {
             remaining,
-            revoked,
+            revoked: stolen_names,
             epoch: session.access().lock_status().epoch,
             undone,
-            still_missing,
-            still_lost: still_lost.unwrap_or_default(),
+            still_missing: forgotten_snapshot_count,
+            still_lost: remaining_deletions.unwrap_or_default(),
             secret_exposed,
             node,
             admitted,
         })
     }
 
-    /// Returns whether the stolen computer may have been unlocked, and so have the vault's master secret. Locking a
-    /// computer adds its main device to the vault's list.
+    /// Returns whether the stolen computer may have been unlocked, and so have the vault's master secret. Either of two
+    /// signs is enough:
+    ///
+    /// - A device that the vault does not list has committed as the owner, which needs the secret.
+    /// - All stolen devices are nightly ones. A locked computer would have another device in the list.
     fn may_thief_have_secret(&self, commit_log: &CommitLog, stolen_names: &[String]) -> bool {
-        // A device that commits as the owner, but is not listed, must have the secret.
         let listed_devices =
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([self.session.device()]));
         let has_unlisted_owner_device = commit_log
@@ -126,7 +133,6 @@ impl<'a> TheftResponse<'a> {
                 stolen_names.is_empty() && device.revoked && Self::is_likely_owners(device);
             stolen_names.contains(&device.name) || was_revoked_by_earlier_run
         };
-        // If only its nightly device is listed, the stolen computer was never locked.
         let was_locked = self.devices.iter().any(|device| is_stolen(device) && !device.is_nightly());
         has_unlisted_owner_device || !was_locked
     }
@@ -165,20 +171,27 @@ async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>)
     Ok((forgotten_count, LargeDeletion::find(session, &commit_log, &newest_state).await?))
 }
 
-/// Undoes the thief's changes. Without `since_ms`, reverts to just before the first suspicious deletion, if any, and
-/// restores all that was deleted within the grace period.
+/// Undoes the thief's changes after `since_ms`. Without that time, the commit log decides what is undone.
 async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
+    // `distrust` makes the undo build on nothing that the thief may have written.
     let mut options = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {
-        let newest_state = match commit_log.last_readable().await {
-            Some(state) => state,
-            None => commit_log.state_at(u64::MAX).await?,
-        };
-        let deletions = LargeDeletion::find(session, commit_log, &newest_state).await?;
-        let first_suspicious = deletions.iter().find(|deletion| deletion.is_suspicious);
-        options.restore_to_ms = first_suspicious.map_or(newest_state.committed_ms, |deletion| deletion.since_ms);
+        // Changed files go back to before the attack. Deleted ones come back from the whole grace period.
+        options.restore_to_ms = last_unsuspicious_ms(session, commit_log).await?;
         let grace_ms = session.access().lock_status().grace_period.as_millis() as u64;
         options.deleted_since_ms = Some(session.now_ms().saturating_sub(grace_ms));
     }
     session.maintenance().undo(commit_log, &options).await
+}
+
+/// Returns the time of the last state before the first suspicious deletion, or of the newest state if there is none.
+async fn last_unsuspicious_ms(session: &Session, commit_log: &CommitLog) -> Result<u64, SessionError> {
+    let newest_state = match commit_log.last_readable().await {
+        Some(state) => state,
+        // Ask for the newest state all the same, to get the error that says why it cannot be read.
+        None => commit_log.state_at(u64::MAX).await?,
+    };
+    let deletions = LargeDeletion::find(session, commit_log, &newest_state).await?;
+    let first_suspicious = deletions.iter().find(|deletion| deletion.is_suspicious);
+    Ok(first_suspicious.map_or(newest_state.committed_ms, |deletion| deletion.since_ms))
 }

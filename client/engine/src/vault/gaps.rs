@@ -27,7 +27,7 @@ const GAP_OVERHEAD: usize = 34;
 /// Most bytes of the attribute besides its gaps.
 const RECORD_OVERHEAD: usize = 16;
 
-/// Why a backup lacks something. Gaps are sorted in this order. The stored codes are in `KINDS`.
+/// Why a backup lacks something. The variants' order only decides how gaps are sorted; `code` gives the stored number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GapKind {
@@ -103,6 +103,16 @@ const KINDS: &[GapKind] = &[
     GapKind::Excluded,
 ];
 
+impl GapKind {
+    /// Returns the number under which the kind is stored.
+    fn code(self) -> u8 {
+        KINDS.iter().position(|kind| *kind == self).unwrap_or(0) as u8
+    }
+
+    fn from_code(code: u8) -> Self {
+        KINDS.get(usize::from(code)).copied().unwrap_or(Self::Unknown)
+    }
+}
 /// One path with a gap, or several of one kind in a folder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
@@ -129,7 +139,7 @@ pub(crate) fn is_within(path: &str, folder: &str) -> bool {
 fn parent(path: &str) -> &str {
     path.rsplit_once('/').map(|(above, _)| above).filter(|above| !above.is_empty()).unwrap_or("/")
 }
-/// Returns a gap of the class of `first` that counts nothing yet, for the deepest folder that contains both gaps.
+/// Returns a gap with zero counts for the deepest folder that contains both gaps. It has the class of `first`.
 fn empty_gap_above(first: &Gap, second: &Gap) -> Gap {
     let mut folder = first.path.as_str();
     while folder != "/" && !is_within(&second.path, folder) {
@@ -206,7 +216,8 @@ impl Gaps {
         totals
     }
 
-    /// Returns the open gaps that are new since the record `before`, or have more paths than in it.
+    /// Returns the open gaps that are new since the record `before`, or have more paths than in it. For example, 100
+    /// paths in `/a` have grown from 99 paths in `/a`, whether either record lists them singly or as one gap.
     pub(crate) fn grown_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Gap> {
         self.open().filter(move |gap| {
             // The two records may have merged the same paths into different folders, so compare the number of paths
@@ -252,29 +263,43 @@ impl Gaps {
         self.0.len() < old_len
     }
 
-    /// Stores the record in a folder's entry, for the snapshot of this time. Gaps are merged until the record fits.
+    /// Stores the record in a folder's entry, for the snapshot of this time. If the entry has too little space even for
+    /// the shortest form of the record, nothing is stored.
     pub(crate) fn write_to(&self, entry: &mut Entry, time_ms: u64) {
         entry.other_attributes.retain(|(tag, _)| *tag != GAPS_ATTRIBUTE);
-        let mut gaps = self.clone();
+        // An entry's identity is its encoding, and so gives its size.
         let entry_len = entry.identity().len();
-        let available = ENTRY_LIMIT.saturating_sub(entry_len + RECORD_OVERHEAD);
-        let fits = |gaps: &Self| gaps.0.iter().map(|gap| GAP_OVERHEAD + gap.path.len()).sum::<usize>() <= available;
-        while !fits(&gaps) && gaps.merge_nearest() {}
-        if !fits(&gaps) {
-            for gap in &mut gaps.0 {
+        let available_bytes = ENTRY_LIMIT.saturating_sub(entry_len + RECORD_OVERHEAD);
+        let gaps = self.clone().shortened_to(available_bytes);
+        if gaps.max_encoded_len() <= available_bytes {
+            entry.other_attributes.push((GAPS_ATTRIBUTE, gaps.encode(time_ms).into()));
+        }
+        entry.other_attributes.sort_by_key(|(tag, _)| *tag);
+    }
+
+    /// Merges gaps until they fit into `available_bytes`. If one gap per class is still too much, all paths become "/".
+    fn shortened_to(mut self, available_bytes: usize) -> Self {
+        while self.max_encoded_len() > available_bytes && self.merge_nearest() {}
+        if self.max_encoded_len() > available_bytes {
+            for gap in &mut self.0 {
                 gap.path = "/".into();
             }
         }
+        self
+    }
+
+    fn max_encoded_len(&self) -> usize {
+        self.0.iter().map(|gap| GAP_OVERHEAD + gap.path.len()).sum()
+    }
+
+    fn encode(&self, time_ms: u64) -> Vec<u8> {
         let mut encoder = Encoder::new();
-        encoder.u64(time_ms).varint(gaps.0.len() as u64);
-        for Gap { kind, path, count, bytes, earlier_versions, accepted } in &gaps.0 {
-            encoder.u8(KINDS.iter().position(|known| known == kind).unwrap_or(0) as u8).u8((*accepted).into());
+        encoder.u64(time_ms).varint(self.0.len() as u64);
+        for Gap { kind, path, count, bytes, earlier_versions, accepted } in &self.0 {
+            encoder.u8(kind.code()).u8((*accepted).into());
             encoder.varint(*count).varint(*bytes).varint(*earlier_versions).bytes(path.as_bytes());
         }
-        if fits(&gaps) {
-            entry.other_attributes.push((GAPS_ATTRIBUTE, encoder.into_bytes().into()));
-        }
-        entry.other_attributes.sort_by_key(|(tag, _)| *tag);
+        encoder.into_bytes()
     }
 
     /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
@@ -298,7 +323,7 @@ impl Gaps {
         let mut decoder = Decoder::new(bytes);
         let mut gaps = Self::default();
         for _ in 0..decoder.count("gaps", MAX_GAPS)? {
-            let kind = KINDS.get(usize::from(decoder.u8("kind")?)).copied().unwrap_or(GapKind::Unknown);
+            let kind = GapKind::from_code(decoder.u8("kind")?);
             let accepted = decoder.u8("flags")? & 1 == 1;
             let count = decoder.varint("count")?;
             let bytes = decoder.varint("bytes")?;

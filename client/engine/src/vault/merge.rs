@@ -83,6 +83,7 @@ impl MergeBase {
                 return Ok(left);
             }
             let base_entry = base.get(store, vault_keys, key).await?;
+            // The two ancestors have no commit times here, so the files' own times and contents break a tie.
             let left_version = Version { entry: left.as_ref(), commit_ms: 0 };
             let right_version = Version { entry: right.as_ref(), commit_ms: 0 };
             Ok(if decide(vault_keys, base_entry.as_ref(), left_version, right_version).is_ours() {
@@ -97,10 +98,10 @@ impl MergeBase {
 /// A path that both sides changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// The path; it has the later version, or is a directory now.
+    /// The name that has stayed. It has the later version, or is a directory now. After a rename, it is the new name.
     pub path: Bytes,
-    /// Where the earlier version, or the file in the directory's place, was saved. If one side has renamed a file to
-    /// `path` while the other has edited it, this is the old name, which has the edit.
+    /// The conflict copy, with the earlier version or the file that was in the directory's place. After a rename, it is
+    /// the old name, which has the other side's edit.
     pub copy: Bytes,
 }
 
@@ -119,22 +120,31 @@ pub enum ConflictKind {
     BothChanged,
     /// One side has renamed the file from `copy` to `path`, while the other has edited it under the old name.
     Renamed,
-    /// The copy is a file that a program was still writing when its mount ended.
+    /// The copy is a file that a program was still writing when its mount ended. The mount makes such copies, and no
+    /// merge does.
     Unfinished,
 }
 
-/// Comes before the writer in the name of a copy of the kind [`ConflictKind::Unfinished`].
+/// Marks the name of a copy of the kind [`ConflictKind::Unfinished`], where it precedes the writer's name.
 pub(crate) const UNFINISHED_LABEL: &str = "unfinished";
 
 impl ConflictKind {
     /// Infers the kind from the names alone, so that every device gets the same result.
     pub(crate) fn of(path: &[u8], copy: &[u8]) -> Self {
-        let suffix = format!("{CONFLICT_MARKER}{UNFINISHED_LABEL} ");
-        let count_suffixes =
-            |key| path::name(key).windows(suffix.len()).filter(|part| *part == suffix.as_bytes()).count();
-        if original_of(copy).is_none() || path::name(path) == path::name(copy) {
+        // A conflict copy is named like its original, plus a suffix with `CONFLICT_MARKER` and the writer. The old name
+        // of a renamed file has no such suffix, or is the same name in another folder.
+        let is_conflict_copy = original_of(copy).is_some() && path::name(path) != path::name(copy);
+        // The original may itself be an unfinished copy, so compare the numbers of such suffixes.
+        let unfinished_suffix = format!("{CONFLICT_MARKER}{UNFINISHED_LABEL} ");
+        let count_unfinished_suffixes = |key| {
+            path::name(key)
+                .windows(unfinished_suffix.len())
+                .filter(|part| *part == unfinished_suffix.as_bytes())
+                .count()
+        };
+        if !is_conflict_copy {
             Self::Renamed
-        } else if count_suffixes(copy) > count_suffixes(path) {
+        } else if count_unfinished_suffixes(copy) > count_unfinished_suffixes(path) {
             Self::Unfinished
         } else {
             Self::BothChanged
@@ -217,8 +227,8 @@ struct MergePlan<'s> {
     changes: Vec<TreeChange>,
     /// The entries that become conflict copies, still under their original keys.
     copies: Vec<ResultEntry<'s>>,
-    /// The files of the result whose keys are prefixes of the current key, shortest first. One of them may turn out to
-    /// have the name of a directory.
+    /// The files of the result that may yet turn out to have the name of a directory. Keys arrive in the order `a`,
+    /// `a.txt`, `a/`, so the file `a` must be remembered for as long as it is a prefix of the current key.
     prefix_files: Vec<ResultEntry<'s>>,
     /// The files that must give their name up to a directory.
     clashing_files: BTreeSet<Bytes>,
@@ -237,13 +247,8 @@ impl<'s> MergePlan<'s> {
         if let (Winner::Conflict { .. }, Some(entry)) = (winner, &losing_entry) {
             self.copies.push(ResultEntry { key: key.clone(), entry: entry.clone(), side: losing_side });
         }
-        self.removed_dirs.retain(|dir| key.starts_with(&dir.key));
-        if winning_entry.is_none()
-            && key.ends_with(b"/")
-            && let Some(entry) = losing_entry
-        {
-            self.removed_dirs.push(ResultEntry { key: key.clone(), entry, side: losing_side });
-        }
+        let removed_entry = if winning_entry.is_none() { losing_entry } else { None };
+        self.track_removed_dirs(&key, removed_entry, losing_side);
         if !winner.is_ours() {
             self.changes.push((key.clone(), winning_entry.clone()));
         }
@@ -256,6 +261,17 @@ impl<'s> MergePlan<'s> {
         }
     }
 
+    /// Updates `removed_dirs` for the next key. `removed_entry` is set if the merge removes that key, which `side`
+    /// still has.
+    fn track_removed_dirs(&mut self, key: &Bytes, removed_entry: Option<Entry>, side: &'s MergeSide) {
+        // The keys are sorted, so a directory that does not contain this key contains no later one either.
+        self.removed_dirs.retain(|dir| key.starts_with(&dir.key));
+        if key.ends_with(b"/")
+            && let Some(entry) = removed_entry
+        {
+            self.removed_dirs.push(ResultEntry { key: key.clone(), entry, side });
+        }
+    }
     /// Keeps the removed directories above the current key, because an entry of `side` stays in them.
     fn keep_removed_parents(&mut self, side: &MergeSide) {
         for dir in self.removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {
@@ -322,6 +338,11 @@ impl Winner {
     fn is_ours(self) -> bool {
         matches!(self, Self::Ours | Self::Conflict { ours_keeps_path: true })
     }
+
+    /// Returns the same winner, but without a conflict copy of the losing entry.
+    fn without_conflict_copy(self) -> Self {
+        if self.is_ours() { Self::Ours } else { Self::Theirs }
+    }
 }
 
 /// What one side has at a path, and when that side was committed.
@@ -333,6 +354,7 @@ struct Version<'a> {
 
 /// Chooses between the two sides' differing versions of a path.
 fn decide(vault_keys: &VaultKeys, base_entry: Option<&Entry>, ours: Version<'_>, theirs: Version<'_>) -> Winner {
+    // An entry's identity includes its metadata, whereas its content id depends only on the bytes.
     let is_unchanged = |entry: Option<&Entry>| entry.map(Entry::identity) == base_entry.map(Entry::identity);
     if is_unchanged(ours.entry) {
         return Winner::Theirs;

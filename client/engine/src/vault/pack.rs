@@ -1,9 +1,9 @@
 //! Packs chunks into stripes, and erasure-codes and signs the full stripes. An *object* is a chunk of metadata, such as
 //! a tree node, that has pointers to other chunks.
 //!
-//! A stripe is *open* while it takes chunks, *closed* once it is full, and *sealed* when it is coded and has an id.
-//! Until then, pointers name it by its sequence number (`StripeRef::Open`, even once it is closed). A `Sealer` is
-//! unrelated to that: it prepares a single chunk for encryption.
+//! A stripe is *open* while it takes chunks, and *closed* once it is full. It gets its id only when it has been coded.
+//! Until then, pointers name it by its sequence number in the packer (`StripeRef::Open`), and afterwards by its id
+//! (`StripeRef::Sealed`).
 //!
 //! The packer never waits: its results say when to close a stripe or to wait for an id. A closed stripe is an owned
 //! value, so any thread can code it. Chunks are encrypted straight into the shards' buffer.
@@ -39,11 +39,12 @@ pub fn metadata_scheme(data: Scheme) -> Scheme {
 pub(crate) struct Packer {
     scheme: Scheme,
     sequence: u64,
-    /// The increment between sequence numbers.
-    step: u64,
+    /// The increment between sequence numbers: 2 in a pair of packers, of which one uses the even numbers and the other
+    /// the odd ones.
+    sequence_step: u64,
     chunks: PackedChunks,
     buffers: BufferPool,
-    /// The ids of the sealed stripes, by sequence number.
+    /// The ids of the coded stripes, by sequence number.
     stripe_ids: BTreeMap<u64, StripeId>,
 }
 
@@ -64,20 +65,22 @@ impl Packer {
     pub(crate) fn new(scheme: Scheme) -> Self {
         let chunks = PackedChunks::default();
         let buffers = BufferPool::new(POOL_LIMIT);
-        Self { scheme, sequence: 0, step: 1, chunks, buffers, stripe_ids: BTreeMap::new() }
+        Self { scheme, sequence: 0, sequence_step: 1, chunks, buffers, stripe_ids: BTreeMap::new() }
     }
 
     /// Creates a packer for file data and one for metadata. Their sequence numbers are disjoint, so that objects in one
     /// can point into the other's stripes.
     #[must_use]
     pub(crate) fn pair(data_scheme: Scheme, metadata_scheme: Scheme) -> [Self; 2] {
-        let data = Self { step: 2, ..Self::new(data_scheme) };
-        let metadata = Self { step: 2, sequence: 1, buffers: data.buffers.clone(), ..Self::new(metadata_scheme) };
+        let data = Self { sequence_step: 2, ..Self::new(data_scheme) };
+        let metadata =
+            Self { sequence_step: 2, sequence: 1, buffers: data.buffers.clone(), ..Self::new(metadata_scheme) };
         [data, metadata]
     }
 
-    /// Swaps open stripes with the other packer of a pair. Each stripe is then coded with its new packer's scheme. An
-    /// upload uses this to let a little file data share one stripe with its metadata.
+    /// Swaps open stripes with the other packer of a pair. For example, a small backup has a few KiB of file data.
+    /// Moving that stripe to the metadata packer lets the tree nodes join it, so that one stripe is uploaded instead of
+    /// two. It is then coded with the metadata's scheme.
     pub(crate) fn swap_open(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.sequence, &mut other.sequence);
         std::mem::swap(&mut self.chunks, &mut other.chunks);
@@ -123,7 +126,7 @@ impl Packer {
         Ok(self.append(&chunk).map_or(PackOutcome::Full, PackOutcome::At))
     }
 
-    /// Closes the open stripe and starts the next. Returns `None` if it is empty. The caller must seal the stripe, and
+    /// Closes the open stripe and starts the next. Returns `None` if it is empty. The caller must code the stripe, and
     /// pass its id to `record_id`.
     pub(crate) fn close(&mut self) -> Option<ClosedStripe> {
         if self.chunks.len == 0 {
@@ -132,7 +135,7 @@ impl Packer {
         let chunks = std::mem::take(&mut self.chunks);
         let buffers = self.buffers.clone();
         let closed = ClosedStripe { sequence: self.sequence, scheme: self.scheme, chunks, buffers };
-        self.sequence += self.step;
+        self.sequence += self.sequence_step;
         Some(closed)
     }
 
@@ -144,7 +147,7 @@ impl Packer {
             .then_some(chunk)
     }
 
-    /// Records the id of a closed and sealed stripe.
+    /// Records the id that a closed stripe has got by being coded.
     pub(crate) fn record_id(&mut self, sequence: u64, id: StripeId) {
         self.stripe_ids.insert(sequence, id);
     }
@@ -156,7 +159,8 @@ impl Packer {
     }
 }
 
-/// Encodes objects for the open stripe.
+/// Tells an object's encoder how to write a pointer. A pointer into the stripe that will hold the object itself needs
+/// no id (`Own`). A pointer into a closed stripe must wait for that stripe's id.
 impl EncodingTarget for Packer {
     fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
         match stripe {
@@ -269,6 +273,12 @@ pub fn plain_stripe(
     code(scheme, &BufferPool::new(0), data.len(), write, signer, created_ms)
 }
 
+/// The n shards of a stripe, data first, and the root of each one's hash tree.
+struct CodedShards {
+    shards: Vec<Bytes>,
+    hashes: Vec<potluck_proto::id::Digest>,
+}
+
 /// Pads, codes, hashes and signs the `len` bytes that `write` produces.
 fn code(
     scheme: Scheme,
@@ -280,24 +290,14 @@ fn code(
 ) -> Result<(SignedHeader, Vec<Bytes>), CodeStripeError> {
     let data_len = padded_len(len);
     let shard_bytes = shard_len(data_len, scheme.k());
-    // With one data shard, all others are copies of it. Only that shard is then computed, and the others share its
-    // memory and its hash.
-    let computed_scheme = if scheme.k() == 1 { Scheme::new(1, 0).unwrap_or(scheme) } else { scheme };
-    let mut buffer = buffers.take(shard_bytes * computed_scheme.n());
-    let (data, parity) = buffer.split_at_mut(shard_bytes * scheme.k());
-    let (packed, padding) = data.split_at_mut(len);
-    write(packed)?;
-    padding.fill(0);
-
-    let mut trees = vec![BlockTreeBuilder::new(shard_bytes as u64); computed_scheme.n()];
-    // Hash the blocks while they are in the CPU cache.
-    Codec::new(computed_scheme).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
-    let buffer = buffer.freeze();
-    let roots = Vec::from_iter(trees.into_iter().map(|tree| tree.finish().root()));
-    // For each of the n shards, the index of the computed shard that has its bytes.
-    let buffer_indexes = (0..computed_scheme.n()).cycle().take(scheme.n());
-    let shards: Vec<Bytes> =
-        buffer_indexes.clone().map(|index| buffer.slice(index * shard_bytes..(index + 1) * shard_bytes)).collect();
+    let CodedShards { shards, hashes } = if scheme.k() == 1 {
+        // With one data shard, all others are copies of it. So compute only that one, and let the others share its
+        // memory.
+        let single_shard_scheme = Scheme::new(1, 0).unwrap_or(scheme);
+        compute_shards(single_shard_scheme, buffers, shard_bytes, len, write)?.repeated_to(scheme.n())
+    } else {
+        compute_shards(scheme, buffers, shard_bytes, len, write)?
+    };
 
     let header = StripeHeader {
         vault: signer.cert.vault(),
@@ -308,9 +308,43 @@ fn code(
         // Both fit: a stripe's data is at most 16 MiB.
         shard_len: shard_bytes as u32,
         data_len: data_len as u32,
-        shards: buffer_indexes.map(|index| roots[index]).collect(),
+        shards: hashes,
     };
     Ok((header.sign(&signer.key), shards))
+}
+
+/// Lets `write` fill the first `len` bytes of the data shards, pads them with zeros, and computes the parity shards and
+/// all hashes.
+fn compute_shards(
+    scheme: Scheme,
+    buffers: &BufferPool,
+    shard_bytes: usize,
+    len: usize,
+    write: impl FnOnce(&mut [u8]) -> Result<(), SealError>,
+) -> Result<CodedShards, CodeStripeError> {
+    let mut buffer = buffers.take(shard_bytes * scheme.n());
+    let (data, parity) = buffer.split_at_mut(shard_bytes * scheme.k());
+    let (packed, padding) = data.split_at_mut(len);
+    write(packed)?;
+    padding.fill(0);
+
+    let mut trees = vec![BlockTreeBuilder::new(shard_bytes as u64); scheme.n()];
+    // Hash the blocks while they are in the CPU cache.
+    Codec::new(scheme).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
+    let buffer = buffer.freeze();
+    Ok(CodedShards {
+        shards: (0..scheme.n()).map(|index| buffer.slice(index * shard_bytes..(index + 1) * shard_bytes)).collect(),
+        hashes: trees.into_iter().map(|tree| tree.finish().root()).collect(),
+    })
+}
+
+impl CodedShards {
+    fn repeated_to(self, shard_count: usize) -> Self {
+        Self {
+            shards: self.shards.iter().cycle().take(shard_count).cloned().collect(),
+            hashes: self.hashes.iter().cycle().take(shard_count).copied().collect(),
+        }
+    }
 }
 
 #[cfg(test)]

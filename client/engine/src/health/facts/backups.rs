@@ -1,8 +1,7 @@
 //! Finds the latest backup of each computer that backs up into a vault, for `potluck status`. It also advises a prune
 //! when snapshots have accumulated.
 //!
-//! A *guest* is a device that may add snapshots but not delete any; a snapshot's field `by` names the guest that made
-//! it. A vault is *locked* if its devices do not have the recovery phrase.
+//! A snapshot's field `guest` names the guest that made it, and is `None` for the owner's devices.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +14,28 @@ const RETENTION_COMMAND: &str = "potluck forget --keep-daily 7 --keep-weekly 4 -
 /// The number of snapshots of one device and set of paths from which that command is suggested.
 const PRUNE_ADVICE_THRESHOLD: usize = 60;
 
-/// Returns advice if too many snapshots have accumulated from a device that cannot delete, or in a locked vault.
-pub(super) fn prune_advice(listed: &[ListedSnapshot], is_locked: bool) -> Option<String> {
-    let mut counts = BTreeMap::<_, usize>::new();
-    for listed in listed.iter().filter(|listed| is_locked || listed.guest.is_some()) {
-        *counts.entry((listed.guest, &listed.snapshot.host, &listed.snapshot.paths)).or_default() += 1;
+/// Returns advice to prune if too many snapshots of one device and set of paths have accumulated. Only the snapshots of
+/// guests are counted, as a guest cannot delete its own. In a locked vault, all snapshots are counted.
+pub(super) fn prune_advice(snapshots: &[ListedSnapshot], is_locked: bool) -> Option<String> {
+    let mut snapshot_counts = BTreeMap::<_, usize>::new();
+    for listed in snapshots {
+        if is_locked || listed.guest.is_some() {
+            *snapshot_counts.entry((listed.guest, &listed.snapshot.host, &listed.snapshot.paths)).or_default() += 1;
+        }
     }
-    let ((by, host, _), count) =
-        counts.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count >= PRUNE_ADVICE_THRESHOLD)?;
-    let why = if by.is_some() { " and may not delete any" } else { "" };
-    Some(format!("it is time to prune: {host:?} has {count} snapshots{why}. Run '{RETENTION_COMMAND}'"))
+    let ((guest, host, _paths), count) = snapshot_counts.into_iter().max_by_key(|(_, count)| *count)?;
+    if count < PRUNE_ADVICE_THRESHOLD {
+        return None;
+    }
+    let guest_remark = if guest.is_some() { " and may not delete any" } else { "" };
+    Some(format!("it is time to prune: {host:?} has {count} snapshots{guest_remark}. Run '{RETENTION_COMMAND}'"))
 }
 
 /// The latest backups in a vault.
 #[derive(Debug, Default)]
 pub struct LatestBackups {
-    /// The snapshot that commands call "latest": usually the newest complete backup by a trusted device.
+    /// The snapshot that commands call "latest": the newest complete backup by a trusted device. If there is none, it
+    /// is the next best snapshot, such as an incomplete one.
     pub last: Option<ListedSnapshot>,
     /// The latest snapshot of each other computer. The oldest comes first, as it is the most likely to be overdue.
     pub others: Vec<ListedSnapshot>,
@@ -42,33 +47,48 @@ impl LatestBackups {
     /// Selects the latest backups from snapshots that are sorted by time. `is_trusted` says whether a snapshot counts
     /// as the owner's own.
     pub(super) fn from_snapshots(
-        listed: &[ListedSnapshot],
+        snapshots: &[ListedSnapshot],
         is_trusted: impl Fn(&ListedSnapshot) -> bool,
         now_ms: u64,
     ) -> Self {
-        // A guest may claim any host name, so its snapshots are grouped separately from that host's own.
-        let computer = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.guest);
-        let last = latest(listed, &is_trusted, now_ms).cloned();
-        let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
-        let last_computer = last.as_ref().map(computer);
-        for other in listed {
-            if other.snapshot.is_of_live_files() || Some(computer(other)) == last_computer {
-                continue;
-            }
-            groups.entry(computer(other)).or_default().push(other.clone());
-        }
-        let mut others: Vec<ListedSnapshot> =
-            groups.values().filter_map(|all| latest(all, &is_trusted, now_ms).cloned()).collect();
-        others.sort_by_key(|listed| listed.snapshot.time_ms);
-        let newest = listed.iter().rfind(|listed| is_trusted(listed) && !listed.snapshot.is_dated_in_future(now_ms));
-        Self { last, others, interrupted: newest.filter(|listed| !listed.snapshot.complete).cloned() }
+        let last = latest(snapshots, &is_trusted, now_ms).cloned();
+        let others = latest_of_other_computers(snapshots, last.as_ref(), &is_trusted, now_ms);
+        let newest_trusted =
+            snapshots.iter().rfind(|listed| is_trusted(listed) && !listed.snapshot.is_dated_in_future(now_ms));
+        let interrupted = newest_trusted.filter(|listed| !listed.snapshot.complete).cloned();
+        Self { last, others, interrupted }
     }
 
     /// Returns a sentence about an interrupted backup, if the newest one is.
     pub(super) fn interruption_warning(&self) -> Option<String> {
-        let begun = human::date(self.interrupted.as_ref()?.snapshot.time_ms);
-        Some(format!("the backup of {begun} has not finished: if it no longer runs, start it again"))
+        let start_date = human::date(self.interrupted.as_ref()?.snapshot.time_ms);
+        Some(format!("the backup of {start_date} has not finished: if it no longer runs, start it again"))
     }
+}
+
+/// Returns the latest backup of each computer except the one that made `last_backup`, oldest first.
+fn latest_of_other_computers(
+    snapshots: &[ListedSnapshot],
+    last_backup: Option<&ListedSnapshot>,
+    is_trusted: impl Fn(&ListedSnapshot) -> bool,
+    now_ms: u64,
+) -> Vec<ListedSnapshot> {
+    // A guest may claim any host name, so it counts as a computer of its own.
+    let computer_of = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.guest);
+    let excluded_computer = last_backup.map(computer_of);
+
+    let mut backups_by_computer: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
+    for listed in snapshots {
+        // A snapshot of the vault's live files, which a mount shows, is not a backup of any computer.
+        let is_backup = !listed.snapshot.is_of_live_files();
+        if is_backup && Some(computer_of(listed)) != excluded_computer {
+            backups_by_computer.entry(computer_of(listed)).or_default().push(listed.clone());
+        }
+    }
+    let mut latest_backups: Vec<ListedSnapshot> =
+        backups_by_computer.values().filter_map(|backups| latest(backups, &is_trusted, now_ms).cloned()).collect();
+    latest_backups.sort_by_key(|listed| listed.snapshot.time_ms);
+    latest_backups
 }
 
 #[cfg(test)]
@@ -82,25 +102,30 @@ mod tests {
 
     #[test]
     fn a_prune_is_advised_when_one_guest_has_many_snapshots() {
-        let by = |by: Option<u8>, count| {
-            let by = by.map(|byte| potluck_proto::id::DeviceId([byte; 32]));
+        let by_guest = |by_guest: Option<u8>, count| {
+            let by_guest = by_guest.map(|byte| potluck_proto::id::DeviceId([byte; 32]));
             vec![
-                ListedSnapshot { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), guest: by };
+                ListedSnapshot {
+                    id: String::new(),
+                    key: bytes::Bytes::new(),
+                    snapshot: Snapshot::default(),
+                    guest: by_guest
+                };
                 count
             ]
         };
         assert_eq!(
             prune_advice(
                 &[
-                    by(None, PRUNE_ADVICE_THRESHOLD),
-                    by(Some(1), PRUNE_ADVICE_THRESHOLD - 1),
-                    by(Some(2), PRUNE_ADVICE_THRESHOLD - 1)
+                    by_guest(None, PRUNE_ADVICE_THRESHOLD),
+                    by_guest(Some(1), PRUNE_ADVICE_THRESHOLD - 1),
+                    by_guest(Some(2), PRUNE_ADVICE_THRESHOLD - 1)
                 ]
                 .concat()
             ),
             None
         );
-        assert!(prune_advice(&by(Some(1), PRUNE_ADVICE_THRESHOLD)).unwrap().contains("60 snapshots"));
+        assert!(prune_advice(&by_guest(Some(1), PRUNE_ADVICE_THRESHOLD)).unwrap().contains("60 snapshots"));
     }
 
     #[test]

@@ -19,7 +19,8 @@ use crate::nightly::{Profile, SelectionLog};
 use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// How long a backup counts as recent, in milliseconds. It allows for a manual backup once a week.
+/// How long a backup counts as recent, in milliseconds. It allows for a manual backup once a week. For gaps, the age is
+/// measured from the computer's newest backup, and otherwise from now.
 pub(crate) const RECENT_BACKUP_MS: u64 = 8 * DAY_MS;
 
 /// The state of this computer's own backups.
@@ -55,13 +56,15 @@ async fn has_superseded_paths(
     listed: &ListedSnapshot,
     own_backups: &[&ListedSnapshot],
 ) -> bool {
-    // With several `[backup]` sections, nightly backups have different paths without replacing each other.
+    // The profile of the nightly backups may list several backups, each in a `[backup]` section. Those have different
+    // paths without replacing each other.
     let has_single_backup_section =
-        Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| profile.backup().is_ok());
+        Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| !profile.needs_manual_editing());
     if !has_single_backup_section || !is_nightly(session, state, listed).await {
         return false;
     }
-    // Manual backups may have followed the last nightly one.
+    // Go back from the newest backup to the last one with these paths. Any nightly backup on the way has other paths.
+    // One check is enough for each set of paths.
     let mut checked_path_sets = BTreeSet::new();
     for later in own_backups.iter().rev().take_while(|later| later.snapshot.paths != listed.snapshot.paths) {
         if checked_path_sets.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
@@ -121,35 +124,60 @@ async fn recent_gaps(
     let mut covered_paths = Vec::<String>::new();
     let mut gaps = Vec::new();
     for listed in own_backups.iter().rev() {
-        let backup_ms = ended_ms(listed, now_ms);
-        let is_recent = backup_ms.saturating_add(RECENT_BACKUP_MS) > newest_ms;
-        if !is_recent {
+        let has_relevant_gaps =
+            is_still_relevant(session, state, listed, own_backups, &covered_paths, newest_ms, now_ms).await;
+        if !has_relevant_gaps {
             continue;
         }
         let paths = paths_of(listed);
         let is_covered = |path: &str| covered_paths.iter().any(|newer_path| is_within(path, newer_path));
-        // If `/a` and `/b` were last backed up together days ago, and `/a` alone since then, the user has dropped `/b`.
-        // Its old gaps no longer matter.
-        let shares_path_with_newer = paths.iter().any(|path| covered_paths.contains(path));
-        let is_abandoned = shares_path_with_newer && backup_ms.saturating_add(OVERDUE_MS) < newest_ms;
-        let has_unaccepted_gaps = listed.snapshot.left_out > 0;
-        let is_obsolete =
-            is_abandoned || (has_unaccepted_gaps && has_superseded_paths(session, state, listed, own_backups).await);
-        if is_obsolete || paths.iter().all(|path| is_covered(path)) {
+        if paths.iter().all(|path| is_covered(path)) {
             continue;
         }
-        // Read the recorded gaps only if there may be any. Accepted gaps come from the user, or from a nightly backup
-        // that has skipped a mount.
-        let may_have_gaps = has_unaccepted_gaps
-            || !choices.accepted.is_empty()
-            || session.folder().shared_folder().nightly_profile().exists();
-        if may_have_gaps {
+        if may_have_gaps(session, listed, choices) {
             let recorded_gaps = session.snapshot_list().gaps(state, &listed.snapshot).await;
             gaps.extend(recorded_gaps.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
         }
         covered_paths.extend(paths);
     }
     gaps
+}
+
+/// Returns whether the gaps of a backup still matter. They do not if the backup is old, or if the user has changed the
+/// selection of folders since. `newer_paths` are the paths of the newer backups, the last of which ended at
+/// `newest_ms`.
+async fn is_still_relevant(
+    session: &Session,
+    state: &State,
+    backup: &ListedSnapshot,
+    own_backups: &[&ListedSnapshot],
+    newer_paths: &[String],
+    newest_ms: u64,
+    now_ms: u64,
+) -> bool {
+    let backup_ms = ended_ms(backup, now_ms);
+    let is_recent = backup_ms.saturating_add(RECENT_BACKUP_MS) > newest_ms;
+    if !is_recent {
+        return false;
+    }
+    // If `/a` and `/b` were last backed up together days ago, and `/a` alone since then, the user has dropped `/b`.
+    let shares_path_with_newer = paths_of(backup).iter().any(|path| newer_paths.contains(path));
+    if shares_path_with_newer && backup_ms.saturating_add(OVERDUE_MS) < newest_ms {
+        return false;
+    }
+    // The last check reads from the vault, so skip it for a backup that would cause no warning anyway.
+    !has_unaccepted_gaps(backup) || !has_superseded_paths(session, state, backup, own_backups).await
+}
+
+fn has_unaccepted_gaps(backup: &ListedSnapshot) -> bool {
+    backup.snapshot.left_out > 0
+}
+
+/// Returns whether a backup's list of gaps is worth reading. A snapshot counts only its unaccepted gaps. It can have
+/// accepted ones if the user has accepted any, or if it is a nightly backup, which accepts a skipped mount by itself.
+fn may_have_gaps(session: &Session, backup: &ListedSnapshot, choices: &UserChoices) -> bool {
+    let has_nightly_backups = || session.folder().shared_folder().nightly_profile().exists();
+    has_unaccepted_gaps(backup) || !choices.accepted.is_empty() || has_nightly_backups()
 }
 
 impl ComputerBackups {

@@ -44,6 +44,7 @@ impl HealthStatus {
     pub async fn gather(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         self.vault = Some(session.folder().clone());
         self.now_ms = session.now_ms();
+        // The cluster's founder may have ended the vault, in which case the nodes keep it only for a while.
         self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
         self.local.recovery = recovery::recovery_status(session.folder());
 
@@ -51,8 +52,9 @@ impl HealthStatus {
         self.vault_id = Some(session.vault_id());
         self.quota = quota;
         self.new_nodes = NewNode::all(session);
-        let read_timeout = read_timeout(self.reports.insert(reports?));
-
+        let reports = reports?;
+        let read_timeout = read_timeout(&reports);
+        self.reports = Some(reports);
         let reported_at = Instant::now();
         let vault_read = tokio::time::timeout(read_timeout, self.read_vault(session, observer));
         let read_result = waiting(observer, "the vault's newest state", vault_read).await;
@@ -77,8 +79,8 @@ impl HealthStatus {
         }
     }
 
-    /// Finds the reclaimable space, recent deletions and the other members' backup times, concurrently with
-    /// `theft_search`.
+    /// Finds the reclaimable space, recent deletions and the other members' backup times. `theft_search`, which looks
+    /// for signs that a thief has used one of the vault's keys, runs concurrently.
     async fn gather_details(
         &mut self,
         session: &Session,
@@ -89,10 +91,10 @@ impl HealthStatus {
         let complete_backup = last_snapshot.filter(|snapshot| snapshot.complete && !snapshot.is_of_live_files());
         let own_backup_ms = complete_backup.map(|snapshot| snapshot.made_ms(self.now_ms));
         // Report the time of the last backup to the nodes, and get the other members' times in return.
-        let exchange = session.maintenance().exchange_last_backups(own_backup_ms);
-        let estimate = reclaimable_if_short(session, state, self.free_space());
-        let (last_backups, reclaimable, ..) =
-            tokio::join!(exchange, estimate, self.find_deletions(session, state), theft_search);
+        let last_backups_query = session.maintenance().exchange_last_backups(own_backup_ms);
+        let reclaimable_query = reclaimable_if_short(session, state, self.free_space());
+        let (last_backups, reclaimable, (), ()) =
+            tokio::join!(last_backups_query, reclaimable_query, self.find_deletions(session, state), theft_search);
         self.reclaimable = reclaimable;
         self.members = match &self.reports {
             Some(reports) => members::members(session, &reports.overview, last_backups),
@@ -121,7 +123,8 @@ impl HealthStatus {
 
     /// Reads the vault's newest state, and derives the facts about its faults and backups.
     async fn read_vault(&mut self, session: &Session, observer: &dyn Observer) -> Result<session::State, SessionError> {
-        // The scheduled backup may use a device key of its own, which may have seen a newer state than this device has.
+        // A rollback means that the nodes serve an older state than a device has already seen. The device of the
+        // scheduled backups may have seen a newer state than this one, so it is checked too.
         let (state, nightly_rollback) = tokio::join!(session.state(), session.history().nightly_rollback());
         let have_all_nodes_answered = self.reports.as_ref().is_some_and(|reports| reports.down_node_count() == 0);
         // The state is unreadable although every node answers, so find out whether it is lost for good.
@@ -184,24 +187,27 @@ impl HealthStatus {
         if let Ok(Ok(forgotten)) =
             tokio::time::timeout(DELETION_SEARCH_TIMEOUT, session.maintenance().forgotten_recently(state)).await
         {
-            // A backup replaces its own incomplete snapshots.
+            // Count only complete snapshots, because a backup routinely forgets the incomplete ones that it replaces.
             self.forgotten_count = Some(forgotten.iter().filter(|listed| listed.snapshot.complete).count() as u64);
         }
         let is_empty = state.file_count == 0 && self.last_backup().is_none();
         let has_forgotten = self.forgotten_count.is_some_and(|count| count > 0);
         if !is_empty || has_forgotten {
+            // Leave a local marker, because after a prune an emptied vault looks like a new one.
             past_data::remember(session);
         }
-        if !is_empty || state.lacks_commits() {
-            return;
-        }
-        // The hash of the live set is zero until the first prune.
-        let was_pruned = state.live_set != Some(Digest::default());
-        let has_held_data = tokio::time::timeout(DELETION_SEARCH_TIMEOUT, past_data::has_held_data(session));
-        if has_forgotten || (was_pruned && has_held_data.await == Ok(true)) {
+        let is_known_to_be_empty = is_empty && !state.lacks_commits();
+        if is_known_to_be_empty && (has_forgotten || was_pruned_after_holding_data(session, state).await) {
             self.faults.push(StateFault::Emptied);
         }
     }
+}
+
+/// Returns whether an empty vault has been pruned and once held data, which distinguishes it from a new vault.
+async fn was_pruned_after_holding_data(session: &Session, state: &session::State) -> bool {
+    // The hash of the live set is zero until the first prune.
+    let was_pruned = state.live_set != Some(Digest::default());
+    was_pruned && tokio::time::timeout(DELETION_SEARCH_TIMEOUT, past_data::has_held_data(session)).await == Ok(true)
 }
 
 /// Chooses the timeout for reading the vault, by the nodes' verdict.
@@ -228,5 +234,6 @@ async fn reclaimable_if_short(
     if free_bytes? >= stored_bytes {
         return None;
     }
-    ReclaimableSpace::estimate(session, state, 0).await
+    let uncommitted_bytes = 0;
+    ReclaimableSpace::estimate(session, state, uncommitted_bytes).await
 }

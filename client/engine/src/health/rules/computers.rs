@@ -1,13 +1,14 @@
 //! The health rules about the member's computers: whether each one still backs up, and whether any applies retention to
 //! the old backups.
 //!
-//! `facts.computers` describes all of the member's computers as the vault knows them, and `facts.computer` the backups
-//! of this one. The texts for users say "thin out" for applying retention.
+//! `facts.computers` describes all of the member's computers as the vault knows them. `facts.own_backups` describes the
+//! backups of this computer, and `facts.scheduled` its scheduled backup jobs. The texts for users say "thin out" for
+//! applying retention.
 
 use super::maintenance::report_losses;
 use super::runs::run_remedy;
 use super::{ProblemList, age_if_overdue, days};
-use crate::computers::RetentionConsent;
+use crate::computers::{ComputerRecord, RetentionConsent};
 use crate::health::facts::{HealthStatus, RECENT_BACKUP_MS};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::human;
@@ -19,54 +20,98 @@ const OVERDUE_KINDS: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Over
 pub(super) fn report_stopped_backups(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     // The times in the vault come from other computers too, so use the nodes' time if this computer's clock is wrong.
     let now_ms = facts.corrected_now_ms();
-    for computer in facts.computers.iter().filter(|computer| computer.is_active()) {
-        let name = &computer.name;
+    for computer in active_computers(facts) {
         if !computer.is_this_computer {
-            report_losses(&computer.losses, Some(name), list);
+            report_losses(&computer.losses, Some(&computer.name), list);
         }
-        let Some(last_ms) = computer.expected_since_ms() else { continue };
-        let Some(age) = age_if_overdue(last_ms, OVERDUE_MS, now_ms) else { continue };
-        let text = match computer.backed_up_ms {
-            Some(_) => format!("the last nightly backup of {name:?} was {age} ago"),
-            None => format!("the vault has no backup by {name:?}, set up {age} ago"),
-        };
-        let time = days(now_ms.saturating_sub(last_ms));
-        if !computer.is_this_computer {
-            list.add(ProblemKind::BackupsStopped, text)
-                .ui_headline(format!("Your computer {} has made no backup for {time}.", human::name(name.as_bytes())))
-                .about(name)
-                .since(last_ms + OVERDUE_MS)
-                .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
-                .offer_remedy(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
-        } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
-            && !list.has(&OVERDUE_KINDS)
-            && !facts.local.waits_for_first_friend
-        {
-            // The local runs seem to succeed, but the vault has no backup, which is stronger evidence.
-            list.add(ProblemKind::BackupsStopped, text)
-                .ui_headline(format!("The club has got no backup from this computer for {time}."))
-                .ui_advice("Back up now, and look whether that ends well.")
-                .since(last_ms + OVERDUE_MS)
-                .offer_remedy(run_remedy(job));
+        let Some(stopped) = StoppedBackups::detect(computer, now_ms) else { continue };
+        if computer.is_this_computer {
+            stopped.report_for_this_computer(facts, list);
+        } else {
+            stopped.report_for_other_computer(computer, list);
         }
     }
 }
 
-/// Reports that old backups accumulate: no computer may prune, or one wants retention and no other applies it.
+/// Returns the computers that have not been replaced, retired or revoked.
+fn active_computers(facts: &HealthStatus) -> impl Iterator<Item = &ComputerRecord> {
+    facts.computers.iter().filter(|computer| computer.is_active())
+}
+
+/// The finding that the vault has no recent backup of a computer that has a schedule.
+struct StoppedBackups {
+    /// The problem's text for a terminal.
+    text: String,
+    /// The time without a backup, as text for the web UI.
+    duration: String,
+    overdue_since_ms: u64,
+}
+
+impl StoppedBackups {
+    /// Returns the finding if the computer is overdue, counted from its last backup, or from its setup if it has made
+    /// none.
+    fn detect(computer: &ComputerRecord, now_ms: u64) -> Option<Self> {
+        let expected_since_ms = computer.expected_since_ms()?;
+        let age = age_if_overdue(expected_since_ms, OVERDUE_MS, now_ms)?;
+        let name = &computer.name;
+        let text = match computer.backed_up_ms {
+            Some(_) => format!("the last nightly backup of {name:?} was {age} ago"),
+            None => format!("the vault has no backup by {name:?}, set up {age} ago"),
+        };
+        Some(Self {
+            text,
+            duration: days(now_ms.saturating_sub(expected_since_ms)),
+            overdue_since_ms: expected_since_ms + OVERDUE_MS,
+        })
+    }
+
+    fn report_for_other_computer(self, computer: &ComputerRecord, list: &mut ProblemList<'_>) {
+        let Self { text, duration, overdue_since_ms } = self;
+        let name = &computer.name;
+        list.add(ProblemKind::BackupsStopped, text)
+            .ui_headline(format!("Your computer {} has made no backup for {duration}.", human::name(name.as_bytes())))
+            .about(name)
+            .since(overdue_since_ms)
+            .advise(
+                "Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.",
+            )
+            .offer_remedy(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
+    }
+
+    /// Reports the finding if the local records do not explain it: the nightly job seems to succeed, yet the vault has
+    /// no backup.
+    fn report_for_this_computer(self, facts: &HealthStatus, list: &mut ProblemList<'_>) {
+        let Self { text, duration, overdue_since_ms } = self;
+        let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery) else { return };
+        let is_postponed_until_second_node = facts.local.waits_for_first_friend;
+        if list.has(&OVERDUE_KINDS) || is_postponed_until_second_node {
+            return;
+        }
+        list.add(ProblemKind::BackupsStopped, text)
+            .ui_headline(format!("The club has got no backup from this computer for {duration}."))
+            .ui_advice("Back up now, and look whether that ends well.")
+            .since(overdue_since_ms)
+            .offer_remedy(run_remedy(job));
+    }
+}
+
+/// Reports that old backups accumulate. There are two cases:
+///
+/// - A computer has a schedule and has not refused retention, but no computer may prune.
+/// - A computer that may not prune asks for retention, but no other computer applies it.
 pub(super) fn report_missing_retention(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let active_computers = || facts.computers.iter().filter(|computer| computer.is_active());
-    let expects_retention = active_computers()
+    let expects_retention = active_computers(facts)
         .any(|computer| computer.is_scheduled && computer.retention.consent != RetentionConsent::Refused);
-    let may_any_prune = active_computers().any(|computer| computer.may_prune);
-    let is_retention_applied = active_computers().any(|computer| {
+    let may_any_prune = active_computers(facts).any(|computer| computer.may_prune);
+    let is_retention_applied = active_computers(facts).any(|computer| {
         if computer.is_this_computer {
+            // The local setting may be newer than the vault's record of it.
             computer.may_prune && facts.applies_retention
         } else {
             computer.applies_retention()
         }
     });
-    // This computer wants retention, but needs another one to apply it.
-    let requester = active_computers()
+    let requester = active_computers(facts)
         .find(|computer| computer.retention.consent == RetentionConsent::Given && !computer.may_prune);
     if expects_retention && !may_any_prune {
         list.add(ProblemKind::NoRetention, "none of your computers may delete by itself, so all old backups stay").advise(
@@ -82,13 +127,14 @@ pub(super) fn report_missing_retention(facts: &HealthStatus, list: &mut ProblemL
 
 /// Reports that this computer has no recent backup, unless another problem already explains why.
 pub(super) fn report_no_recent_backup(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some(computer) = &facts.own_backups else { return };
+    let Some(own_backups) = &facts.own_backups else { return };
     let job = facts.scheduled.first();
-    if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::NoRecentBackup]) || list.has(&OVERDUE_KINDS)
-    {
+    let needs_no_backup = own_backups.restores_only && job.is_none();
+    let is_already_reported = list.has(&[ProblemKind::NoRecentBackup]) || list.has(&OVERDUE_KINDS);
+    if needs_no_backup || is_already_reported {
         return;
     }
-    let text = match computer.backed_up_ms {
+    let text = match own_backups.backed_up_ms {
         None => "this computer has no backup yet".into(),
         // Other rules report a scheduled backup that is overdue.
         Some(_) if job.is_some() => return,
@@ -98,7 +144,7 @@ pub(super) fn report_no_recent_backup(facts: &HealthStatus, list: &mut ProblemLi
         }
     };
     let problem = list.add(ProblemKind::NoRecentBackup, text);
-    if computer.backed_up_ms.is_none() {
+    if own_backups.backed_up_ms.is_none() {
         problem.ui_headline("This computer has no backup yet.");
     }
     match job {

@@ -1,6 +1,7 @@
 //! The health rule about a lack of free space, and the advice on it that other rules use too.
 //!
-//! Two things limit the free space: the nodes' disks, and the member's quota or *share* (how much they may store). The
+//! Two things limit the free space: the nodes' disks, and the amount that the member may store. That amount is either a
+//! fixed *quota*, or a *share* that depends on the space that the member contributes; `free_quota` covers both. The
 //! advice depends on which limit is reached first.
 
 use potluck_proto::capacity::planner::narrow_scheme;
@@ -15,44 +16,88 @@ use crate::message::Remedy;
 /// Free space is low if it is at most `1 / LOW_SPACE_DIVISOR` of the last backup's size.
 const LOW_SPACE_DIVISOR: u64 = 20;
 
+/// Why the free space counts as low.
+#[derive(Clone, Copy)]
+enum Shortage {
+    /// The member may store no more.
+    QuotaUsedUp,
+    /// Too few nodes have free space on their disks.
+    DisksFull,
+    /// At the present growth, the space lasts only for this many days.
+    RunsOutSoon { days_left: u64 },
+    /// The free space is small compared with the last backup.
+    LittleLeft,
+}
+
+impl Shortage {
+    /// Returns the most serious shortage. `days_left` is the nodes' forecast, which exists only if the space runs out
+    /// within a month.
+    fn detect(facts: &HealthStatus, free_bytes: u64, days_left: Option<u64>) -> Option<Self> {
+        let last_backup_bytes = facts.last_backup().map_or(0, |last| last.snapshot.size());
+        if facts.free_quota() == Some(0) {
+            Some(Self::QuotaUsedUp)
+        } else if free_bytes == 0 {
+            Some(Self::DisksFull)
+        } else if let Some(days_left) = days_left {
+            Some(Self::RunsOutSoon { days_left })
+        } else if free_bytes <= last_backup_bytes / LOW_SPACE_DIVISOR {
+            Some(Self::LittleLeft)
+        } else {
+            None
+        }
+    }
+
+    fn terminal_text(self, free_bytes: u64) -> String {
+        match self {
+            Self::QuotaUsedUp => "the share or quota is used up".into(),
+            Self::DisksFull => "too few machines have room".into(),
+            Self::RunsOutSoon { days_left } => {
+                format!("at the present growth, backups stop in about {}", human::count(days_left, "day"))
+            }
+            Self::LittleLeft => format!("only about {} are left", human::size(free_bytes)),
+        }
+    }
+
+    fn ui_headline(self, free_bytes: u64) -> String {
+        match self {
+            Self::QuotaUsedUp | Self::DisksFull => "Your room is used up.".into(),
+            Self::RunsOutSoon { days_left } => {
+                format!("At the present growth, your room is used up in about {}.", human::count(days_left, "day"))
+            }
+            Self::LittleLeft => format!("Only about {} of your room are left.", human::size(free_bytes)),
+        }
+    }
+}
+
 /// Reports that the free space is used up, or soon will be.
 pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(free_bytes) = facts.free_space() else { return };
+    // The account is the nodes' record of what this member contributes and stores.
     let days_left = facts.account().and_then(|account| account.days_left);
-    let last_backup_bytes = facts.last_backup().map_or(0, |last| last.snapshot.size());
-    let text = match days_left {
-        _ if facts.free_quota() == Some(0) => "the share or quota is used up".into(),
-        _ if free_bytes == 0 => "too few machines have room".into(),
-        Some(days_left) => format!("at the present growth, backups stop in about {}", human::count(days_left, "day")),
-        None if free_bytes <= last_backup_bytes / LOW_SPACE_DIVISOR => {
-            format!("only about {} are left", human::size(free_bytes))
-        }
-        None => return report_space_only_on_offline_nodes(facts, list),
+    let Some(shortage) = Shortage::detect(facts, free_bytes, days_left) else {
+        report_space_only_on_offline_nodes(facts, list);
+        return;
     };
-    let advice = facts.space_advice();
-    let ui_headline = match days_left {
-        _ if free_bytes == 0 => "Your room is used up.".into(),
-        Some(days_left) => {
-            format!("At the present growth, your room is used up in about {}.", human::count(days_left, "day"))
-        }
-        None => format!("Only about {} of your room are left.", human::size(free_bytes)),
-    };
-    list.add(ProblemKind::LowSpace, text)
-        .ui_headline(ui_headline)
+    // The notification is delayed if the space may return together with the nodes that are down.
+    let may_be_due_to_down_nodes = are_nodes_down(facts) && days_left.is_none();
+    list.add(ProblemKind::LowSpace, shortage.terminal_text(free_bytes))
+        .ui_headline(shortage.ui_headline(free_bytes))
         .ui_advice(facts.ui_space_advice())
-        .advise(advice)
-        .delay_if_nodes_down(are_nodes_down(facts) && days_left.is_none())
+        .advise(facts.space_advice())
+        .delay_if_nodes_down(may_be_due_to_down_nodes)
         .offer_remedy(facts.space_remedy());
 }
 
-/// Reports that backups cannot be stored because the nodes with free space are down.
+/// Reports that backups cannot be stored because the nodes with free space are down. They may only be asleep, so the
+/// notification is delayed.
 fn report_space_only_on_offline_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
-    let (full, with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
-    // An upload may reduce its parity if nodes are missing, but only down to this number of nodes.
-    let min_upload_nodes = narrow_scheme(reports.scheme, with_space.len()).degraded_minimum();
-    if !full.is_empty() && with_space.len() < min_upload_nodes {
-        let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
+    let (full_nodes, nodes_with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
+    // With few nodes, an upload uses a scheme with fewer shards, and may also omit some parity shards.
+    let upload_scheme = narrow_scheme(reports.scheme, nodes_with_space.len());
+    let min_upload_nodes = upload_scheme.degraded_minimum();
+    if !full_nodes.is_empty() && nodes_with_space.len() < min_upload_nodes {
+        let names = Vec::from_iter(full_nodes.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::LowSpace, format!("too few of the machines that are on have room. Full: {names}"))
             .ui_headline("Too few of the machines that are on have room.")
             .ui_advice("Have the others switched on, or have the members with the smallest disks give more.")
@@ -67,8 +112,9 @@ impl HealthStatus {
         self.free_space() == self.free_quota()
     }
 
-    /// Returns the remedy for low space. Contributing more only helps if the member's share is the limit, and the other
-    /// members' disks can match it.
+    /// Returns the remedy for low space. Contributing more only helps if the member's share is the limit. Even then it
+    /// does not help if the other members' disks are too small (`is_limited_by_others`), since each stripe needs space
+    /// on several nodes.
     pub(super) fn space_remedy(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
         if has_share && self.is_limited_by_quota() && !self.cluster_facts.is_limited_by_others {
@@ -100,14 +146,15 @@ impl HealthStatus {
                 disk.names.terminal
             );
         }
-        let has_share =
+        let contributes_for_share =
             self.account().is_some_and(|account| account.share_bytes.is_some() && account.offered_bytes > 0);
-        let mut advice =
-            String::from(if has_share && (is_limited_by_disks || self.cluster_facts.is_limited_by_others) {
+        let mut advice = String::from(
+            if contributes_for_share && (is_limited_by_disks || self.cluster_facts.is_limited_by_others) {
                 "You can keep less, or have the members with the smallest disks give more."
             } else {
                 "You can keep less, ask for a larger quota, or give more."
-            });
+            },
+        );
         if let Some(grace_period_end_ms) =
             self.theft_protection.as_ref().and_then(|theft_protection| theft_protection.retained_until_ms)
         {

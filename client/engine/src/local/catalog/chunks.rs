@@ -1,18 +1,16 @@
 //! The chunk index, which writers use for deduplication. It maps chunk ids to their locations in the vault, so that
 //! data which was renamed, copied or sent before a crash is not uploaded again.
 //!
-//! - A *pack* is an encrypted (*sealed*) record of some chunks of one stripe, with a number. Packs are in the table
-//!   `packs`.
-//! - The *lookup table*, `chunks`, maps a chunk's *lookup key* (a keyed hash of its id; `database_key` in the SQL) to
-//!   its packs.
-//! - The table `covered` lists the tree nodes and chunk lists below which all chunks are indexed.
-//! - The table `uncommitted` lists the stripes that were stored, but that no commit references yet.
-//! - The table `roles` has a row for each device, with its generation and its last pack in the lookup table.
+//! The locations are stored in *packs*: numbered, encrypted records of up to 32 chunks of one stripe (table `packs`).
+//! To find a chunk, the *lookup table* (`chunks`) maps a keyed hash of its id (column `name`) to the packs that have
+//! it. Filling the lookup table is slow, so new packs are first found through a map in memory, and flushed to the table
+//! in batches.
 //!
-//! A prune may delete an indexed stripe. So each pack records under which live set its stripe was alive, and every
-//! lookup checks that against the newest live set that the writer knows (that it *follows*).
+//! A prune may delete a stripe that is in the index. So each pack records under which live set its stripe was alive,
+//! and every lookup checks that against the newest live set that the writer knows.
 //!
-//! An index is reset by starting a new *generation*: a random value from which its encryption keys are derived.
+//! Each device has its own index. It is reset by starting a new *generation*: a random value from which its encryption
+//! keys are derived. `TABLES` in `catalog.rs` describes all tables.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -74,21 +72,26 @@ pub(crate) struct IndexOwner {
     pub(crate) generation: [u8; 32],
 }
 
-/// The live set that a writer follows: its number and hash, and its contents if they can be read.
-pub(crate) struct FollowedLiveSet(pub(crate) (u64, Digest), pub(crate) Option<LiveSet>);
+/// The newest live set that a writer knows.
+pub(crate) struct FollowedLiveSet {
+    /// It is 0 until the first prune.
+    pub(crate) number: u64,
+    pub(crate) hash: Digest,
+    /// `None` if the set cannot be read.
+    pub(crate) contents: Option<LiveSet>,
+}
 
 impl FollowedLiveSet {
     /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
-        let Self((number, hash), live_set) = self;
-        let was_never_pruned = *number == 0;
+        let was_never_pruned = self.number == 0;
         let is_stored_after_prune =
-            matches!(basis, LivenessBasis::StoredUnder(stored_under) if stored_under >= *number);
-        let is_referenced_after_prune = basis == LivenessBasis::ReferencedUnder(*hash);
+            matches!(basis, LivenessBasis::StoredUnder(stored_under) if stored_under >= self.number);
+        let is_referenced_after_prune = basis == LivenessBasis::ReferencedUnder(self.hash);
         was_never_pruned
             || is_stored_after_prune
             || is_referenced_after_prune
-            || live_set.as_ref().is_some_and(|live_set| live_set.contains(stripe))
+            || self.contents.as_ref().is_some_and(|live_set| live_set.contains(stripe))
     }
 }
 
@@ -96,14 +99,14 @@ impl FollowedLiveSet {
 pub(crate) struct ChunkIndex {
     catalog: Arc<Catalog>,
     cipher: RecordCipher,
-    /// Selects this device's rows: 1 for the device that runs scheduled backups, and otherwise 0.
-    role: i64,
-    /// A hash of the index's keys, which shows whether the rows belong to this generation.
-    generation: i64,
-    followed: FollowedLiveSet,
+    /// The column `role` of this device's rows: 1 for the device that runs scheduled backups, and otherwise 0.
+    device_slot: i64,
+    /// A hash of the index's encryption keys, which shows whether the rows belong to this generation.
+    generation_tag: i64,
+    newest_live_set: FollowedLiveSet,
     /// The packs of the chunks that may not be in the lookup table yet.
-    recent: Mutex<HashMap<LookupKey, PackNumber>>,
-    is_table_empty: AtomicBool,
+    unflushed_chunks: Mutex<HashMap<LookupKey, PackNumber>>,
+    is_lookup_table_empty: AtomicBool,
     /// The uncommitted stripes that this writer may use: it has stored them, or the nodes have proved that they hold
     /// them.
     usable_uncommitted: Mutex<HashSet<StripeId>>,
@@ -137,6 +140,7 @@ impl Pack {
 
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
+        // The strings only name the fields in error messages.
         let basis = match decoder.u8("basis")? {
             1 => LivenessBasis::StoredUnder(decoder.varint("sweep")?),
             2 => LivenessBasis::ReferencedUnder(decoder.id("list")?),
@@ -159,49 +163,50 @@ impl Pack {
 /// Lookups.
 impl ChunkIndex {
     /// Opens a device's index. Returns `None` if the catalog cannot be written.
-    pub(crate) fn open(catalog: Arc<Catalog>, owner: &IndexOwner, followed: FollowedLiveSet) -> Option<Self> {
+    pub(crate) fn open(catalog: Arc<Catalog>, owner: &IndexOwner, newest_live_set: FollowedLiveSet) -> Option<Self> {
+        // Derive keys that belong to this device and generation alone. Their hash of no input identifies them.
         let cipher = catalog.cipher.for_family(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
-        let role = i64::from(owner.is_nightly);
-        let generation = cipher.database_key(&[]);
+        let generation_tag = cipher.database_key(&[]);
         let index = Self {
             catalog,
             cipher,
-            role,
-            generation,
-            followed,
-            recent: Mutex::default(),
-            is_table_empty: AtomicBool::default(),
+            device_slot: i64::from(owner.is_nightly),
+            generation_tag,
+            newest_live_set,
+            unflushed_chunks: Mutex::default(),
+            is_lookup_table_empty: AtomicBool::default(),
             usable_uncommitted: Mutex::default(),
         };
-        let has_generation = index.catalog.read(|connection| index.last_indexed_pack(connection)).is_some();
-        if !has_generation {
-            index.start_generation()?;
+        let has_generation = index.catalog.read(|connection| index.last_flushed_pack(connection)).is_some();
+        if !has_generation && !index.start_generation() {
+            return None;
         }
         index.flush_lookup_table();
-        let last_pack = index.catalog.read(|connection| index.last_indexed_pack(connection))?;
-        index.is_table_empty.store(last_pack == 0, Ordering::Relaxed);
+        let last_pack = index.catalog.read(|connection| index.last_flushed_pack(connection))?;
+        index.is_lookup_table_empty.store(last_pack == 0, Ordering::Relaxed);
         Some(index)
     }
 
-    /// Starts a new generation, and drops the records of the earlier one.
-    fn start_generation(&self) -> Option<()> {
-        let had_packs = self.catalog.write(|connection| {
-            connection.execute("INSERT OR REPLACE INTO roles VALUES (?, ?, 0)", [self.role, self.generation])?;
-            connection.execute("DELETE FROM covered WHERE role = ?", [self.role])?;
-            connection.execute("DELETE FROM uncommitted WHERE role = ?", [self.role])?;
-            connection.execute("DELETE FROM packs WHERE role = ?", [self.role])
-        })?;
-        if had_packs > 0 {
+    /// Starts a new generation, and drops the records of the earlier one. Returns whether that succeeded.
+    fn start_generation(&self) -> bool {
+        let deleted_pack_count = self.catalog.write(|connection| {
+            let sql = "INSERT OR REPLACE INTO roles (role, generation, indexed) VALUES (?, ?, 0)";
+            connection.execute(sql, [self.device_slot, self.generation_tag])?;
+            connection.execute("DELETE FROM covered WHERE role = ?", [self.device_slot])?;
+            connection.execute("DELETE FROM uncommitted WHERE role = ?", [self.device_slot])?;
+            connection.execute("DELETE FROM packs WHERE role = ?", [self.device_slot])
+        });
+        if deleted_pack_count.is_some_and(|count| count > 0) {
             self.catalog.remove_orphaned_chunks();
         }
-        Some(())
+        deleted_pack_count.is_some()
     }
 
     /// Returns the last pack whose chunks are in the lookup table. Fails once another writer has started a new
     /// generation.
-    fn last_indexed_pack(&self, connection: &Connection) -> rusqlite::Result<PackNumber> {
+    fn last_flushed_pack(&self, connection: &Connection) -> rusqlite::Result<PackNumber> {
         let mut query = connection.prepare_cached("SELECT indexed FROM roles WHERE role = ? AND generation = ?")?;
-        query.query_row([self.role, self.generation], |row| row.get(0))
+        query.query_row([self.device_slot, self.generation_tag], |row| row.get(0))
     }
 
     fn chunk_key(&self, id: &ChunkId) -> LookupKey {
@@ -216,16 +221,16 @@ impl ChunkIndex {
         ])
     }
 
-    fn open_pack(&self, sealed: &[u8]) -> Option<Pack> {
+    fn decrypt_pack(&self, sealed: &[u8]) -> Option<Pack> {
         Pack::decode(&self.cipher.open(b"pack", sealed)?).ok()
     }
 
-    /// Returns the newest usable location of a chunk, in a stripe that is `wanted`.
-    pub(crate) fn find(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
-        if let Some(chunk) = self.find_recent(id, wanted) {
+    /// Returns the newest usable location of a chunk, in a stripe that `is_wanted`.
+    pub(crate) fn find(&self, id: &ChunkId, is_wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+        if let Some(chunk) = self.find_recent(id, is_wanted) {
             return Some(chunk);
         }
-        if self.is_table_empty.load(Ordering::Relaxed) {
+        if self.is_lookup_table_empty.load(Ordering::Relaxed) {
             return None;
         }
 
@@ -233,27 +238,27 @@ impl ChunkIndex {
             let mut query = connection.prepare_cached("SELECT pack FROM chunks WHERE name = ? ORDER BY pack DESC")?;
             query.query_map([self.chunk_key(id)], |row| row.get(0))?.collect()
         })?;
-        packs.into_iter().find_map(|pack| self.find_in(pack, id, wanted))
+        packs.into_iter().find_map(|pack| self.find_in(pack, id, is_wanted))
     }
 
     /// Like `find`, but only among the chunks that this writer has stored recently. A miss costs no query.
-    pub(crate) fn find_recent(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+    pub(crate) fn find_recent(&self, id: &ChunkId, is_wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let key = self.chunk_key(id);
-        let pack = *self.recent.lock().get(&key)?;
-        self.find_in(pack, id, wanted)
+        let pack = *self.unflushed_chunks.lock().get(&key)?;
+        self.find_in(pack, id, is_wanted)
     }
 
-    /// Looks for a chunk in one pack, and returns it if its stripe is usable and `wanted`.
-    fn find_in(&self, pack: PackNumber, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+    /// Looks for a chunk in one pack, and returns it if its stripe is usable and `is_wanted`.
+    fn find_in(&self, pack: PackNumber, id: &ChunkId, is_wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let (sealed, is_uncommitted): (Vec<u8>, bool) = self.catalog.read(|connection| {
             let sql = "SELECT sealed, stripe IN (SELECT stripe FROM uncommitted) FROM packs WHERE pack = ?";
             connection.prepare_cached(sql)?.query_row([pack], |row| row.try_into())
         })?;
-        let Pack { stripe, basis, chunks } = self.open_pack(&sealed)?;
-        let is_usable = self.followed.keeps(&stripe, basis)
+        let Pack { stripe, basis, chunks } = self.decrypt_pack(&sealed)?;
+        let is_usable = self.newest_live_set.keeps(&stripe, basis)
             && (!is_uncommitted || self.usable_uncommitted.lock().contains(&stripe));
         let chunk = chunks.into_iter().find(|chunk| chunk.id == *id)?;
-        (is_usable && wanted(&stripe)).then_some(chunk)
+        (is_usable && is_wanted(&stripe)).then_some(chunk)
     }
 
     /// Returns whether all chunks below the tree node or chunk list at this location have been indexed.
@@ -282,7 +287,9 @@ impl ChunkIndex {
             ) JOIN stripes USING (stripe) GROUP BY stripe ORDER BY min(pack)";
         let found = self.catalog.read(|connection| {
             let mut query = connection.prepare_cached(sql)?;
-            query.query_map([self.role, stripe_key(stripe), LOOKAHEAD_PACKS], |row| row.get(0).map(StripeId))?.collect()
+            query
+                .query_map([self.device_slot, stripe_key(stripe), LOOKAHEAD_PACKS], |row| row.get(0).map(StripeId))?
+                .collect()
         });
         found.unwrap_or_default()
     }
@@ -295,7 +302,7 @@ impl ChunkIndex {
     fn stripes_in_table(&self, table: &str) -> BTreeSet<StripeId> {
         let sql = format!("SELECT id FROM stripes WHERE stripe IN (SELECT stripe FROM {table} WHERE role = ?)");
         let all = self.catalog.read(|connection| {
-            connection.prepare(&sql)?.query_map([self.role], |row| row.get(0).map(StripeId))?.collect()
+            connection.prepare(&sql)?.query_map([self.device_slot], |row| row.get(0).map(StripeId))?.collect()
         });
         all.unwrap_or_default()
     }
@@ -310,14 +317,15 @@ impl ChunkIndex {
         self.catalog.write_if_space(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
-    /// Like `write_if_space`, for a stripe that this writer has just stored under the live set number `stored_under`.
-    /// The stripe is marked as uncommitted.
+    /// Like `add`, for a stripe that this writer has just stored under the live set number `stored_under`. The stripe
+    /// is marked as uncommitted: no commit references it yet.
     pub(crate) fn add_uncommitted(&self, stored_under: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
         let stripe = chunks.first().map(|(_, location)| location.stripe);
         let packs = self.catalog.write_if_space(|connection| {
-            let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
+            let mut insert =
+                connection.prepare_cached("INSERT OR REPLACE INTO uncommitted (stripe, role) VALUES (?, ?)")?;
             if let Some(stripe) = &stripe {
-                insert.execute([stripe_key(stripe), self.role])?;
+                insert.execute([stripe_key(stripe), self.device_slot])?;
             }
             self.insert(connection, LivenessBasis::StoredUnder(stored_under), chunks, covered)
         });
@@ -327,9 +335,9 @@ impl ChunkIndex {
             rows.extend(pack_chunks.iter().map(|(chunk, _)| (self.chunk_key(&chunk.id), pack)));
         }
         let is_full = {
-            let mut recent = self.recent.lock();
-            recent.extend(rows);
-            recent.len() >= MAX_RECENT_CHUNKS
+            let mut unflushed_chunks = self.unflushed_chunks.lock();
+            unflushed_chunks.extend(rows);
+            unflushed_chunks.len() >= MAX_RECENT_CHUNKS
         };
         if is_full {
             self.flush_lookup_table();
@@ -345,45 +353,60 @@ impl ChunkIndex {
         covered: &[Pointer],
     ) -> rusqlite::Result<Vec<PackNumber>> {
         // Fails if this index's generation has been replaced.
-        self.last_indexed_pack(connection)?;
-        let mut insert = connection.prepare_cached("INSERT INTO packs VALUES (NULL, ?, ?, ?)")?;
+        self.last_flushed_pack(connection)?;
+        let mut insert =
+            connection.prepare_cached("INSERT INTO packs (pack, role, stripe, sealed) VALUES (NULL, ?, ?, ?)")?;
         let mut packs = Vec::new();
         for same_stripe in chunks.chunk_by(|(_, left), (_, right)| left.stripe == right.stripe) {
-            let stripe = same_stripe[0].1.stripe;
-            upsert_stripe(connection, &stripe, 0, None)?;
+            let (_, first_location) = &same_stripe[0];
+            let stripe = first_location.stripe;
+            // A pack is deleted with its stripe's row in `stripes`, so that row must exist. Nothing else is known of
+            // the stripe.
+            let oldest_live_set_number = 0;
+            upsert_stripe(connection, &stripe, oldest_live_set_number, None)?;
             for batch in same_stripe.chunks(PACK_SIZE) {
                 let sealed = self.cipher.seal(b"pack", &Pack::encode(&stripe, basis, batch));
-                packs.push(insert.insert(params![self.role, stripe_key(&stripe), sealed])?);
+                packs.push(insert.insert(params![self.device_slot, stripe_key(&stripe), sealed])?);
             }
         }
-        let mut cover = connection.prepare_cached("INSERT OR IGNORE INTO covered VALUES (?, ?, ?)")?;
+        let mut insert_covered =
+            connection.prepare_cached("INSERT OR IGNORE INTO covered (name, role, stripe) VALUES (?, ?, ?)")?;
         for location in covered {
-            cover.execute([self.location_key(location), self.role, stripe_key(&location.stripe)])?;
+            insert_covered.execute([self.location_key(location), self.device_slot, stripe_key(&location.stripe)])?;
         }
         Ok(packs)
     }
 
     /// Brings the lookup table up to date with all packs, including those of a process that was killed.
     pub(crate) fn flush_lookup_table(&self) {
-        let newest_recent_pack = self.recent.lock().values().copied().max().unwrap_or(0);
-        while self.index_next_batch().is_some() {}
-        self.is_table_empty.store(false, Ordering::Relaxed);
-        self.recent.lock().retain(|_, pack| *pack > newest_recent_pack);
+        // Other threads may add packs during the flush. Those get higher numbers, and stay in memory.
+        let newest_pack_to_flush = self.unflushed_chunks.lock().values().copied().max().unwrap_or(0);
+        while self.flush_next_batch() {}
+        self.is_lookup_table_empty.store(false, Ordering::Relaxed);
+        self.unflushed_chunks.lock().retain(|_, pack| *pack > newest_pack_to_flush);
     }
 
-    /// Adds the next batch of packs to the lookup table. Returns `None` if there are no more, or if the catalog fails.
-    fn index_next_batch(&self) -> Option<()> {
-        let last_indexed_pack = self.catalog.read(|connection| self.last_indexed_pack(connection))?;
-        let (mut rows, last_pack) = self.rows_after(last_indexed_pack)?;
+    /// Adds the next batch of packs to the lookup table. Returns false if there are no more, or if the catalog fails.
+    fn flush_next_batch(&self) -> bool {
+        let Some(flushed_pack) = self.catalog.read(|connection| self.last_flushed_pack(connection)) else {
+            return false;
+        };
+        let Some((mut rows, last_pack)) = self.rows_after(flushed_pack) else { return false };
         rows.sort_unstable();
         for batch in rows.chunks(ROWS_PER_TRANSACTION) {
-            self.catalog.write_if_space(|connection| {
-                let mut insert = connection.prepare_cached("INSERT OR IGNORE INTO chunks VALUES (?, ?)")?;
+            let inserted = self.catalog.write_if_space(|connection| {
+                let mut insert =
+                    connection.prepare_cached("INSERT OR IGNORE INTO chunks (name, pack) VALUES (?, ?)")?;
                 batch.iter().try_for_each(|row| insert.execute(*row).map(drop))
-            })?;
+            });
+            if inserted.is_none() {
+                return false;
+            }
         }
         let sql = "UPDATE roles SET indexed = max(indexed, ?) WHERE role = ? AND generation = ?";
-        self.catalog.write(|connection| connection.execute(sql, [last_pack, self.role, self.generation]).map(drop))
+        self.catalog
+            .write(|connection| connection.execute(sql, [last_pack, self.device_slot, self.generation_tag]))
+            .is_some()
     }
 
     /// Returns the lookup table's rows for a batch of the packs after `previous_pack`, and the last pack of that batch.
@@ -395,14 +418,17 @@ impl ChunkIndex {
             // Read in small steps, because lookups wait meanwhile.
             let packs: Vec<(PackNumber, Vec<u8>)> = self.catalog.read(|connection| {
                 let sql = "SELECT pack, sealed FROM packs WHERE pack > ? AND role = ? ORDER BY pack LIMIT 256";
-                connection.prepare_cached(sql)?.query_map([last_pack, self.role], |row| row.try_into())?.collect()
+                connection
+                    .prepare_cached(sql)?
+                    .query_map([last_pack, self.device_slot], |row| row.try_into())?
+                    .collect()
             })?;
             match packs.last() {
                 Some((number, _)) if *number > last_pack => last_pack = *number,
                 _ => break,
             }
             for (number, sealed) in &packs {
-                let Some(pack) = self.open_pack(sealed) else { continue };
+                let Some(pack) = self.decrypt_pack(sealed) else { continue };
                 rows.extend(pack.chunks.iter().map(|chunk| (self.chunk_key(&chunk.id), *number)));
             }
         }
@@ -425,7 +451,7 @@ impl ChunkIndex {
     /// Records that this writer's stripes have been committed.
     pub(crate) fn set_committed(&self) {
         let committed = Vec::from_iter(self.usable_uncommitted.lock().iter().copied());
-        if self.execute_for_stripes(&committed, &["DELETE FROM uncommitted WHERE stripe = ?"]).is_some() {
+        if self.execute_for_stripes(&committed, &["DELETE FROM uncommitted WHERE stripe = ?"]) {
             let mut usable = self.usable_uncommitted.lock();
             for stripe in &committed {
                 usable.remove(stripe);
@@ -434,15 +460,20 @@ impl ChunkIndex {
         self.flush_lookup_table();
     }
 
-    /// Runs each statement for each stripe. Returns `None` if that fails or there are no stripes.
-    fn execute_for_stripes(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
+    /// Runs each statement for each stripe. Returns false if that fails or there are no stripes.
+    fn execute_for_stripes(&self, stripes: &[StripeId], statements: &[&str]) -> bool {
         if stripes.is_empty() {
-            return None;
+            return false;
         }
-        self.catalog.write(|connection| {
-            let mut all = statements.iter().flat_map(|sql| stripes.iter().map(move |stripe| (sql, stripe)));
-            all.try_for_each(|(sql, stripe)| connection.prepare_cached(sql)?.execute([stripe_key(stripe)]).map(drop))
-        })
+        let written = self.catalog.write(|connection| {
+            for sql in statements {
+                for stripe in stripes {
+                    connection.prepare_cached(sql)?.execute([stripe_key(stripe)])?;
+                }
+            }
+            Ok(())
+        });
+        written.is_some()
     }
 }
 
@@ -460,17 +491,31 @@ impl Catalog {
         existing_packs.sort_unstable();
         // Divide the range of `i64` lookup keys into sixteen equal parts.
         for first_key in (-8..8).map(|part: i64| part << 60) {
-            self.write(|connection| {
-                let mut query =
-                    connection.prepare_cached("SELECT name, pack FROM chunks WHERE name BETWEEN ? AND ?")?;
-                let rows =
-                    query.query_map([first_key, first_key + ((1 << 60) - 1)], |row| <(i64, i64)>::try_from(row))?;
-                let orphans: Vec<_> = rows
-                    .filter(|row| !matches!(row, Ok((_, pack)) if existing_packs.binary_search(pack).is_ok()))
-                    .collect();
-                let sql = "DELETE FROM chunks WHERE name = ?1 AND pack = ?2 AND ?2 NOT IN (SELECT pack FROM packs)";
-                orphans.into_iter().try_for_each(|row| connection.prepare_cached(sql)?.execute(row?).map(drop))
-            });
+            let last_key = first_key + ((1 << 60) - 1);
+            self.write(|connection| remove_orphans_in_range(connection, first_key, last_key, &existing_packs));
         }
     }
+}
+
+/// Deletes the lookup table's rows in a range of keys whose packs are not among the sorted `existing_packs`.
+fn remove_orphans_in_range(
+    connection: &Connection,
+    first_key: LookupKey,
+    last_key: LookupKey,
+    existing_packs: &[PackNumber],
+) -> rusqlite::Result<()> {
+    let mut query = connection.prepare_cached("SELECT name, pack FROM chunks WHERE name BETWEEN ? AND ?")?;
+    let mut orphans = Vec::new();
+    for row in query.query_map([first_key, last_key], |row| LookupRow::try_from(row))? {
+        let (key, pack) = row?;
+        if existing_packs.binary_search(&pack).is_err() {
+            orphans.push((key, pack));
+        }
+    }
+    // Check `packs` again, because another process may have added a pack meanwhile.
+    let sql = "DELETE FROM chunks WHERE name = ?1 AND pack = ?2 AND ?2 NOT IN (SELECT pack FROM packs)";
+    for orphan in orphans {
+        connection.prepare_cached(sql)?.execute(orphan)?;
+    }
+    Ok(())
 }

@@ -1,15 +1,15 @@
-//! The catalog's table of stripes. Everything else that the catalog caches belongs to a stripe, and is deleted with it.
+//! Keeps the catalog (the local cache of a vault's metadata) consistent with prunes.
 //!
-//! After a prune, the catalog *follows* the new live set: it saves the set, and deletes the records of the stripes that
-//! the set omits. `sweep` is the SQL's name for a live set.
+//! Every cached record belongs to a stripe, which has a row in the table `stripes`. A prune publishes a numbered live
+//! set, the list of stripes that are still needed. Applying that set to the catalog deletes the rows of the stripes
+//! that it omits, and all records that belong to them.
 //!
-//! | table | contents |
-//! |---|---|
-//! | `stripes` | `stripe` (the key), `id`, `sweep` (the number of a live set under which the stripe was alive) and `facts` (encrypted header fields) |
-//! | `sweep` | one row, with the `number` and that live set, encrypted (`list`) of the live set that the catalog follows |
-//! | `objects`, `footprints` | cached tree nodes, and the stripe ranges that each subtree references |
-//! | `packs`, `covered`, `uncommitted` | the deduplication index (see `chunks.rs`) |
-//! | `spared` | temporary: the stripes whose objects stay although the live set omits them |
+//! A stripe may be newer than a live set, so each row has the number of a set under which its stripe was alive. For
+//! example, a stripe that was written while set 4 was the newest gets the number 4. Set 4 does not list it and yet does
+//! not delete it, but set 5 does if it omits the stripe.
+//!
+//! The SQL says `sweep` for a live set: the column `stripes.sweep` has that number, and the table `sweep` has the last
+//! applied set. `TABLES` in `catalog.rs` describes all tables.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ use rusqlite::{Connection, params};
 
 use super::Catalog;
 
-/// Deletes the records whose stripe is no longer in the table. The objects of `spared` stripes stay.
+/// Deletes the records whose stripe is no longer in the table. The objects of the stripes in the temporary table
+/// `spared` stay.
 const REMOVE_ORPHANS: &str = "
     DELETE FROM objects WHERE rowid IN (SELECT rowid FROM objects
         WHERE stripe NOT IN (SELECT stripe FROM stripes) AND stripe NOT IN (SELECT stripe FROM spared));
@@ -72,20 +73,20 @@ pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
     i64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7])
 }
 
-/// Inserts or updates a stripe's row. The row stays until it is omitted by a live set that is newer than both
-/// `live_set_number` and the one that the catalog follows.
+/// Inserts or updates a stripe's row. Its live set number becomes the highest of `live_set_number`, its present number,
+/// and that of the last applied set. `encrypted_header_fields` replaces the column `facts`, unless it is `None`.
 pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,
     live_set_number: u64,
-    facts: Option<&[u8]>,
+    encrypted_header_fields: Option<&[u8]>,
 ) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached(
         "INSERT INTO stripes (stripe, id, sweep, facts)
              VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?)
              ON CONFLICT DO UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
     )?;
-    insert.execute(params![stripe_key(id), id.0, live_set_number.cast_signed(), facts]).map(drop)
+    insert.execute(params![stripe_key(id), id.0, live_set_number.cast_signed(), encrypted_header_fields]).map(drop)
 }
 
 /// Deletes the rows of the stripes that are older than `live_set` and not in it.
@@ -133,33 +134,42 @@ impl Catalog {
         &self,
         connection: &Connection,
         stripe: &StripeId,
-        facts: &StripeFacts,
+        fields: &StripeFacts,
     ) -> rusqlite::Result<()> {
-        upsert_stripe(connection, stripe, facts.live_set_at_write, Some(&self.cipher.seal(&stripe.0, &facts.encode())))
+        upsert_stripe(
+            connection,
+            stripe,
+            fields.live_set_at_write,
+            Some(&self.cipher.seal(&stripe.0, &fields.encode())),
+        )
     }
 
     /// Caches the header fields of stripes, unless the disk is nearly full.
     pub(crate) fn store_facts(&self, stripes: &[(StripeId, StripeFacts)]) {
         self.write_if_space(|connection| {
-            stripes.iter().try_for_each(|(stripe, facts)| self.upsert_with_facts(connection, stripe, facts))
+            stripes.iter().try_for_each(|(stripe, fields)| self.upsert_with_facts(connection, stripe, fields))
         });
     }
 
-    /// Returns the live set with this hash, if it is the one that the catalog follows.
+    /// Returns the live set with this hash, if it is the last one that was applied.
     pub(crate) fn live_set(&self, live_set_hash: &Digest) -> Option<LiveSet> {
         let encrypted: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
-        let encoded = self.cipher.for_family(&[b"sweep"]).open(&live_set_hash.0, &encrypted)?;
+        let encoded = self.live_set_cipher().open(&live_set_hash.0, &encrypted)?;
         LiveSet::decode(&encoded).ok()
     }
 
+    /// Returns the cipher for the stored live set, which has keys of its own.
+    fn live_set_cipher(&self) -> super::RecordCipher {
+        self.cipher.for_family(&[b"sweep"])
+    }
     /// Stores a live set, and deletes the records of the stripes that it omits.
     ///
     /// The tree nodes in the `spared` stripes stay, because offline mounts still read them. Those stripes lose their
     /// rows in `stripes` all the same, so nothing assumes that the cluster still has them.
     pub(crate) fn follow_live_set(&self, live_set_hash: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
-        let encrypted = self.cipher.for_family(&[b"sweep"]).seal(&live_set_hash.0, &live_set.encode());
+        let encrypted = self.live_set_cipher().seal(&live_set_hash.0, &live_set.encode());
         let deleted_packs = self.write(|connection| {
             delete_omitted_stripes(connection, live_set)?;
             connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, encrypted])?;

@@ -15,7 +15,7 @@ use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultSecret;
 use crate::vault::pointer::Pointer;
 
-const NO_LIVE_SET: FollowedLiveSet = FollowedLiveSet((0, Digest([0; 32])), None);
+const NO_LIVE_SET: FollowedLiveSet = FollowedLiveSet { number: 0, hash: Digest([0; 32]), contents: None };
 
 fn open(folder: &Path) -> Arc<Catalog> {
     Arc::new(Catalog::new(folder.join("catalog"), &VaultSecret::from_bytes([3; 32]).keys()))
@@ -78,9 +78,13 @@ fn records_that_the_live_set_omits_are_not_used() {
     for (number, basis) in (1..).zip(bases) {
         index(&catalog, 1, NO_LIVE_SET).add(basis, &mut [chunk(number, number)], &[]);
     }
-    let listed = index(&catalog, 1, FollowedLiveSet((2, newer), Some(LiveSet::new(2, &[stripe(6)]))));
+    let listed =
+        index(&catalog, 1, FollowedLiveSet { number: 2, hash: newer, contents: Some(LiveSet::new(2, &[stripe(6)])) });
     assert_eq!(found(&listed, [1, 2, 3, 4, 5, 6]), [false, true, false, true, false, true]);
-    assert_eq!(found(&index(&catalog, 1, FollowedLiveSet((2, newer), None)), [2, 4, 6]), [true, true, false]);
+    assert_eq!(
+        found(&index(&catalog, 1, FollowedLiveSet { number: 2, hash: newer, contents: None }), [2, 4, 6]),
+        [true, true, false]
+    );
 }
 
 #[test]
@@ -94,7 +98,7 @@ fn following_a_live_set_deletes_only_the_records_of_dead_stripes() {
     index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
     index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 7)], &[dead]);
     catalog.follow_live_set(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
-    let index = index(&catalog, 1, FollowedLiveSet((1, list), catalog.live_set(&list)));
+    let index = index(&catalog, 1, FollowedLiveSet { number: 1, hash: list, contents: catalog.live_set(&list) });
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(
         [dead, live].map(|at| (catalog.has_object(&at), index.is_subtree_indexed(&at.into()))),

@@ -1,10 +1,10 @@
-//! The two files of the disk cache: `data` is a ring buffer, and `index` is a hash table of offsets in it. A
-//! *plaintext* is one cached item, such as a chunk. It is stored as encrypted *pages*, and found by its 64-bit *label*.
+//! The two files of the disk cache: `data` is a ring buffer, and `index` is a hash table of offsets in it. A cached
+//! *item*, such as a chunk, is stored encrypted, and is found by its 64-bit *label*.
 //!
 //! The first bucket of `index` is a header, with the ring buffer's write position and the size limit.
 //!
 //! Nothing here is trusted, synced or kept in memory. Any range may be overwritten or torn at any time, which the
-//! reader detects because its pages fail to decrypt. So only writers take a lock. See LOCAL-STATE.md, "Disk cache", for
+//! reader detects because the item fails to decrypt. So only writers take a lock. See LOCAL-STATE.md, "Disk cache", for
 //! the layout.
 
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ use crate::os::files::{open_direct, prefetch, read_cached, space};
 
 const CACHEDIR_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Potluck's read cache. It can be deleted.\n";
 
-/// The size of an index slot: 4 bytes of the label, the length as `u32` and the offset as `u64`.
+/// The size of an encoded `Slot`.
 const SLOT_LEN: usize = 16;
 
 /// The size of a bucket of slots.
@@ -42,6 +42,8 @@ const MIN_RESERVE: u64 = 128 << 20;
 /// The most bytes that the cache leaves free.
 const MAX_RESERVE: u64 = 4 << 30;
 
+/// The offset in the index of the ring buffer's write position.
+const WRITE_POSITION_OFFSET: u64 = 0;
 /// The offset in the index of the size limit that the cache was last opened with.
 const LIMIT_OFFSET: u64 = 8;
 
@@ -53,7 +55,7 @@ const ZERO_BATCH: u64 = 1 << 20;
 pub(crate) enum WaitMode {
     /// The read may wait.
     Blocking,
-    /// The read may wait, and the rest of its plaintext is loaded too.
+    /// The read may wait, and the rest of its item is loaded too.
     BlockingWithPrefetch,
     /// The read fails unless the kernel has the bytes in memory.
     NonBlocking,
@@ -69,13 +71,47 @@ pub(crate) enum WriteMode {
     Direct,
 }
 
-/// A plaintext among the bytes of one write.
+/// One of the items that are written together.
 pub(crate) struct BatchItem {
     pub(crate) label: u64,
-    /// Bytes of plaintext.
+    /// Its length before encryption.
     pub(crate) len: u32,
-    /// The offset of its pages within the write.
+    /// Its offset within the written bytes.
     pub(crate) at: usize,
+}
+
+/// An entry of the index, which says where an item is in `data`.
+struct Slot {
+    /// The lower half of the item's label. The upper half selects the bucket.
+    tag: [u8; 4],
+    /// The item's length before encryption.
+    len: u32,
+    offset: u64,
+}
+
+impl Slot {
+    fn tag_of(label: u64) -> [u8; 4] {
+        (label as u32).to_le_bytes()
+    }
+
+    fn encode(&self) -> [u8; SLOT_LEN] {
+        let mut bytes = [0; SLOT_LEN];
+        bytes[..4].copy_from_slice(&self.tag);
+        bytes[4..8].copy_from_slice(&self.len.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.offset.to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8; SLOT_LEN]) -> Self {
+        let [t0, t1, t2, t3, l0, l1, l2, l3, offset @ ..] = *bytes;
+        Self { tag: [t0, t1, t2, t3], len: u32::from_le_bytes([l0, l1, l2, l3]), offset: u64::from_le_bytes(offset) }
+    }
+}
+
+/// The present and the largest allowed length of `data`, in bytes.
+pub(crate) struct DataSize {
+    filled: u64,
+    capacity: u64,
 }
 
 /// The open `index` and `data` files.
@@ -84,36 +120,39 @@ pub(crate) struct CacheFiles {
     data: File,
     /// `data` again, opened for direct I/O.
     direct: Option<File>,
-    buckets: u64,
+    bucket_count: u64,
     /// Most bytes in `data`.
-    limit: u64,
+    data_limit: u64,
 }
 
 impl CacheFiles {
-    /// Opens or makes the files, for at most `bytes` in both together.
-    pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
+    /// Opens or creates the files, for at most `total_limit` bytes in both together.
+    pub(crate) fn open(folder: &Path, total_limit: u64) -> io::Result<Self> {
         durable::make_inner_folder(folder)?;
         mark_as_cache(folder)?;
         let index = durable::open(&folder.join("index"))?;
         let data = durable::open(&folder.join("data"))?;
-        let wanted = (bytes.min(space(&data)?.0) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
-        let mut buckets = (index.metadata()?.len() / BUCKET_LEN as u64).saturating_sub(1);
-        if !(wanted.div_ceil(RESIZE_FACTOR)..=wanted * RESIZE_FACTOR).contains(&buckets) {
-            buckets = wanted;
+        let (disk_size, _free) = space(&data)?;
+        let ideal_bucket_count = (total_limit.min(disk_size) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
+        let acceptable_counts = ideal_bucket_count.div_ceil(RESIZE_FACTOR)..=ideal_bucket_count * RESIZE_FACTOR;
+        let mut bucket_count = (index.metadata()?.len() / BUCKET_LEN as u64).saturating_sub(1);
+        if !acceptable_counts.contains(&bucket_count) {
+            // Resizing the index changes every label's bucket, so the cached items are discarded.
+            bucket_count = ideal_bucket_count;
             data.set_len(0)?;
             index.set_len(0)?;
-            index.set_len((buckets + 1) * BUCKET_LEN as u64)?;
+            index.set_len((bucket_count + 1) * BUCKET_LEN as u64)?;
         }
         let files = Self {
             index,
             data,
             direct: open_direct(&folder.join("data")),
-            buckets,
-            limit: bytes.saturating_sub((buckets + 1) * BUCKET_LEN as u64),
+            bucket_count,
+            data_limit: total_limit.saturating_sub((bucket_count + 1) * BUCKET_LEN as u64),
         };
         files.shrink_to_fit()?;
         // A cache on a full disk must stay readable.
-        if let Err(error) = files.index.write_all_at(&bytes.to_le_bytes(), LIMIT_OFFSET) {
+        if let Err(error) = files.index.write_all_at(&total_limit.to_le_bytes(), LIMIT_OFFSET) {
             tracing::debug!(%error, "cannot note the limit of the cache");
         }
         Ok(files)
@@ -127,41 +166,40 @@ impl CacheFiles {
         let index = durable::open(&folder.join("index"))?;
         let data = durable::open(&folder.join("data"))?;
         index.lock()?;
-        let buckets = (index.metadata()?.len() / BUCKET_LEN as u64).saturating_sub(1).max(1);
-        let limit = data.metadata()?.len();
-        Ok((limit > 0).then_some(Self { index, data, direct: None, buckets, limit }))
+        let bucket_count = (index.metadata()?.len() / BUCKET_LEN as u64).saturating_sub(1).max(1);
+        let data_limit = data.metadata()?.len();
+        Ok((data_limit > 0).then_some(Self { index, data, direct: None, bucket_count, data_limit }))
     }
 
-    /// Durably overwrites `data` with zeros, except for the `kept` ranges, which are sorted by their starts.
-    pub(crate) fn zero_all_but(&self, kept: &[Range<u64>]) -> io::Result<()> {
+    /// Destroys the cached contents of erased files. It durably overwrites `data` with zeros except for the
+    /// `kept_ranges` ranges, which are sorted by their starts, and truncates it after the last range.
+    pub(crate) fn zero_all_but(&self, kept_ranges: &[Range<u64>]) -> io::Result<()> {
         let zeros = vec![0; ZERO_BATCH as usize];
-        let mut at = 0;
-        for range in kept {
-            while at < range.start {
-                let len = ZERO_BATCH.min(range.start - at);
-                self.data.write_all_at(&zeros[..len as usize], at)?;
-                at += len;
+        let mut offset = 0;
+        for range in kept_ranges {
+            while offset < range.start {
+                let len = ZERO_BATCH.min(range.start - offset);
+                self.data.write_all_at(&zeros[..len as usize], offset)?;
+                offset += len;
             }
-            at = at.max(range.end);
+            offset = offset.max(range.end);
         }
-        self.data.set_len(at.min(self.limit))?;
+        self.data.set_len(offset.min(self.data_limit))?;
         durable::sync_data(&self.data)
     }
 
-    /// Returns the offset of a label's bucket, which its upper half selects, and the tag that identifies its slot,
-    /// which is its lower half.
-    fn bucket_of(&self, label: u64) -> (u64, [u8; 4]) {
-        ((1 + (label >> 32) % self.buckets) * BUCKET_LEN as u64, (label as u32).to_le_bytes())
+    /// Returns the offset of a label's bucket in the index, after the header.
+    fn bucket_offset(&self, label: u64) -> u64 {
+        (1 + (label >> 32) % self.bucket_count) * BUCKET_LEN as u64
     }
 
     /// Returns the offset and the length that were last added with this label.
     pub(crate) fn find(&self, label: u64, wait: WaitMode) -> io::Result<Option<(u64, usize)>> {
-        let (at, tag) = self.bucket_of(label);
         let mut bucket = [0; BUCKET_LEN];
-        read(&self.index, &mut bucket, at, wait)?;
-        let slot = bucket.as_chunks::<SLOT_LEN>().0.iter().find(|slot| slot.starts_with(&tag));
-        // Bits 64 to 127 of the slot are the offset, and bits 32 to 63 the length.
-        Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
+        read(&self.index, &mut bucket, self.bucket_offset(label), wait)?;
+        let (encoded_slots, _) = bucket.as_chunks::<SLOT_LEN>();
+        let slot = encoded_slots.iter().map(Slot::decode).find(|slot| slot.tag == Slot::tag_of(label));
+        Ok(slot.map(|slot| (slot.offset, slot.len as usize)))
     }
 
     pub(crate) fn read(&self, into: &mut [u8], offset: u64, wait: WaitMode) -> io::Result<()> {
@@ -173,8 +211,8 @@ impl CacheFiles {
         prefetch(&self.data, offset, len);
     }
 
-    /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`WriteMode::Direct`], the address and
-    /// the length of `sealed` must be multiples of [`PAGE`].
+    /// Writes `sealed`, the encrypted bytes of `items`, over the oldest items, if it fits at all. For
+    /// [`WriteMode::Direct`], its address and its length must be multiples of [`PAGE`], the size of a memory page.
     pub(crate) fn add(&self, items: &[BatchItem], sealed: &[u8], mode: WriteMode) -> io::Result<()> {
         self.index.lock()?;
         let added = self.add_locked(items, sealed, mode);
@@ -182,46 +220,65 @@ impl CacheFiles {
     }
 
     fn add_locked(&self, items: &[BatchItem], sealed: &[u8], mode: WriteMode) -> io::Result<()> {
-        let (filled, capacity) = self.shrink_to_fit()?;
-        let Some(last) = capacity.checked_sub(sealed.len() as u64) else { return Ok(()) };
-        let direct = if mode == WriteMode::Direct { self.direct.as_ref() } else { None };
+        let DataSize { filled, capacity } = self.shrink_to_fit()?;
+        let Some(last_offset_that_fits) = capacity.checked_sub(sealed.len() as u64) else { return Ok(()) };
+        let direct_file = if mode == WriteMode::Direct { self.direct.as_ref() } else { None };
+        let alignment = if direct_file.is_some() { PAGE as u64 } else { 1 };
 
-        // The index starts with the ring buffer's write position.
-        let mut next = [0; 8];
-        self.index.read_exact_at(&mut next, 0)?;
-        let next = u64::from_le_bytes(next).min(filled).next_multiple_of(direct.map_or(1, |_| PAGE as u64));
-        let offset = if next <= last { next } else { 0 };
-        match direct.map(|file| file.write_all_at(sealed, offset)) {
-            Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => return Err(error),
-            Some(Ok(())) => {}
-            // Some disks demand a larger alignment.
-            Some(Err(_)) | None => self.data.write_all_at(sealed, offset)?,
+        let write_position = self.read_write_position()?.min(filled).next_multiple_of(alignment);
+        // At its end, the ring buffer wraps around.
+        let offset = if write_position <= last_offset_that_fits { write_position } else { 0 };
+        self.write_data(direct_file, sealed, offset)?;
+        self.index.write_all_at(&(offset + sealed.len() as u64).to_le_bytes(), WRITE_POSITION_OFFSET)?;
+        for item in items {
+            self.insert_slot(item.label, item.len, offset + item.at as u64)?;
         }
-        self.index.write_all_at(&(offset + sealed.len() as u64).to_le_bytes(), 0)?;
-        items.iter().try_for_each(|item| self.insert_slot(item.label, item.len, offset + item.at as u64))
+        Ok(())
+    }
+
+    fn read_write_position(&self) -> io::Result<u64> {
+        let mut position = [0; 8];
+        self.index.read_exact_at(&mut position, WRITE_POSITION_OFFSET)?;
+        Ok(u64::from_le_bytes(position))
+    }
+
+    /// Writes to `data`, through `direct_file` if there is one.
+    fn write_data(&self, direct_file: Option<&File>, sealed: &[u8], offset: u64) -> io::Result<()> {
+        if let Some(file) = direct_file {
+            match file.write_all_at(sealed, offset) {
+                // Some disks demand a larger alignment. Fall back to a buffered write.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                result => return result,
+            }
+        }
+        self.data.write_all_at(sealed, offset)
     }
 
     /// Inserts a slot at the front of its bucket. It replaces a slot with the same tag, or else the oldest.
     fn insert_slot(&self, label: u64, len: u32, offset: u64) -> io::Result<()> {
-        let (at, tag) = self.bucket_of(label);
+        let slot = Slot { tag: Slot::tag_of(label), len, offset };
+        let bucket_offset = self.bucket_offset(label);
         let mut bucket = [0; BUCKET_LEN];
-        self.index.read_exact_at(&mut bucket, at)?;
-        let same = bucket.chunks(SLOT_LEN).position(|slot| slot.starts_with(&tag));
-        bucket.copy_within(..same.map_or(BUCKET_LEN - SLOT_LEN, |slot| slot * SLOT_LEN), SLOT_LEN);
-        bucket[..SLOT_LEN].copy_from_slice(&[&tag[..], &len.to_le_bytes(), &offset.to_le_bytes()].concat());
-        self.index.write_all_at(&bucket, at)
+        self.index.read_exact_at(&mut bucket, bucket_offset)?;
+        let evicted_offset = match bucket.chunks(SLOT_LEN).position(|encoded| encoded.starts_with(&slot.tag)) {
+            Some(position) => position * SLOT_LEN,
+            None => BUCKET_LEN - SLOT_LEN,
+        };
+        // Move the newer slots back by one, which overwrites the evicted slot and frees the first.
+        bucket.copy_within(..evicted_offset, SLOT_LEN);
+        bucket[..SLOT_LEN].copy_from_slice(&slot.encode());
+        self.index.write_all_at(&bucket, bucket_offset)
     }
 
-    /// Truncates `data` if the limit or the free space requires it. Returns its length, and the length that it may
-    /// reach.
-    pub(crate) fn shrink_to_fit(&self) -> io::Result<(u64, u64)> {
+    /// Truncates `data` if the limit or the free space requires it.
+    pub(crate) fn shrink_to_fit(&self) -> io::Result<DataSize> {
         let filled = self.data.metadata()?.len();
         let (size, free) = space(&self.data)?;
-        let capacity = self.limit.min(allowed_size(filled, size, free));
+        let capacity = self.data_limit.min(allowed_size(filled, size, free));
         if filled > capacity {
             self.data.set_len(capacity)?;
         }
-        Ok((filled.min(capacity), capacity))
+        Ok(DataSize { filled: filled.min(capacity), capacity })
     }
 }
 

@@ -1,8 +1,11 @@
-//! The file that holds the *generation* of a device's deduplication index: a random value from which the index's keys
-//! are derived. Deleting the file makes the whole index, which is in the catalog, unreadable.
+//! The file that holds the *generation* of a device's deduplication index: a random value from which the index's
+//! encryption keys are derived.
 //!
-//! The file has a magic number and then the generation. Up to version 0.3 it was the index itself, and each writer's
-//! seat had one.
+//! The index says which chunks the cluster already has. When that can no longer be trusted, because chunks may be gone,
+//! deleting this small file makes the whole index unreadable at once.
+//!
+//! The file has a magic number and then the generation. Up to version 0.3 it was the index itself, and each concurrent
+//! writer (*seat*) had a numbered file of its own.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,37 +30,47 @@ fn read_generation(path: &Path) -> Option<[u8; GENERATION_LEN]> {
 }
 
 impl VaultFolder {
-    /// Returns the identity of this device's chunk index. If it has none yet, `random` supplies a new generation.
+    /// Returns the identity of this device's chunk index. If it has none yet, `random_generation` supplies a new
+    /// generation.
     pub(crate) fn index_owner(
         &self,
         device: DeviceId,
-        random: impl FnOnce() -> [u8; 32],
+        random_generation: impl FnOnce() -> [u8; 32],
     ) -> Result<IndexOwner, HomeError> {
-        // Borrow the lock of the `seen` file, so that two processes do not each create a generation.
+        // Two processes must not each create a generation. This file has no lock of its own, so use that of `seen`,
+        // another file in the device's folder.
         let _lock = self.lock_seen()?;
         let generation = match read_generation(&self.path.join(GENERATION_FILE)) {
             Some(generation) => generation,
             None => {
                 self.reset_chunk_index()?;
-                let generation = random();
+                let generation = random_generation();
                 self.replace(GENERATION_FILE, &[&GENERATION_MAGIC[..], &generation].concat())?;
                 generation
             }
         };
-        Ok(IndexOwner { device, is_nightly: main_device_dir(self).is_some(), generation })
+        // Only the folder of the device for nightly backups lies inside another device's folder.
+        let is_nightly = main_device_dir(self).is_some();
+        Ok(IndexOwner { device, is_nightly, generation })
     }
 
     /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older
     /// versions. A writer that has the index open keeps using it.
     pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
-        for path in (0..MAX_WRITER_SEATS).map(|number| self.path.join(seat_file_name(GENERATION_FILE, number))) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
-                Err(_) => {}
-                // Sync the deletion. An index that came back after a power cut would name chunks that are gone.
-                Ok(()) => durable::sync_name(&path).map_err(io_at(&path))?,
-            }
+        // The file of seat 0 has no number in its name, and so is the generation file itself.
+        for seat in 0..MAX_WRITER_SEATS {
+            remove_durably(&self.path.join(seat_file_name(GENERATION_FILE, seat)))?;
         }
         Ok(())
+    }
+}
+
+/// Deletes a file if it exists, and syncs the deletion. An index that came back after a power cut would name chunks
+/// that are gone.
+fn remove_durably(path: &Path) -> Result<(), HomeError> {
+    match fs::remove_file(path) {
+        Ok(()) => durable::sync_name(path).map_err(io_at(path)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(io_at(path)(error)),
     }
 }

@@ -1,6 +1,8 @@
-//! A vault's local settings (`profile.toml`), and this computer's record of the schemes that the vault's data uses.
+//! A vault's local settings (`settings.toml`), and this computer's record of the schemes that the vault's data uses.
 //!
-//! The *nightly device* is a second device on this computer, which runs the scheduled backups. It has its own settings.
+//! The *weakest* scheme is the one that tolerates the fewest node failures, and the *widest* is the one with the most
+//! data shards. The *nightly device* is a second device on this computer, which runs the scheduled backups and has its
+//! own settings.
 
 use std::fs::File;
 use std::io;
@@ -14,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::{HomeError, PROFILE, VaultFolder, damaged};
 use crate::vault::sheet::SheetNode;
 
-/// The file that names the recorded scheme with the largest k.
-const WIDEST: &str = "widest.json";
+/// The file that names the widest scheme in use.
+const WIDEST_SCHEME_FILE: &str = "widest.json";
 
 /// Longest settings file, in bytes.
-const PROFILE_LIMIT: u64 = 1 << 20;
+const MAX_SETTINGS_BYTES: u64 = 1 << 20;
 
 /// A vault's local settings. Users may edit all but the ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +34,11 @@ pub struct VaultSettings {
     /// The scheme that the user chose for new stripes; `None` lets the cluster's size decide.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub scheme: Option<Scheme>,
-    /// The name of the scheme choice that this device last wrote to the vault or found there. It is `None` if the
-    /// device has done neither, and an empty string if the user has made a new choice that is not in the vault yet.
+    /// Shows whether `scheme` still has to be published in the vault, where the other devices learn of it.
+    ///
+    /// - `None`: this device has neither published a choice nor found one.
+    /// - An empty string: the user has made a new choice, which is not published yet.
+    /// - Any other string: the name of the choice that this device last published or found.
     #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
     pub(crate) recorded_scheme_choice: Option<String>,
     /// The weakest scheme of the vault's data that this device is aware of.
@@ -49,21 +54,25 @@ impl VaultFolder {
     /// Reads the vault's settings. Fails with [`HomeError::NoVault`] if the vault is not set up.
     pub fn settings(&self) -> Result<VaultSettings, HomeError> {
         let path = self.path.join(PROFILE);
-        let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
+        let read_result =
+            File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, MAX_SETTINGS_BYTES));
+        let text = match read_result {
+            Ok(text) => text,
             Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
-                Err(HomeError::NoVault(self.path.clone()))
+                return Err(HomeError::NoVault(self.path.clone()));
             }
-            Err(TextError::Read(source)) => Err(HomeError::Io { path, source }),
-            read => read.map_err(|error| damaged(self, PROFILE, error)),
-        }?;
+            Err(TextError::Read(source)) => return Err(HomeError::Io { path, source }),
+            Err(error) => return Err(damaged(self, PROFILE, error)),
+        };
         let text = text.as_str().map_err(|error| damaged(self, PROFILE, error))?;
-        let why =
-            |error: toml::de::Error| format_parse_error(text, error.span().map(|span| span.start), error.message());
-        toml::from_str(text).map_err(|error| damaged(self, PROFILE, why(error)))
+        toml::from_str(text).map_err(|error| {
+            let position = error.span().map(|span| span.start);
+            damaged(self, PROFILE, format_parse_error(text, position, error.message()))
+        })
     }
 
-    pub(crate) fn set_settings(&self, profile: &VaultSettings) -> Result<(), HomeError> {
-        let text = toml::to_string(profile).map_err(|error| damaged(self, PROFILE, error))?;
+    pub(crate) fn set_settings(&self, settings: &VaultSettings) -> Result<(), HomeError> {
+        let text = toml::to_string(settings).map_err(|error| damaged(self, PROFILE, error))?;
         self.replace(PROFILE, text.as_bytes())
     }
 
@@ -71,20 +80,26 @@ impl VaultFolder {
     /// know.
     pub(crate) fn weakest_scheme(&self, node_count: usize) -> Option<Scheme> {
         let devices = [self.clone()].into_iter().chain(self.nightly_device());
-        let known = devices.filter_map(|device| device.settings().ok()?.weakest_scheme_in_use);
-        let too_wide = self.widest_scheme().filter(|scheme| scheme.n() > node_count);
-        known.chain(too_wide).min_by_key(|scheme| strength(*scheme, node_count))
+        let mut schemes = Vec::from_iter(devices.filter_map(|device| device.settings().ok()?.weakest_scheme_in_use));
+        // A scheme with more shards than there are nodes puts several shards on one node. For example, 8+3 tolerates
+        // three failures on eleven nodes, but only one on four nodes.
+        if let Some(widest) = self.widest_scheme()
+            && widest.n() > node_count
+        {
+            schemes.push(widest);
+        }
+        schemes.into_iter().min_by_key(|scheme| strength(*scheme, node_count))
     }
 
-    /// Returns the recorded scheme with the largest k. It becomes the weakest when the cluster shrinks.
+    /// Returns the widest scheme in use, as far as this computer knows.
     pub(crate) fn widest_scheme(&self) -> Option<Scheme> {
-        let json = self.shared_folder().read(WIDEST).ok().flatten()?;
+        let json = self.shared_folder().read(WIDEST_SCHEME_FILE).ok().flatten()?;
         let name: String = serde_json::from_slice(&json).ok()?;
         name.parse().ok()
     }
 
     pub(crate) fn set_widest_scheme(&self, scheme: Scheme) -> Result<(), HomeError> {
-        self.shared_folder().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
+        self.shared_folder().replace(WIDEST_SCHEME_FILE, format!("\"{scheme}\"").as_bytes())
     }
 }
 

@@ -1,8 +1,14 @@
 //! Edits a vault's nightly profile, the TOML file that describes the agent's backup, for `potluck join` and the web UI.
-//! The user may also edit that file, so each key keeps its position and its spelling, and all comments stay.
+//! The user may also edit that file, so all comments stay, and each key keeps its position and its *spelling*: the user
+//! may have written `Exclude_Path` for `exclude-path`.
 //!
-//! A key lies either in a section or above all sections. A parameter `step` names the section, and is `None` for the
-//! latter.
+//! A key lies either at the top level, where it applies to all sections, or in a section:
+//!
+//! ```toml
+//! limit-upload = "1MB"
+//! [backup]
+//! paths = ["~/Photos"]
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,6 +27,23 @@ under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work on
 
 const BACKUP: StepId = StepId { kind: StepKind::Backup, number: 1 };
 
+/// Where in the file a key is.
+#[derive(Clone, Copy)]
+enum KeyScope {
+    TopLevel,
+    BackupSection,
+}
+
+impl KeyScope {
+    /// Returns the step whose section this is.
+    fn step(self) -> Option<StepId> {
+        match self {
+            Self::TopLevel => None,
+            Self::BackupSection => Some(BACKUP),
+        }
+    }
+}
+
 impl Profile {
     /// Creates a nightly profile with these TOML keys. It backs up with the vault's *nightly device*, a second device
     /// key on this computer that exists for scheduled backups.
@@ -37,8 +60,12 @@ impl Profile {
 
     /// Returns the `[backup]` section, which `join` and the web UI manage. Fails unless there is exactly one.
     pub fn backup(&self) -> Result<ProfileSection<'_>, ProfileError> {
-        let by_hand = || self.invalid(None, "it has no single [backup], so it is changed by hand");
-        Ok(ProfileSection::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
+        let not_editable = || self.invalid(None, "it has no single [backup], so it is changed by hand");
+        Ok(ProfileSection::new(
+            self,
+            BACKUP,
+            self.table.get("backup").and_then(Value::as_table).ok_or_else(not_editable)?,
+        ))
     }
 
     /// Whether the profile has no single `[backup]` section, and so can only be edited manually.
@@ -49,6 +76,7 @@ impl Profile {
 
     /// Returns the folders of all its backups, without duplicates.
     pub fn folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
+        // A single `[backup]` section's list is returned as written. Only the lists of several sections are merged.
         if !self.needs_manual_editing() {
             return self.paths("paths");
         }
@@ -79,23 +107,37 @@ impl Profile {
         if self.backup()?.all(key, str::parse::<String>)? == list {
             return Ok(());
         }
-        // A list may have one part above the sections and one in the section. Keep only one, preferring the section's.
-        if self.find_key(Some(BACKUP), key).is_some() {
-            self.remove(None, key)?;
+        // A list may be given both at the top level and in the section, and then consists of both parts. The new list
+        // replaces both, so only one place may remain.
+        if self.has_key_in_backup_section(key) {
+            self.remove_key(KeyScope::TopLevel, key)?;
         }
-        self.set((!self.table.contains_key(key)).then_some(BACKUP), key, &list.into())
+        let scope = if self.table.contains_key(key) { KeyScope::TopLevel } else { KeyScope::BackupSection };
+        self.set_key(scope, key, &list.into())
     }
 
-    /// Sets an option that all commands have. An empty text removes it.
+    /// Sets a global option, such as `limit-upload`. An empty text removes it.
     pub fn set_option(&mut self, key: &str, text: &str) -> Result<(), ProfileError> {
-        // If a section has this key, the profile must have a single `[backup]` section, and `backup` fails otherwise.
-        // With several backups, only a key above the sections can be set.
-        let mut sections = self.table.values().flat_map(|value| items(Some(value))).filter_map(Value::as_table);
-        if sections.any(|section| section.contains_key(key)) {
-            self.backup()?;
+        // A section's key overrides the top level's. The only section that can be edited is a single `[backup]`.
+        if self.has_key_in_any_section(key) {
+            self.ensure_single_backup_section()?;
         }
-        let step = self.find_key(Some(BACKUP), key).map(|_| BACKUP);
-        if text.is_empty() { self.remove(step, key) } else { self.set(step, key, &text.into()) }
+        let scope = if self.has_key_in_backup_section(key) { KeyScope::BackupSection } else { KeyScope::TopLevel };
+        if text.is_empty() { self.remove_key(scope, key) } else { self.set_key(scope, key, &text.into()) }
+    }
+
+    fn ensure_single_backup_section(&self) -> Result<(), ProfileError> {
+        self.backup().map(drop)
+    }
+
+    fn has_key_in_backup_section(&self, key: &str) -> bool {
+        self.find_key(Some(BACKUP), key).is_some()
+    }
+
+    fn has_key_in_any_section(&self, key: &str) -> bool {
+        // `items` unpacks an array of sections, such as `[[backup]]`.
+        let mut sections = self.table.values().flat_map(|value| items(Some(value))).filter_map(Value::as_table);
+        sections.any(|section| section.contains_key(key))
     }
 
     /// Makes the profile back up with the device whose local folder is `device`.
@@ -104,23 +146,28 @@ impl Profile {
         self.set_option("vault", device.name())
     }
 
-    /// Excludes those `unwanted` paths that are inside `folders`. Each is spelled as the backup will encounter it.
+    /// Excludes those `unwanted` paths that are inside `folders`. Each is written as the backup will encounter it: if
+    /// the folder `/photos` is a symlink to `/mnt/p`, then `/mnt/p/tmp` is excluded as `/photos/tmp`.
     pub fn exclude(&mut self, unwanted: &[PathBuf], folders: &[PathBuf]) -> Result<(), ProfileError> {
-        let mut inside = Vec::new();
+        let mut new_exclusions = Vec::new();
         for path in unwanted.iter().filter_map(|path| resolve_links(path)) {
-            inside.extend(folders.iter().filter_map(|folder| {
-                let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
-                (below != Path::new("")).then(|| folder.join(below))
-            }));
+            for folder in folders {
+                if let Ok(resolved_folder) = folder.canonicalize()
+                    && let Ok(relative_path) = path.strip_prefix(resolved_folder)
+                    && relative_path != Path::new("")
+                {
+                    new_exclusions.push(folder.join(relative_path));
+                }
+            }
         }
-        if inside.is_empty() {
+        if new_exclusions.is_empty() {
             return Ok(());
         }
-        inside.sort();
-        inside.dedup_by(|inner, outer| inner.starts_with(outer));
+        new_exclusions.sort();
+        new_exclusions.dedup_by(|inner, outer| inner.starts_with(outer));
         let excluded = self.paths("exclude-path")?;
-        inside.retain(|path| !excluded.contains(path));
-        self.set_paths("exclude-path", &[excluded, inside].concat())
+        new_exclusions.retain(|path| !excluded.contains(path));
+        self.set_paths("exclude-path", &[excluded, new_exclusions].concat())
     }
 
     /// Stops backing up a path: deselects the folders at or below it, and excludes it from a folder above it.
@@ -135,9 +182,11 @@ impl Profile {
         };
         let mut excluded = self.paths("exclude-path")?;
         // A `files-from` list may name any path, so with one the path is always excluded.
-        let has_list =
+        let has_files_from =
             ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|section| section.has(key)));
-        if (has_list || folders.iter().any(contains_path)) && !excluded.iter().any(|other| path.starts_with(other)) {
+        if (has_files_from || folders.iter().any(contains_path))
+            && !excluded.iter().any(|other| path.starts_with(other))
+        {
             excluded.push(path.into());
         }
         self.set_paths("exclude-path", &excluded)
@@ -149,26 +198,29 @@ impl Profile {
             .map_err(|why| ProfileError::File(format!("cannot write {}", human::path(&self.path)), why.into()))
     }
 
-    fn set(&mut self, step: Option<StepId>, key: &str, value: &Value) -> Result<(), ProfileError> {
-        let heading = step.and_then(|step| self.find_key(None, step.kind.name())).map(|written| written.spelling);
-        let key = self.find_key(step, key).map_or(key.into(), |written| written.spelling);
-        let text = set(&self.text, heading.as_deref(), &key, &value.to_string());
+    /// Sets a key in the file's text, and parses the text again.
+    fn set_key(&mut self, scope: KeyScope, key: &str, value: &Value) -> Result<(), ProfileError> {
+        let step = scope.step();
+        let heading = step.and_then(|step| self.find_key(None, step.kind.name())).map(|found_key| found_key.spelling);
+        let spelled_key = self.find_key(step, key).map_or(key.into(), |found_key| found_key.spelling);
+        let text = set(&self.text, heading.as_deref(), &spelled_key, &value.to_string());
         *self = Self::parse(&self.path, &text.map_err(|why| self.invalid(None, &why.to_string()))?)?;
         Ok(())
     }
 
-    fn remove(&mut self, step: Option<StepId>, key: &str) -> Result<(), ProfileError> {
-        let Some(written) = self.find_key(step, key) else { return Ok(()) };
-        let rest = &self.text[written.span.end..];
-        let text = [&self.text[..written.span.start], rest.strip_prefix('\n').unwrap_or(rest)].concat();
+    /// Removes a key and its value from the file's text, and parses the text again.
+    fn remove_key(&mut self, scope: KeyScope, key: &str) -> Result<(), ProfileError> {
+        let Some(found_key) = self.find_key(scope.step(), key) else { return Ok(()) };
+        let rest = &self.text[found_key.span.end..];
+        let text = [&self.text[..found_key.span.start], rest.strip_prefix('\n').unwrap_or(rest)].concat();
         *self = Self::parse(&self.path, &text)?;
         Ok(())
     }
 }
 
 fn absolute(path: &Path) -> Result<String, ProfileError> {
-    let whole = std::path::absolute(path).map_err(|why| ProfileError::File(human::path(path), why.into()))?;
-    Ok(whole.to_string_lossy().into())
+    let absolute_path = std::path::absolute(path).map_err(|why| ProfileError::File(human::path(path), why.into()))?;
+    Ok(absolute_path.to_string_lossy().into())
 }
 
 /// Resolves the symlinks in a path. Its last components need not exist yet.

@@ -2,8 +2,9 @@
 //! before. A loss raises an alarm, and protects the earlier backup from retention for 90 days.
 //!
 //! Other computers' backups are compared here too, because a stolen guest key cannot be trusted to report a loss.
-//! A compared backup is recorded as *seen*, and retention leaves a guest's backup alone until then. The losses of other
-//! computers are stored as *notes*, the vault's trusted records about its computers.
+//! A compared backup is recorded as *seen*, with the time. Retention leaves a guest's backup alone until then, and
+//! counts its age from that time, since a guest can forge the date. The losses of other computers are stored as
+//! *notes*, the vault's trusted records about its computers.
 
 use super::policy::applies_own_retention;
 use super::state::FirstSeenTimes;
@@ -23,7 +24,7 @@ const MAX_OWN_COMPARISONS: usize = 8;
 const MAX_OTHER_COMPARISONS: usize = 100;
 
 /// The maximum number of other computers' backups that are tracked, shared equally. Each takes 33 bytes of the agent's
-/// journal. Later backups are kept, and are compared once retention has removed earlier ones.
+/// journal. Backups beyond the limit are not deleted, and are compared once retention has removed earlier ones.
 const MAX_TRACKED_BACKUPS: usize = 16_000;
 
 impl AutoMaintenance<'_> {
@@ -34,14 +35,16 @@ impl AutoMaintenance<'_> {
         saved_state: &mut MaintenanceState,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
-        let state = self.session.state().await?;
+        let vault_state = self.session.state().await?;
         let now_ms = self.started_ms;
         saved_state.large_losses.retain(|loss| loss.is_protected(now_ms));
-        let snapshots = session.snapshots(&state).await?;
+        let snapshots = session.snapshots(&vault_state).await?;
         let Some(newest) = snapshots.iter().rfind(|listed| self.is_from_this_run(listed) && listed.snapshot.complete)
         else {
             return Ok(None);
         };
+        // This is the first step that knows of a complete backup. The nodes get its time, so that other members can be
+        // notified if the backups stop. Their times, which the nodes return, are not needed here.
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
 
         // Besides this run's backups, compare those since the last comparison: manual ones, and those of a killed run.
@@ -56,7 +59,7 @@ impl AutoMaintenance<'_> {
         let earlier_loss_count = saved_state.large_losses.len();
         for (index, backup) in backups.iter().enumerate() {
             if needs_comparison(backup) {
-                let mut losses = find_large_losses(session, &state, &backups[..index], backup, now_ms).await?;
+                let mut losses = find_large_losses(session, &vault_state, &backups[..index], backup, now_ms).await?;
                 losses.retain(|loss| !loss.is_among(&saved_state.large_losses));
                 saved_state.large_losses.append(&mut losses);
             }
@@ -75,7 +78,8 @@ impl AutoMaintenance<'_> {
     }
 
     /// Returns this computer's complete backups, oldest first and with this run's at the end. `newest` is this run's
-    /// last one.
+    /// last one. Of a backup that exists in several versions because an `--erase` was undone, only the last is
+    /// returned.
     fn own_backups<'s>(&self, snapshots: &'s [ListedSnapshot], newest: &ListedSnapshot) -> Vec<&'s ListedSnapshot> {
         let now_ms = self.started_ms;
         let devices = own_devices(self.session);
@@ -83,6 +87,7 @@ impl AutoMaintenance<'_> {
         for listed in snapshots.iter().filter(|listed| listed.snapshot.complete && !listed.snapshot.is_of_live_files())
         {
             let is_signed_here = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
+            // A backup that was made with `--host` has no signer, and is recognised by its host name.
             let has_same_origin = listed.guest == newest.guest && listed.snapshot.is_of_same_computer(&newest.snapshot);
             // A backup that a fast clock has dated in the future must not count as the newest.
             let has_plausible_date = self.is_from_this_run(listed) || !listed.snapshot.is_dated_in_future(now_ms);
@@ -102,19 +107,26 @@ impl AutoMaintenance<'_> {
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let now_ms = self.started_ms;
-        let state = session.state().await?.with_catalog();
-        let snapshots = session.snapshots(&state).await?;
-        let mut notes = ComputerNotes::read_all(session, &state).await?;
-        let mut other_computers = computers::list_with_notes(session, &state, &snapshots, &notes).await?;
+        let vault_state = session.state().await?.with_catalog();
+        let snapshots = session.snapshots(&vault_state).await?;
+        let mut notes = ComputerNotes::read_all(session, &vault_state).await?;
+        let mut other_computers = computers::list_with_notes(session, &vault_state, &snapshots, &notes).await?;
         other_computers.retain(|computer| {
+            // Only an agent writes a retention preference into the vault.
             let has_agent = computer.is_scheduled || computer.signed_retention.is_some();
             !computer.is_this_computer && has_agent && !applies_own_retention(computer, now_ms)
         });
 
         let mut first_seen = saved_state.first_seen.clone();
         let tracking_since_ms = *first_seen.since_ms.get_or_insert(now_ms);
-        let mut search =
-            UnseenBackupSearch { session, state: &state, now_ms, tracking_since_ms, first_seen, last_error: None };
+        let mut search = UnseenBackupSearch {
+            session,
+            vault_state: &vault_state,
+            now_ms,
+            tracking_since_ms,
+            first_seen,
+            last_error: None,
+        };
         let mut tracked_backups = Vec::new();
         let mut sentences = Vec::new();
         for computer in &other_computers {
@@ -145,12 +157,12 @@ impl AutoMaintenance<'_> {
 /// Drops the oldest backups that need a comparison, until at most `MAX_OWN_COMPARISONS` remain. A loss in a dropped
 /// backup shows in the comparison of the next one.
 fn drop_surplus_backups(backups: &mut Vec<&ListedSnapshot>, needs_comparison: impl Fn(&ListedSnapshot) -> bool) {
-    let mut surplus =
+    let mut surplus_count =
         backups.iter().filter(|listed| needs_comparison(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);
     backups.retain(|listed| {
-        let is_dropped = surplus > 0 && needs_comparison(listed);
+        let is_dropped = surplus_count > 0 && needs_comparison(listed);
         if is_dropped {
-            surplus -= 1;
+            surplus_count -= 1;
         }
         !is_dropped
     });
@@ -159,7 +171,7 @@ fn drop_surplus_backups(backups: &mut Vec<&ListedSnapshot>, needs_comparison: im
 /// One run's search through the unseen backups of the other computers.
 struct UnseenBackupSearch<'a> {
     session: &'a Session,
-    state: &'a State,
+    vault_state: &'a State,
     now_ms: u64,
     /// When this computer began to record the backups that it sees.
     tracking_since_ms: u64,
@@ -176,17 +188,24 @@ impl UnseenBackupSearch<'_> {
         let mut losses = noted_losses.to_vec();
         for index in unseen_indexes.into_iter().take(MAX_OTHER_COMPARISONS) {
             let backup = backups[index];
-            let found_ms = self.loss_time_ms(backup);
+            let found_ms = self.loss_found_ms(backup);
             let is_recent = self.now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS;
             if is_recent {
-                let mut new_losses =
-                    match find_large_losses(self.session, self.state, &backups[..index], backup, found_ms).await {
-                        Ok(new_losses) => new_losses,
-                        Err(error) => {
-                            self.last_error = Some(error);
-                            continue;
-                        }
-                    };
+                let mut new_losses = match find_large_losses(
+                    self.session,
+                    self.vault_state,
+                    &backups[..index],
+                    backup,
+                    found_ms,
+                )
+                .await
+                {
+                    Ok(new_losses) => new_losses,
+                    Err(error) => {
+                        self.last_error = Some(error);
+                        continue;
+                    }
+                };
                 new_losses.retain(|loss| !loss.is_among(&losses));
                 // A flood of losses must not evict the first one, which points to the undamaged files.
                 new_losses.truncate(MAX_LOSSES.saturating_sub(losses.len()));
@@ -197,8 +216,8 @@ impl UnseenBackupSearch<'_> {
         losses.split_off(noted_losses.len())
     }
 
-    /// Returns the time from which a loss in this backup counts.
-    fn loss_time_ms(&self, backup: &ListedSnapshot) -> u64 {
+    /// Returns the time at which a loss in this backup counts as found. Its 90 days of protection start then.
+    fn loss_found_ms(&self, backup: &ListedSnapshot) -> u64 {
         let made_ms = backup.snapshot.made_ms(self.now_ms);
         let is_by_guest = backup.guest.is_some();
         // A guest must not be able to backdate a new loss. Only its backups from before the tracking began keep their

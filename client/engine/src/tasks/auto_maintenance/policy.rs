@@ -1,10 +1,9 @@
 //! The retention policy of automatic maintenance: a pure function that proposes which backups of one computer to
 //! forget.
 //!
-//! A *series* is the sequence of one computer's backups of the same paths. A *preference* has the user's *consent* to
-//! retention, and the *periods*: how many daily, weekly, monthly and yearly backups to keep. Of two preferences, the
-//! *longer* is the one that keeps more, so refusing consent is longer than giving it. Each scheduled backup carries a
-//! preference. One backup can have several *versions* with the same time, as after an `--erase` was undone.
+//! A *series* is one computer's backups of the same paths. The *calendar* keeps some daily, weekly, monthly and yearly
+//! backups of each series, and the others become candidates. A computer's *preference* says whether its user consents
+//! to that, and how many to keep. Where preferences differ, the one that keeps more (the *longer* one) applies.
 //!
 //! A backup is *untrusted* if another computer's guest key has signed it. That key may have been stolen, so nothing
 //! that it writes may endanger its earlier backups:
@@ -12,9 +11,12 @@
 //! - Its preference can only lengthen retention, for that backup and all earlier ones. For example, if Monday's backup
 //!   asks for 7 daily backups and Tuesday's for 30, both get 30. If Tuesday's asks for 1, Monday's still gets 7.
 //! - Its backups age from the time at which this computer first saw them, regardless of their dates.
-//! - An exclusion raises no alarm, so the last backup before one is kept forever. `versions` checks that for each
-//!   untrusted candidate.
+//! - A thief could exclude folders from the backup, which is not reported as a loss. So the last backup that has such
+//!   folders is kept forever; `versions.rs` checks that.
 //! - None of its backups is removed early to free space, or at all after the guest was revoked.
+//!
+//! A snapshot's `time_ms` is the date that it states, and `made_ms` is that date corrected for a clock that was set
+//! back.
 
 #[cfg(test)]
 mod tests;
@@ -87,12 +89,12 @@ pub(super) enum ProtectedFiles {
     Nothing,
     /// Files that were deleted or replaced.
     VanishedFiles,
-    /// Deleted or replaced files are reported, but the candidate is forgotten anyway because space is short.
+    /// None, because space is short. Deleted or replaced files are only reported.
     SacrificedForSpace,
     /// Files that have changed at all, since a thief could ruin a file by many small changes. The first backup with
     /// each version is kept too, because a recovery after a theft uses no later one.
     EveryVersion,
-    /// All files. The next backup is a more complete version of this one, as after an `--erase` was undone.
+    /// All files. After an `--erase` was undone, the next backup is the same one with more files, and must lack none.
     AllFiles,
 }
 
@@ -120,6 +122,13 @@ pub(super) struct RetentionProposal<'a> {
     pub(super) awaits_notification: bool,
 }
 
+/// What the policy decides for one backup.
+enum BackupDecision {
+    Keep,
+    /// The backup would be a candidate, but nobody has consented to retention yet.
+    AwaitConsent,
+    Candidate(ProtectedFiles),
+}
 /// A backup in a series to which retention applies.
 struct EligibleBackup<'a> {
     listed: &'a ListedSnapshot,
@@ -127,8 +136,9 @@ struct EligibleBackup<'a> {
     preference: RetentionPreference,
     /// This is the last backup to carry a longer preference, which would be lost if the backup were forgotten.
     carries_longer_preference: bool,
-    /// The time since which the backup is known to have been in the vault.
-    known_ms: u64,
+    /// The time since which the backup has certainly been in the vault. For an untrusted one, this computer must have
+    /// seen it by then.
+    in_vault_since_ms: u64,
 }
 
 impl EligibleBackup<'_> {
@@ -154,41 +164,61 @@ impl RetentionContext<'_> {
 
     /// Adds a series and its candidates to the proposal. The last backup of a series is never a candidate.
     fn add_series<'b>(&self, series: &[EligibleBackup<'b>], proposal: &mut RetentionProposal<'b>) {
-        // All versions of one backup have the same time, and are kept together.
+        // Backups are identified by their dates here, because one that exists twice after an undone `--erase` is kept
+        // as a whole.
         let calendar_times =
             BTreeSet::from_iter(self.kept_by_calendar(series).iter().map(|position| series[*position].time_ms()));
-        for (position, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
-            let is_untrusted = self.is_untrusted(backup.listed);
-            let is_kept = calendar_times.contains(&backup.time_ms()) || self.is_young(backup);
-            // A kept backup can still go if a more complete, trusted version of it follows.
-            let has_trusted_fuller_version = next.time_ms() == backup.time_ms() && !is_untrusted;
-            if self.precedes_large_loss(backup.listed) || (is_kept && !has_trusted_fuller_version) {
-                continue;
+        for (position, backup) in series.iter().enumerate() {
+            match self.decide(backup, &series[position + 1..], &calendar_times) {
+                BackupDecision::Keep => {}
+                BackupDecision::AwaitConsent => proposal.awaits_notification = true,
+                BackupDecision::Candidate(protected) => proposal.candidates.push(ForgetCandidate {
+                    series_index: proposal.series.len(),
+                    position,
+                    protected,
+                    is_untrusted: self.is_untrusted(backup.listed),
+                }),
             }
-
-            proposal.awaits_notification |= backup.preference.consent == RetentionConsent::Undecided;
-            if backup.preference.consent != RetentionConsent::Given || backup.carries_longer_preference {
-                continue;
-            }
-            let protected = if is_kept {
-                ProtectedFiles::AllFiles
-            } else {
-                let next_distinct_backup =
-                    series[position..].iter().find(|later| later.time_ms() != backup.time_ms()).unwrap_or(next);
-                self.protected_files(backup, next_distinct_backup)
-            };
-            proposal.candidates.push(ForgetCandidate {
-                series_index: proposal.series.len(),
-                position,
-                protected,
-                is_untrusted,
-            });
         }
         proposal.series.push(series.iter().map(|backup| backup.listed).collect());
     }
 
+    /// Decides on one backup, given the later ones of its series and the dates of those that the calendar keeps.
+    fn decide(
+        &self,
+        backup: &EligibleBackup<'_>,
+        later_backups: &[EligibleBackup<'_>],
+        calendar_times: &BTreeSet<u64>,
+    ) -> BackupDecision {
+        let Some(next) = later_backups.first() else { return BackupDecision::Keep };
+        if self.precedes_large_loss(backup.listed) {
+            return BackupDecision::Keep;
+        }
+        let is_wanted = calendar_times.contains(&backup.time_ms()) || self.is_young(backup);
+        // After an undone `--erase`, a more complete backup with the same date follows. It can replace a wanted backup,
+        // unless a thief may have made it.
+        let is_superseded = next.time_ms() == backup.time_ms() && !self.is_untrusted(backup.listed);
+        if is_wanted && !is_superseded {
+            return BackupDecision::Keep;
+        }
+
+        if backup.preference.consent == RetentionConsent::Undecided {
+            return BackupDecision::AwaitConsent;
+        }
+        if backup.preference.consent != RetentionConsent::Given || backup.carries_longer_preference {
+            return BackupDecision::Keep;
+        }
+
+        if is_wanted {
+            return BackupDecision::Candidate(ProtectedFiles::AllFiles);
+        }
+        let next_distinct_backup =
+            later_backups.iter().find(|later| later.time_ms() != backup.time_ms()).unwrap_or(next);
+        BackupDecision::Candidate(self.protected_files(backup, next_distinct_backup))
+    }
+
     fn is_young(&self, backup: &EligibleBackup<'_>) -> bool {
-        let age_from_ms = if self.is_untrusted(backup.listed) { backup.known_ms } else { backup.time_ms() };
+        let age_from_ms = if self.is_untrusted(backup.listed) { backup.in_vault_since_ms } else { backup.time_ms() };
         self.now_ms.saturating_sub(age_from_ms) <= MIN_AGE_MS
     }
 
@@ -205,13 +235,8 @@ impl RetentionContext<'_> {
 
     /// Groups the scheduled backups into series, oldest first, and determines the preference in effect for each backup.
     fn eligible_series<'b>(&self, backups: &[KnownBackup<'b>]) -> Vec<Vec<EligibleBackup<'b>>> {
-        let trusted_preference = self.trusted_preference();
         // The backups are visited newest first. Each gets at least the longest preference of the later ones.
-        let is_refused = trusted_preference.consent == RetentionConsent::Refused;
-        let mut longest_later = RetentionPreference {
-            consent: if is_refused { RetentionConsent::Refused } else { RetentionConsent::Given },
-            keep: self.periods.longer(trusted_preference.keep),
-        };
+        let mut longest_later = self.shortest_allowed_preference();
         let mut series_by_id = BTreeMap::<String, Vec<EligibleBackup<'b>>>::new();
         for backup in backups.iter().rev() {
             let listed = backup.listed;
@@ -224,17 +249,16 @@ impl RetentionContext<'_> {
                 continue;
             }
             let made_ms = listed.snapshot.made_ms(self.now_ms);
-            longest_later.keep =
-                self.periods_of_other_agents(made_ms).fold(longest_later.keep, RetentionPeriods::longer);
+            longest_later.keep = self.extend_to_other_agents(longest_later.keep, made_ms);
             let preference = longest_later.longer(self.requested_preference(backup));
             let carries_longer_preference = self.is_untrusted(listed) && preference != longest_later;
             longest_later = preference;
-            if let Some(known_ms) = self.known_since_ms(backup) {
+            if let Some(in_vault_since_ms) = self.in_vault_since_ms(backup) {
                 series_by_id.entry(series_id).or_default().push(EligibleBackup {
                     listed,
                     preference,
                     carries_longer_preference,
-                    known_ms,
+                    in_vault_since_ms,
                 });
             }
         }
@@ -244,6 +268,16 @@ impl RetentionContext<'_> {
         series_by_id.into_values().collect()
     }
 
+    /// Returns the preference that every backup gets at least. An undecided consent counts as given here, because
+    /// `requested_preference` settles that for each backup.
+    fn shortest_allowed_preference(&self) -> RetentionPreference {
+        let trusted_preference = self.trusted_preference();
+        let is_refused = trusted_preference.consent == RetentionConsent::Refused;
+        RetentionPreference {
+            consent: if is_refused { RetentionConsent::Refused } else { RetentionConsent::Given },
+            keep: self.periods.longer(trusted_preference.keep),
+        }
+    }
     /// Returns the computer's preference from a source that no guest can forge: this agent's own settings, or those
     /// that the other computer has signed.
     fn trusted_preference(&self) -> RetentionPreference {
@@ -280,7 +314,7 @@ impl RetentionContext<'_> {
     ///
     /// It returns `None` for an untrusted backup that has not been searched for losses yet. Such a backup is left out
     /// of its series, so it is not forgotten, and cannot take another backup's place in the calendar.
-    fn known_since_ms(&self, backup: &KnownBackup<'_>) -> Option<u64> {
+    fn in_vault_since_ms(&self, backup: &KnownBackup<'_>) -> Option<u64> {
         let made_ms = backup.listed.snapshot.made_ms(self.now_ms);
         if self.is_untrusted(backup.listed) {
             backup.seen_ms.map(|seen_ms| seen_ms.max(made_ms))
@@ -289,32 +323,37 @@ impl RetentionContext<'_> {
         }
     }
 
-    /// Returns the periods of the other agents that also apply retention to another computer's backup made at
-    /// `made_ms`. This agent must not forget what they keep.
-    ///
-    /// An agent that no longer applies retention still counts for the time before its last backup.
-    fn periods_of_other_agents(&self, made_ms: u64) -> impl Iterator<Item = RetentionPeriods> {
-        let other_agents =
-            self.all_computers.iter().filter(|agent| !self.computer.is_this_computer && !agent.is_this_computer);
-        other_agents
-            .filter(move |agent| {
-                agent.applies_retention() || agent.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms)
-            })
-            .filter_map(|agent| agent.signed_retention)
-            .filter(|preference| preference.consent == RetentionConsent::Given)
-            .map(|preference| preference.keep)
+    /// Lengthens `periods` to those of the other agents that also apply retention to a backup made at `made_ms`. This
+    /// agent must not forget what they keep.
+    fn extend_to_other_agents(&self, mut periods: RetentionPeriods, made_ms: u64) -> RetentionPeriods {
+        // This computer's own backups go by its own settings alone.
+        if self.computer.is_this_computer {
+            return periods;
+        }
+        for agent in self.all_computers.iter().filter(|agent| !agent.is_this_computer) {
+            // An agent that no longer applies retention still counts for the time before its last backup.
+            let is_responsible =
+                agent.applies_retention() || agent.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms);
+            if is_responsible
+                && let Some(preference) = agent.signed_retention
+                && preference.consent == RetentionConsent::Given
+            {
+                periods = periods.longer(preference.keep);
+            }
+        }
+        periods
     }
 
-    /// Returns whether a backup appears to be scheduled. `has_state_after` means that its series has later scheduled
-    /// backups.
-    fn is_scheduled(&self, backup: &KnownBackup<'_>, series: &str, has_later: bool) -> bool {
+    /// Returns whether a backup appears to have been made on a schedule. Retention leaves all other backups alone.
+    fn is_scheduled(&self, backup: &KnownBackup<'_>, series: &str, has_later_scheduled_backup: bool) -> bool {
         let ListedSnapshot { guest: guest_signer, snapshot, .. } = backup.listed;
         match self.scheduled_series.get(series) {
             // The computer has recorded this series as scheduled.
             Some(until_ms) => until_ms.is_none_or(|until_ms| snapshot.time_ms <= until_ms),
             None if backup.preference.is_some() => true,
-            // The owner's key made it, and it stores no preference.
-            None if guest_signer.is_none() => has_later || snapshot.is_of_live_files(),
+            // The owner's key made it, and it stores no preference. It counts if a scheduled backup follows in its
+            // series, or if it is a snapshot of the live files, which never stores a preference.
+            None if guest_signer.is_none() => has_later_scheduled_backup || snapshot.is_of_live_files(),
             // Before version 0.4.0, only the device showed that a schedule had made a backup.
             None => {
                 !self.computer.is_this_computer
@@ -326,7 +365,8 @@ impl RetentionContext<'_> {
 
     /// Decides which of a candidate's files must survive in the `next` backup.
     fn protected_files(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> ProtectedFiles {
-        if self.now_ms.saturating_sub(backup.known_ms.max(next.known_ms)) >= DELETED_FILE_RETENTION_MS {
+        if self.now_ms.saturating_sub(backup.in_vault_since_ms.max(next.in_vault_since_ms)) >= DELETED_FILE_RETENTION_MS
+        {
             ProtectedFiles::Nothing
         } else if self.is_untrusted(backup.listed) {
             ProtectedFiles::EveryVersion
@@ -354,7 +394,7 @@ impl RetentionContext<'_> {
         // Agents in two time zones end a month with different backups, and each would forget the other's choice. So for
         // another computer, the choice in UTC is kept as well.
         let zones = [Some(self.zone.clone()), (!self.computer.is_this_computer).then_some(TimeZone::UTC)];
-        let dated = Vec::from_iter(
+        let dated_snapshots = Vec::from_iter(
             positions
                 .iter()
                 .map(|position| DatedSnapshot { time_ms: self.calendar_time_ms(series[*position].listed), tags: &[] }),
@@ -366,7 +406,9 @@ impl RetentionContext<'_> {
         for group in positions.chunk_by(|left, right| periods_at(left) == periods_at(right)) {
             let policy = calendar_policy(periods_at(&group[0]));
             for zone in zones.iter().flatten() {
-                for (position, reasons_to_keep) in group.iter().zip(policy.reasons(&dated[group_start..], zone)) {
+                for (position, reasons_to_keep) in
+                    group.iter().zip(policy.reasons(&dated_snapshots[group_start..], zone))
+                {
                     if !reasons_to_keep.is_empty() {
                         kept_positions.insert(*position);
                     }
@@ -387,13 +429,13 @@ impl RetentionContext<'_> {
     }
 }
 
-fn calendar_policy(keep: RetentionPeriods) -> RetentionPolicy {
+fn calendar_policy(periods: RetentionPeriods) -> RetentionPolicy {
     RetentionPolicy {
         keep_last: Some(1),
-        keep_daily: Some(keep.days.into()),
-        keep_weekly: Some(keep.weeks.into()),
-        keep_monthly: Some(keep.months.into()),
-        keep_yearly: Some(keep.years.into()),
+        keep_daily: Some(periods.days.into()),
+        keep_weekly: Some(periods.weeks.into()),
+        keep_monthly: Some(periods.months.into()),
+        keep_yearly: Some(periods.years.into()),
         ..RetentionPolicy::default()
     }
 }

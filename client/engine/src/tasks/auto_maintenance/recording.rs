@@ -22,7 +22,7 @@ use crate::session::{ClockStatus, ListedSnapshot};
 use crate::tasks::TaskError;
 
 impl AutoMaintenance<'_> {
-    /// Updates this computer's notes. Also migrates what older versions stored only in the local state.
+    /// Updates this computer's notes, and commits them if any has changed.
     pub(super) async fn update_notes(
         &self,
         clock: ClockStatus,
@@ -41,7 +41,9 @@ impl AutoMaintenance<'_> {
         self.sync_losses(&mut notes, saved_state);
         // These two changes allow backups to be deleted, so they need the right time.
         if clock == ClockStatus::Correct {
-            notes.remove(|_, note| matches!(note, ComputerNote::Loss(loss) if !loss.is_protected(self.started_ms)));
+            let is_expired_loss =
+                |note: &ComputerNote| matches!(note, ComputerNote::Loss(loss) if !loss.is_protected(self.started_ms));
+            notes.remove(|_, note| is_expired_loss(note));
             self.record_notifications(&mut notes, saved_state);
         }
         notes.commit(session).await?;
@@ -64,11 +66,13 @@ impl AutoMaintenance<'_> {
     fn record_settings(&self, notes: &mut ComputerNotes, backup_succeeded: bool) {
         let session = self.session;
         let this_device = session.device();
+        // The consent says whether the user has turned retention on, has turned it off, or has not decided.
         let consent = RetentionConsent::of(self.retention.is_some(), &UserChoices::of(session.folder()));
         let retention = RetentionPreference { consent, keep: self.retention.unwrap_or_default() };
         // A run succeeds without making a snapshot only if no folders are configured.
-        let has_folders = !backup_succeeded || !self.new_snapshots.is_empty();
-        notes.set(this_device, ComputerNote::Rule(NotedAgentSettings { retention, backs_up: has_folders }));
+        let has_no_folders = backup_succeeded && self.new_snapshots.is_empty();
+        let agent_settings = NotedAgentSettings { retention, backs_up: !has_no_folders };
+        notes.set(this_device, ComputerNote::Rule(agent_settings));
         notes.set(this_device, ComputerNote::Name(sanitize_host_name(session.host())));
         notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Nightly(_)));
         let table = session.cluster().members().table();
@@ -92,40 +96,51 @@ impl AutoMaintenance<'_> {
         last_run_snapshot_ids: &[String],
     ) {
         let this_device = self.session.device();
-        let devices = own_devices(self.session);
-        // A guest can copy a snapshot including its id, so prefer the one that this computer signed.
-        let is_foreign = |listed: &&ListedSnapshot| listed.guest.is_some_and(|guest| !devices.contains(&guest));
-        let find_snapshot = |id: &String| snapshots.iter().filter(|listed| listed.id == *id).min_by_key(is_foreign);
-        let mut newest_ms_by_series = BTreeMap::<String, u64>::new();
-        for listed in snapshots {
-            let time_ms = newest_ms_by_series.entry(series_of(listed)).or_default();
-            *time_ms = listed.snapshot.time_ms.max(*time_ms);
-        }
+        let newest_ms_by_series = newest_ms_by_series(snapshots);
+        let mut end_ms_by_series = notes.series(&BTreeSet::from([this_device]));
 
-        let mut series = notes.series(&BTreeSet::from([this_device]));
-        // End all series here. Those that this run has added to are opened again below.
+        // Three rules set the end times, and each overrides the one before it. First, after a successful run every open
+        // series ends at its newest snapshot.
         if backup_succeeded {
-            for (id, until_ms) in &mut series {
-                *until_ms = until_ms.or(newest_ms_by_series.get(id).copied());
+            for (id, end_ms) in &mut end_ms_by_series {
+                if end_ms.is_none() {
+                    *end_ms = newest_ms_by_series.get(id).copied();
+                }
             }
         }
-        // End the last run's series at its snapshot, since any later backups in them were started by hand.
-        for listed in last_run_snapshot_ids.iter().filter_map(find_snapshot) {
-            series.insert(series_of(listed), Some(listed.snapshot.time_ms));
+        // Second, a series of the previous run ends at that run's snapshot, since any later ones were made by hand.
+        for listed in self.find_snapshots(snapshots, last_run_snapshot_ids) {
+            end_ms_by_series.insert(series_of(listed), Some(listed.snapshot.time_ms));
         }
-        // Open the series that this run has added to.
-        for listed in self.new_snapshots.iter().filter_map(find_snapshot) {
-            series.insert(series_of(listed), None);
+        // Third, a series that this run has added to is open.
+        for listed in self.find_snapshots(snapshots, self.new_snapshots) {
+            end_ms_by_series.insert(series_of(listed), None);
         }
 
         notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Series { .. }));
-        // Leave out the series that have no snapshots any more.
-        for (id, until_ms) in series.into_iter().filter(|(id, _)| newest_ms_by_series.contains_key(id)) {
-            notes.add(this_device, ComputerNote::Series { id, until_ms });
+        for (id, until_ms) in end_ms_by_series {
+            let has_snapshots = newest_ms_by_series.contains_key(&id);
+            if has_snapshots {
+                notes.add(this_device, ComputerNote::Series { id, until_ms });
+            }
         }
     }
 
-    /// Merges this computer's large losses both ways between the vault's notes and the local state.
+    /// Returns the snapshots with these ids. A guest can copy a snapshot including its id, so one that no other
+    /// computer's guest has signed is preferred.
+    fn find_snapshots<'s>(&self, snapshots: &'s [ListedSnapshot], ids: &[String]) -> Vec<&'s ListedSnapshot> {
+        let devices = own_devices(self.session);
+        let mut found = Vec::new();
+        for id in ids {
+            let with_id = || snapshots.iter().filter(|listed| listed.id == *id);
+            let original = with_id().find(|listed| listed.guest.is_none_or(|guest| devices.contains(&guest)));
+            found.extend(original.or_else(|| with_id().next()));
+        }
+        found
+    }
+
+    /// Merges this computer's large losses both ways between the vault's notes and the local state. Older versions
+    /// stored them only in the local state.
     fn sync_losses(&self, notes: &mut ComputerNotes, saved_state: &mut MaintenanceState) {
         let mut noted_losses = notes.losses(&own_devices(self.session));
         for loss in saved_state.large_losses.iter().filter(|loss| !loss.is_among(&noted_losses)) {
@@ -135,4 +150,14 @@ impl AutoMaintenance<'_> {
         saved_state.large_losses.append(&mut noted_losses);
         saved_state.large_losses.sort_by_key(|loss| loss.found_ms);
     }
+}
+
+/// Returns the date of the newest snapshot of each series.
+fn newest_ms_by_series(snapshots: &[ListedSnapshot]) -> BTreeMap<String, u64> {
+    let mut newest_times = BTreeMap::<String, u64>::new();
+    for listed in snapshots {
+        let newest_ms = newest_times.entry(series_of(listed)).or_default();
+        *newest_ms = listed.snapshot.time_ms.max(*newest_ms);
+    }
+    newest_times
 }

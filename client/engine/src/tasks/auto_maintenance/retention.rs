@@ -17,10 +17,10 @@ use super::versions::{LastVersionCheck, RetentionOutcome};
 use super::{AutoMaintenance, MaintenanceState, PendingRetention, WARNING_DAYS};
 use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::ComputerNotes;
-use crate::computers::{ComputerRecord, RetentionPeriods};
+use crate::computers::{ComputerRecord, RetentionPeriods, RetentionPreference};
 use crate::local::lineage::ComputerLineage;
 use crate::session::maintenance::pruning;
-use crate::session::{ListedSnapshot, SessionError, State, TreeLabel, TreeRepairReport, is_loss};
+use crate::session::{ListedSnapshot, Session, SessionError, State, TreeLabel, TreeRepairReport, is_loss};
 use crate::tasks::TaskError;
 use crate::{computers, human};
 
@@ -34,6 +34,37 @@ struct RetentionInputs {
     damaged: Vec<TreeLabel>,
 }
 
+impl RetentionInputs {
+    /// Reads the snapshots and notes of `state`. `repair_report` names the snapshots with lost data, if this run has
+    /// found any.
+    async fn read(
+        session: &Session,
+        state: State,
+        repair_report: Option<&TreeRepairReport>,
+    ) -> Result<Self, SessionError> {
+        Ok(Self {
+            snapshots: session.snapshots(&state).await?,
+            notes: ComputerNotes::read_all(session, &state).await?,
+            damaged: repair_report.map(|report| report.damaged.clone()).unwrap_or_default(),
+            state,
+        })
+    }
+
+    /// Reads the retention preference that a backup stores, which only a scheduled one does. If the cluster has lost
+    /// it, that is an error only for a backup by another computer's guest, whose preference is stored nowhere else.
+    async fn read_preference(
+        &self,
+        session: &Session,
+        listed: &ListedSnapshot,
+        computer: &ComputerRecord,
+    ) -> Result<Option<RetentionPreference>, SessionError> {
+        match BackupFacts::read(session, &self.state, listed).await {
+            Ok(facts) => Ok(facts.map(|facts| facts.retention)),
+            Err(error) if is_loss(&error) && !is_by_other_computers_guest(listed, computer) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
 impl AutoMaintenance<'_> {
     /// Applies retention, and returns sentences for the log. If another computer's backups cannot be read, they are
     /// skipped. That error goes into `other_computer_error`, so that it is reported even if this function fails later.
@@ -49,31 +80,17 @@ impl AutoMaintenance<'_> {
         let now_ms = session.now_ms();
         let mut writer = session.writer().await?;
         let state = pruning::commit_pending_merge(&mut writer).await?.with_catalog();
-        let inputs = RetentionInputs {
-            snapshots: session.snapshots(&state).await?,
-            notes: ComputerNotes::read_all(session, &state).await?,
-            damaged: repair_report.map(|repair_report| repair_report.damaged.clone()).unwrap_or_default(),
-            state,
-        };
+        let inputs = RetentionInputs::read(session, state, repair_report).await?;
         let RetentionInputs { state, snapshots, notes, .. } = &inputs;
         let computers = computers::list_with_notes(session, state, snapshots, notes).await?;
-        // If this computer has a clone with the same key (a twin), its backups are skipped. The two share a series, in
-        // which one's backups would be kept instead of the other's.
-        let has_twin = ComputerLineage::of(session.folder()).twin(now_ms).is_some();
-        let is_handled_here = |computer: &&ComputerRecord| {
-            if computer.is_this_computer { !has_twin } else { !applies_own_retention(computer, now_ms) }
-        };
-        let handled_computers = Vec::from_iter(computers.iter().filter(is_handled_here));
         // The backup before each mass deletion or rewrite is protected.
         let losses = [notes.losses(&notes.devices()), saved_state.large_losses.clone()].concat();
-        let has_warning_expired =
-            saved_state.space_warning_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms);
-        let needs_space = is_low_on_space && has_warning_expired;
+        let needs_space = is_low_on_space && self.has_space_warning_period_passed(saved_state);
 
         let mut pending_retentions = Vec::new();
         let mut keys_to_forget = Vec::new();
         let mut summaries = Vec::new();
-        for computer in handled_computers {
+        for computer in handled_computers(session, &computers, now_ms) {
             let context = RetentionContext {
                 computer,
                 all_computers: &computers,
@@ -109,6 +126,10 @@ impl AutoMaintenance<'_> {
         Ok((!summaries.is_empty()).then(|| summaries.join(" ")))
     }
 
+    /// Returns whether the member was warned long enough ago that backups of deleted files will be removed early.
+    fn has_space_warning_period_passed(&self, saved_state: &MaintenanceState) -> bool {
+        saved_state.space_warning_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms)
+    }
     /// Tracks since when the backups of this computer's deleted files have been using scarce space. Health checks warn
     /// about that, and the warning allows their early removal.
     fn track_low_space(&self, saved_state: &mut MaintenanceState, is_low_on_space: bool, outcome: &RetentionOutcome) {
@@ -147,7 +168,7 @@ impl AutoMaintenance<'_> {
         LastVersionCheck { session: self.session, state: &inputs.state }.select_forgettable(&proposal).await
     }
 
-    /// Returns the complete snapshots of one computer, including recorded series that it made under a former key.
+    /// Returns the complete snapshots of one computer, including the noted series that it made under a former key.
     async fn backups<'v>(
         &self,
         inputs: &'v RetentionInputs,
@@ -160,8 +181,9 @@ impl AutoMaintenance<'_> {
         let series_of_all_computers = inputs.notes.series(&inputs.notes.devices());
         let mut backups = Vec::new();
         for listed in inputs.snapshots.iter().filter(|listed| listed.snapshot.complete) {
-            // A guest cannot write notes, so another computer's guest states its preference only in its backups.
-            let is_by_other_guest = !computer.is_this_computer && listed.guest.is_some();
+            // A damaged backup is left out. That of another computer's guest is needed for its preference, which a
+            // guest can state only in its backups.
+            let is_by_other_guest = is_by_other_computers_guest(listed, computer);
             let is_damaged = inputs.damaged.contains(&TreeLabel::Snapshot(listed.id.as_str().into()));
             if is_damaged && !is_by_other_guest {
                 continue;
@@ -177,16 +199,13 @@ impl AutoMaintenance<'_> {
 
             let is_by_revoked_guest =
                 listed.guest.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest));
-            let mut preference = None;
-            if !is_by_revoked_guest && (is_by_other_guest || !is_in_noted_series) {
-                preference = match BackupFacts::read(session, &inputs.state, listed).await {
-                    // The cluster has lost the record. That is tolerable unless it is the only source of the
-                    // preference.
-                    Err(error) if is_loss(&error) && !is_by_other_guest => None,
-                    facts => facts?.map(|facts| facts.retention),
-                };
-            }
-            // A guest's damaged backup counts as not yet searched for losses. The policy then uses only its preference.
+            // In a noted series, the notes supply the preference. Otherwise, a stored preference is also what shows
+            // that a backup was scheduled.
+            let needs_stored_preference = !is_by_revoked_guest && (is_by_other_guest || !is_in_noted_series);
+            let preference =
+                if needs_stored_preference { inputs.read_preference(session, listed, computer).await? } else { None };
+            // A backup is *seen* once it has been searched for mass deletions. A damaged one counts as unseen, so that
+            // the policy uses only its preference.
             let seen_ms = if is_damaged { None } else { saved_state.first_seen.seen_ms(listed) };
             backups.push(KnownBackup { listed, preference, seen_ms, is_by_revoked_guest });
         }
@@ -194,6 +213,21 @@ impl AutoMaintenance<'_> {
     }
 }
 
+/// Returns the computers to whose backups this agent applies retention: this one, and the others that do not apply it
+/// themselves.
+fn handled_computers<'c>(session: &Session, computers: &'c [ComputerRecord], now_ms: u64) -> Vec<&'c ComputerRecord> {
+    // A twin is a clone of this computer with the same key. The two share their series, in which one's backups would be
+    // kept instead of the other's. So this computer is skipped while it has a twin.
+    let has_twin = ComputerLineage::of(session.folder()).twin(now_ms).is_some();
+    let is_handled = |computer: &&ComputerRecord| {
+        if computer.is_this_computer { !has_twin } else { !applies_own_retention(computer, now_ms) }
+    };
+    computers.iter().filter(is_handled).collect()
+}
+
+fn is_by_other_computers_guest(listed: &ListedSnapshot, computer: &ComputerRecord) -> bool {
+    !computer.is_this_computer && listed.guest.is_some()
+}
 /// Describes one computer's forgotten backups for the log, if there are any.
 fn summary(context: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option<String> {
     let count = human::count(outcome.to_forget.len() as u64, "old backup");

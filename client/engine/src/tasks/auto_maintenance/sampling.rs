@@ -15,45 +15,51 @@ const DEFAULT_SAMPLE_FRACTION: f64 = 0.001;
 
 impl AutoMaintenance<'_> {
     /// Verifies a sample, records the result in `saved_state`, and returns a sentence for the log.
+    ///
+    /// `repair_report` is set if this run has found lost data, and has tried to point the snapshots to other copies of
+    /// it.
     pub(super) async fn verify_sample(
         &self,
         saved_state: &mut MaintenanceState,
-        repaired: Option<&TreeRepairReport>,
+        repair_report: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         // After damage, read the same sample again.
         let seed = saved_state.damaged_sample_seed.unwrap_or(self.started_ms);
-        let fraction = session
-            .capacity()
-            .used_on_nodes()
-            .await
-            .map_or(DEFAULT_SAMPLE_FRACTION, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
+        let sample = StripeSample::random(self.sample_fraction().await, seed);
         let progress = Arc::default();
-        let _shown = self.observer.working_on(CHECKING, &progress, session);
-        let mut report = session
-            .maintenance()
-            .check_sample(&session.state().await?, StripeSample::random(fraction, seed), &progress)
-            .await?;
-        // Ignore the losses that the tree repair already knows to be irreparable. The nodes' verdict reports them, and
-        // they must not block retention and pruning forever.
-        if let Some(repaired) = repaired {
-            repaired.remove_explained_findings(&mut report);
+        let _progress_display = self.observer.working_on(CHECKING, &progress, session);
+        let mut report = session.maintenance().check_sample(&session.state().await?, sample, &progress).await?;
+        // Ignore the losses that are already known to be irreparable. `status` reports them, and they must not block
+        // retention and pruning forever.
+        if let Some(repair_report) = repair_report {
+            repair_report.remove_explained_findings(&mut report);
         }
-        let is_partly_unreadable = !report.unreadable_parts.is_empty()
-            || !report.losses.all.is_empty()
-            || report.degraded.iter().any(|it| it.tolerated_losses().is_none());
-        Ok(Some(match check::severity(&report) {
-            ExitCode::Damaged => {
-                saved_state.damaged_sample_seed = Some(seed);
-                "A sample came back damaged: 'potluck check --read-data' names the files.".into()
-            }
-            _ if is_partly_unreadable => "A part of the sample is on machines that are away.".into(),
-            _ => {
-                saved_state.sampled_ms = self.started_ms;
-                saved_state.damaged_sample_seed = None;
-                let has_lost = repaired.is_some_and(|repaired| !repaired.damaged.is_empty());
-                format!("Read a sample back: it is sound{}.", if has_lost { ", apart from the lost data" } else { "" })
-            }
-        }))
+
+        // Only a sound sample sets `sampled_ms`. After any other result, the next run tries again.
+        if check::severity(&report) == ExitCode::Damaged {
+            saved_state.damaged_sample_seed = Some(seed);
+            return Ok(Some("A sample came back damaged: 'potluck check --read-data' names the files.".into()));
+        }
+        // The check has found no damage, so whatever it could not read is on nodes that are offline.
+        let has_unreadable_trees = !report.unreadable_parts.is_empty() || !report.losses.all.is_empty();
+        let has_stripe_with_too_few_shards = report.degraded.iter().any(|stripe| stripe.tolerated_losses().is_none());
+        if has_unreadable_trees || has_stripe_with_too_few_shards {
+            return Ok(Some("A part of the sample is on machines that are away.".into()));
+        }
+
+        saved_state.sampled_ms = self.started_ms;
+        saved_state.damaged_sample_seed = None;
+        let has_known_losses = repair_report.is_some_and(|repair_report| !repair_report.damaged.is_empty());
+        let exception = if has_known_losses { ", apart from the lost data" } else { "" };
+        Ok(Some(format!("Read a sample back: it is sound{exception}.")))
+    }
+
+    /// Returns the fraction of the vault that amounts to `SAMPLE_BYTES`.
+    async fn sample_fraction(&self) -> f64 {
+        match self.session.capacity().used_on_nodes().await {
+            Some(vault_bytes) => (SAMPLE_BYTES / vault_bytes as f64).min(1.0),
+            None => DEFAULT_SAMPLE_FRACTION,
+        }
     }
 }

@@ -52,33 +52,57 @@ impl MaintenanceState {
     }
 }
 
+/// What a run's repair of lost data means for the prune. The nodes report a lost stripe until a live set leaves it out,
+/// even if nothing needs it any more, so a prune should follow soon.
+#[derive(Clone, Copy)]
+struct RepairResult {
+    /// Snapshots were pointed to other copies of lost data.
+    has_repaired: bool,
+    /// Data was lost, but no snapshot needs it now.
+    is_lost_data_unused: bool,
+}
+
+impl RepairResult {
+    fn from_report(report: Option<&TreeRepairReport>) -> Self {
+        Self {
+            has_repaired: report.is_some_and(|report| report.bytes > 0),
+            is_lost_data_unused: report.is_some_and(|report| report.damaged.is_empty()),
+        }
+    }
+}
 impl AutoMaintenance<'_> {
     /// Returns whether typical growth would use up the free space before data that is pruned today is released.
-    pub(crate) async fn is_low_on_space(&self, state: &mut MaintenanceState) -> bool {
+    pub(crate) async fn is_low_on_space(&self, saved_state: &mut MaintenanceState) -> bool {
         let session = self.session;
         let scheme = self.session.scheme();
         if let Some(bytes) = session.capacity().used_on_nodes().await {
-            state.record_size(bytes, self.started_ms);
+            saved_state.record_size(bytes, self.started_ms);
         }
-        let days = session.access().lock_status().grace_period.as_millis() as u64 / DAY_MS + FORECAST_DAYS;
+        let days = self.grace_period_ms() / DAY_MS + FORECAST_DAYS;
+        // An unused quota of some stored bytes has space for the corresponding file bytes.
         let to_file_bytes = |stored_bytes| Quota { limit: stored_bytes, used: 0 }.free_bytes(scheme);
-        let expected_growth = to_file_bytes(state.daily_growth().saturating_mul(days));
+        let expected_growth = to_file_bytes(saved_state.daily_growth().saturating_mul(days));
         let grace_period_bytes = self.bytes_in_grace_period().await;
         let Some(quota) = session.capacity().quota().await else {
-            // Without a quota, only the nodes' free space limits the vault.
+            // Without a quota, only the nodes' free space limits the vault. That includes what fits with less parity.
             let free_bytes =
                 session.capacity().free_with_reduced_parity(None).saturating_add(to_file_bytes(grace_period_bytes));
             return free_bytes < expected_growth;
         };
         let quota_after_release = Quota { used: quota.used.saturating_sub(grace_period_bytes), ..quota };
-        // Even a vault that does not grow counts as short of space when it comes close to the quota's reserve.
+        // The last part of a quota is reserved for small files. Even a vault that does not grow counts as short of
+        // space when it comes close to that reserve.
         let min_free_bytes = 2 * quota.small_file_reserve(scheme);
         quota_after_release.free_bytes(scheme) < expected_growth.max(min_free_bytes)
     }
 
+    fn grace_period_ms(&self) -> u64 {
+        self.session.access().lock_status().grace_period.as_millis() as u64
+    }
     /// Returns the stored bytes that earlier prunes have released, but that the deletion grace period still holds.
     async fn bytes_in_grace_period(&self) -> u64 {
-        // Asking the nodes to follow live set 0 changes nothing, and only returns their status.
+        // No call only asks for this number. But announcing live set 0 changes nothing, and each node replies with the
+        // bytes that are `waiting` for the end of the grace period.
         const STATUS_ONLY: u64 = 0;
         let replies = self.session.liveness().announce_live_set(STATUS_ONLY).await;
         replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add)
@@ -88,21 +112,15 @@ impl AutoMaintenance<'_> {
     /// set if this run has found lost data, and has tried to point the snapshots to other copies of it.
     pub(crate) async fn prune(
         &self,
-        state: &mut MaintenanceState,
+        saved_state: &mut MaintenanceState,
         is_low_on_space: bool,
         repair_report: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let grace_period_bytes = self.bytes_in_grace_period().await;
         let stored_bytes = session.capacity().used_on_nodes().await.unwrap_or(0).saturating_sub(grace_period_bytes);
-        // Prune soon after a repair: the nodes report a lost stripe until a live set leaves it out, even if nothing
-        // needs it any more.
-        let has_repaired = repair_report.is_some_and(|report| report.bytes > 0);
-        let is_lost_data_unused = repair_report.is_some_and(|report| report.damaged.is_empty());
-        let has_grown_by_half = stored_bytes / 3 > state.last_prune_plan.bytes / 2;
-        let is_urgent = is_low_on_space || is_lost_data_unused || has_grown_by_half;
-        let planning_interval_ms = if is_urgent { DAILY_MS } else { WEEKLY_MS };
-        if !has_repaired && !self.is_due(state.last_prune_plan.time_ms, planning_interval_ms) {
+        let repair = RepairResult::from_report(repair_report);
+        if !self.is_prune_plan_due(saved_state, stored_bytes, is_low_on_space, repair) {
             return Ok(None);
         }
 
@@ -111,33 +129,49 @@ impl AutoMaintenance<'_> {
         let needed_bytes = prune.planned().bytes_on_nodes;
         let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed_bytes);
         let gain_divisor = if is_low_on_space { LOW_SPACE_MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
-        let ends_loss_report = has_repaired || (is_lost_data_unused && !prune.planned().lacks_data);
-        let is_worthwhile =
-            ends_loss_report || releasable_bytes > stored_bytes / gain_divisor || self.check_prune_overdue(state);
+        let frees_enough = releasable_bytes > stored_bytes / gain_divisor;
+        // The new live set omits the lost stripes only if the plan has found none that is still needed.
+        let omits_lost_stripes = repair.has_repaired || (repair.is_lost_data_unused && !prune.planned().lacks_data);
+        let is_worthwhile = omits_lost_stripes || frees_enough || self.start_or_check_prune_interval(saved_state);
         if is_worthwhile {
             let progress = Arc::<Progress>::default();
-            let _shown = self.observer.working_on(PRUNING, &progress, session);
+            let _progress_display = self.observer.working_on(PRUNING, &progress, session);
             let result = prune.run(&progress, self.observer).await;
             if progress.bytes_sent.load(Ordering::Relaxed) > 0 {
-                state.record_progress(PRUNING, session.now_ms());
+                saved_state.record_progress(PRUNING, session.now_ms());
             }
             result?;
-            state.pruned_ms = self.started_ms;
+            saved_state.pruned_ms = self.started_ms;
         }
-        state.last_prune_plan = SizeRecord { time_ms: self.started_ms, bytes: needed_bytes };
+        saved_state.last_prune_plan = SizeRecord { time_ms: self.started_ms, bytes: needed_bytes };
         Ok(is_worthwhile.then(|| self.describe_prune(releasable_bytes)))
     }
 
+    /// Returns whether it is time to plan a prune: weekly, or daily if there is a reason to hurry, or at once after a
+    /// repair.
+    fn is_prune_plan_due(
+        &self,
+        saved_state: &MaintenanceState,
+        stored_bytes: u64,
+        is_low_on_space: bool,
+        repair: RepairResult,
+    ) -> bool {
+        // This is `stored_bytes > 1.5 * bytes` without the risk of an overflow.
+        let has_grown_by_half = stored_bytes / 3 > saved_state.last_prune_plan.bytes / 2;
+        let is_urgent = is_low_on_space || repair.is_lost_data_unused || has_grown_by_half;
+        let planning_interval_ms = if is_urgent { DAILY_MS } else { WEEKLY_MS };
+        repair.has_repaired || self.is_due(saved_state.last_prune_plan.time_ms, planning_interval_ms)
+    }
     /// Returns whether the last prune is too long ago. The first call starts that period, for a vault that was never
     /// pruned.
-    fn check_prune_overdue(&self, state: &mut MaintenanceState) -> bool {
-        let first_plan_ms = *state.first_prune_plan_ms.get_or_insert(self.started_ms);
-        self.is_due(state.pruned_ms.max(first_plan_ms), MAX_PRUNE_INTERVAL_MS)
+    fn start_or_check_prune_interval(&self, saved_state: &mut MaintenanceState) -> bool {
+        let first_plan_ms = *saved_state.first_prune_plan_ms.get_or_insert(self.started_ms);
+        self.is_due(saved_state.pruned_ms.max(first_plan_ms), MAX_PRUNE_INTERVAL_MS)
     }
 
     /// Returns the sentence about a finished prune for the log.
     fn describe_prune(&self, released_bytes: u64) -> String {
-        let grace_ms = self.session.access().lock_status().grace_period.as_millis() as u64;
+        let grace_ms = self.grace_period_ms();
         let release_note = if grace_ms > 0 {
             format!(" That room returns on {}.", human::date(self.session.now_ms() + grace_ms))
         } else {

@@ -1,12 +1,18 @@
 //! The last safety check of retention: diffs each backup that `policy` proposes to forget against its neighbours.
 //!
-//! Such a *candidate* is kept after all if it holds the last version of a file that the policy *protects*, such as one
-//! that was deleted within 90 days. It is also kept if it holds the last good version of a *suspect* file: one that
-//! changed while it was read, or that is marked as *altered* because its change may be corruption.
+//! Such a *candidate* is compared with the backups before and after it in its series (the backups with the same signer,
+//! paths and tags). The policy says which of its files are protected:
 //!
-//! A candidate's neighbours are the backups before and after it in its *series*, the backups with the same signer,
-//! paths and tags. After an `--erase` was undone, a series has the same backup twice: first without the erased files,
-//! and then a *fuller* version with them.
+//! | `ProtectedFiles` | used when | the candidate is kept if |
+//! |---|---|---|
+//! | `Nothing` | the next backup is older than 90 days | never |
+//! | `VanishedFiles` | normally | the next backup has deleted or rewritten a file |
+//! | `SacrificedForSpace` | space is short | the next backup has excluded a file |
+//! | `EveryVersion` | another computer's guest made it (it is *untrusted*) | it differs from either neighbour |
+//! | `AllFiles` | the same backup follows with more files, after an undone `--erase` | that backup lacks a file |
+//!
+//! In every case, a candidate is also kept if it has the last good version of a file that may be corrupt since: one
+//! that changed while it was read, or that is marked as *altered* because its change looks like damage.
 
 use bytes::Bytes;
 
@@ -31,7 +37,8 @@ pub(super) struct LastVersionCheck<'a> {
 pub(super) struct RetentionOutcome {
     /// The keys of the snapshots to forget.
     pub(super) to_forget: Vec<Bytes>,
-    /// Some candidate is needed only for the deleted or replaced files that it contains.
+    /// Some candidate is needed only for the deleted or rewritten files that it contains, whether or not it is
+    /// forgotten. The warning about low space uses this.
     pub(super) has_vanished_files: bool,
 }
 
@@ -39,8 +46,8 @@ pub(super) struct RetentionOutcome {
 #[derive(Clone, Copy)]
 enum Decision {
     Keep,
-    /// Keep it, but only because it has deleted or replaced files.
-    KeepForVanishedFiles,
+    /// Keep it, but only because it has deleted or rewritten files.
+    KeepForDeletedFiles,
     /// Forget it although it has such files, because space is short.
     ForgetForSpace,
     Forget,
@@ -60,7 +67,7 @@ impl LastVersionCheck<'_> {
             }
             let series = &proposal.series[candidate.series_index];
             let decision = self.decide(candidate, series, &choices).await?;
-            if matches!(decision, Decision::KeepForVanishedFiles | Decision::ForgetForSpace) {
+            if matches!(decision, Decision::KeepForDeletedFiles | Decision::ForgetForSpace) {
                 outcome.has_vanished_files = true;
             }
             if matches!(decision, Decision::Forget | Decision::ForgetForSpace) {
@@ -79,10 +86,11 @@ impl LastVersionCheck<'_> {
     ) -> Result<Decision, SessionError> {
         let backup = series[candidate.position];
         let previous = series[..candidate.position].last().copied();
-        // Of each later backup, take only its fullest version.
-        let versions =
+        // Of a backup that exists twice after an undone `--erase`, take only the more complete one.
+        let same_date_groups =
             series[candidate.position + 1..].chunk_by(|left, right| left.snapshot.time_ms == right.snapshot.time_ms);
-        let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
+        let later = &Vec::from_iter(same_date_groups.filter_map(|group| group.last().copied()));
+        // A candidate is never the last of its series.
         let next = later[0];
         if self.has_last_good_version(backup, next, later).await? {
             return Ok(Decision::Keep);
@@ -96,9 +104,9 @@ impl LastVersionCheck<'_> {
 
         let has_vanished_files = match candidate.protected {
             ProtectedFiles::Nothing => false,
-            // `next` is the fuller version of this backup, and must have all of its files.
+            // `next` is the same backup with more files, and must lack none.
             ProtectedFiles::AllFiles => {
-                let is_needed = self.has_files_missing_from(backup, next).await?;
+                let is_needed = self.has_file_with_other_bytes_in(backup, next).await?;
                 return Ok(if is_needed { Decision::Keep } else { Decision::Forget });
             }
             ProtectedFiles::VanishedFiles | ProtectedFiles::SacrificedForSpace => {
@@ -113,8 +121,8 @@ impl LastVersionCheck<'_> {
             // Keep both the first and the last backup with each version of a file.
             ProtectedFiles::EveryVersion => match previous {
                 Some(previous) => {
-                    self.has_content_missing_from(backup, next).await?
-                        || self.has_content_missing_from(backup, previous).await?
+                    self.has_file_stored_differently_in(backup, next).await?
+                        || self.has_file_stored_differently_in(backup, previous).await?
                 }
                 None => true,
             },
@@ -124,13 +132,13 @@ impl LastVersionCheck<'_> {
         } else if is_removed_for_space {
             Decision::ForgetForSpace
         } else {
-            Decision::KeepForVanishedFiles
+            Decision::KeepForDeletedFiles
         })
     }
 
     /// Returns whether `other` lacks the stored content of some file of `backup`. Equal chunk ids are not enough,
     /// because a thief can point them at garbage.
-    async fn has_content_missing_from(
+    async fn has_file_stored_differently_in(
         &self,
         backup: &ListedSnapshot,
         other: &ListedSnapshot,
@@ -149,20 +157,21 @@ impl LastVersionCheck<'_> {
         Ok(differences.has_relocated_data())
     }
 
-    /// Returns whether `backup` has a file that is missing from, or different in, its `fuller` version.
-    async fn has_files_missing_from(
+    /// Returns whether `backup` has a file that the `more_complete` backup lacks, or has with other bytes. Where the
+    /// bytes are stored does not matter here.
+    async fn has_file_with_other_bytes_in(
         &self,
         backup: &ListedSnapshot,
-        fuller: &ListedSnapshot,
+        more_complete: &ListedSnapshot,
     ) -> Result<bool, SessionError> {
         let reader = self.reader(backup);
-        let mut differences = reader.differences(&self.reader(fuller));
+        let mut differences = reader.differences(&self.reader(more_complete));
         while let Some(difference) = differences.next().await? {
             let Some(entry) = difference.left else { continue };
-            let is_in_fuller = difference
+            let has_same_bytes = difference
                 .right
-                .is_some_and(|fuller_entry| self.session.snapshot_list().same_content(&entry, &fuller_entry));
-            if !is_in_fuller {
+                .is_some_and(|other_entry| self.session.snapshot_list().same_content(&entry, &other_entry));
+            if !has_same_bytes {
                 return Ok(true);
             }
         }
@@ -188,7 +197,8 @@ impl LastVersionCheck<'_> {
     ) -> Result<bool, SessionError> {
         let mut differences = pair.older.differences(&pair.newer);
         while let Some(difference) = differences.next().await? {
-            // In a rotating folder, another program expires its own backups, so its deletions are intended.
+            // In a rotating folder, another program expires its own backups, so its deletions are intended. The user
+            // can mark only folders of the vault's live files as rotating.
             let is_rotating = backup.snapshot.is_of_live_files() && choices.is_in_rotating_folder(&difference.key);
             if !is_rotating && pair.is_deleted_or_rewritten(self.session, &difference).await? {
                 return Ok(true);
@@ -210,7 +220,8 @@ impl LastVersionCheck<'_> {
         Ok(false)
     }
 
-    /// Returns whether `backup` has the good version of a file that became suspect in `next`, and still is.
+    /// Returns whether `backup` has the good version of a file that may be corrupt in `next`, and still may be in the
+    /// `later` backups.
     async fn has_last_good_version(
         &self,
         backup: &ListedSnapshot,
@@ -218,13 +229,13 @@ impl LastVersionCheck<'_> {
         later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
-        // Skip the diff unless the gaps mention a suspect file. One may also have been carried over as the earlier
-        // version of a file that could not be read.
-        let may_have_suspect_file = gaps
+        // Skip the diff unless the gaps mention such a file. One may also have been carried over as the earlier version
+        // of a file that could not be read.
+        let may_have_corrupt_file = gaps
             .all()
             .iter()
             .any(|gap| matches!(gap.kind, GapKind::Changed | GapKind::Altered) || gap.earlier_versions > 0);
-        if !may_have_suspect_file {
+        if !may_have_corrupt_file {
             return Ok(false);
         }
         let older = self.reader(backup);
@@ -234,15 +245,15 @@ impl LastVersionCheck<'_> {
             let Some(new) = &difference.right else { continue };
             // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
-            let became_inconsistent = old.is_some_and(was_read_cleanly) && is_unclean_after_clean_version(new);
+            let became_unstable = old.is_some_and(was_stable_while_read) && is_unstable_after_stable_version(new);
             let became_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
-            if !became_inconsistent && !became_altered {
+            if !became_unstable && !became_altered {
                 continue;
             }
             let Some(newest) = self.newest_version_of(&difference.key, later).await? else { continue };
-            let is_still_inconsistent = became_inconsistent && !was_read_cleanly(&newest);
+            let is_still_unstable = became_unstable && !was_stable_while_read(&newest);
             let is_still_altered = became_altered && altered_ns(&newest).is_some();
-            if is_still_inconsistent || is_still_altered {
+            if is_still_unstable || is_still_altered {
                 return Ok(true);
             }
         }
@@ -252,9 +263,10 @@ impl LastVersionCheck<'_> {
     /// Returns a file's last version in a series, if the file still exists or was deleted recently.
     async fn newest_version_of(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<Option<Entry>, SessionError> {
         for backup in series.iter().rev() {
-            match self.reader(backup).get(key).await? {
-                None if self.is_recent(backup) => {}
-                last => return Ok(last),
+            let entry = self.reader(backup).get(key).await?;
+            // Look further back only past recent backups. If an old one lacks the file, it was deleted long ago.
+            if entry.is_some() || !self.is_recent(backup) {
+                return Ok(entry);
             }
         }
         Ok(None)
@@ -262,13 +274,14 @@ impl LastVersionCheck<'_> {
 }
 
 /// Returns whether a file stayed the same while the backup read it.
-fn was_read_cleanly(entry: &Entry) -> bool {
+fn was_stable_while_read(entry: &Entry) -> bool {
     Attributes::changed_while_read(entry).is_none()
 }
 
-/// Returns whether a file changed while the backup read it, and an earlier snapshot has a clean version.
-fn is_unclean_after_clean_version(entry: &Entry) -> bool {
-    Attributes::changed_while_read(entry) == Some(true)
+/// Returns whether a file changed while the backup read it, and an earlier snapshot has a stable version.
+fn is_unstable_after_stable_version(entry: &Entry) -> bool {
+    let Some(has_earlier_stable_version) = Attributes::changed_while_read(entry) else { return false };
+    has_earlier_stable_version
 }
 
 /// Returns the time with which a file is marked as altered, if it is.

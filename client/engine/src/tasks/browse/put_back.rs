@@ -40,11 +40,14 @@ pub enum RestorePlacement {
 }
 
 /// Restores selected entries from one source, which is a snapshot or the live files.
-#[expect(missing_docs, reason = "as in `Restore`")]
 pub struct SelectionRestore<'a> {
+    /// The session of the vault to restore from.
     pub session: &'a Session,
+    /// Potluck's own folder on this computer, into which nothing is restored.
     pub home: &'a Home,
+    /// The snapshot or the live files.
     pub source: &'a BrowseSource,
+    /// Where the files are written.
     pub placement: &'a RestorePlacement,
 }
 
@@ -53,53 +56,75 @@ impl BrowseSource {
     /// not, because it could name any path, such as that of a login script.
     #[must_use]
     pub fn has_local_paths(&self, session: &Session) -> bool {
-        let has_local_path = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
-        self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
-            && self.snapshot.as_ref().is_some_and(|it| {
-                session.snapshot_list().counts_as_own(it) && it.snapshot.paths.iter().all(has_local_path)
-            })
+        // The live files have no original paths.
+        let (Some(origin), Some(listed)) = (&self.origin, &self.snapshot) else { return false };
+        let is_from_other_home_folder = origin.has_foreign_home;
+        if is_from_other_home_folder {
+            return false;
+        }
+        let is_trusted = session.snapshot_list().counts_as_own(listed);
+        // `current_key` translates the paths of a computer that this one has replaced.
+        let is_valid_here = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
+        is_trusted && listed.snapshot.paths.iter().all(is_valid_here)
     }
 }
 
 impl SelectionRestore<'_> {
     /// Returns the local path to which an entry would be restored, or a message that says why there is none.
     pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
-        let local_path = match self.placement {
-            _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
-            RestorePlacement::Into(folder) => folder.join(names::to_safe_name(path::name(key))),
-            _ if !self.source.has_local_paths(self.session) => return Err(NO_ORIGINAL_PATH),
-            _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)?,
-        };
-        let canonical = local_path.ancestors().find_map(|above| above.canonicalize().ok());
-        if canonical
-            .zip(self.home.path().canonicalize().ok())
-            .is_some_and(|(canonical, home)| canonical.starts_with(home))
-        {
+        let local_path = self.requested_path(key)?;
+        if self.is_in_potluck_folder(&local_path) {
             return Err("nothing is put into Potluck's own folder");
         }
-
-        let existing = local_path.symlink_metadata();
-        // A journal left by a deleted database also makes the path count as occupied.
-        if *self.placement == RestorePlacement::Replace || (existing.is_err() && !databases::has_journal(&local_path)) {
+        if *self.placement == RestorePlacement::Replace || self.is_free_or_identical(&local_path, entry).await {
             return Ok(local_path);
         }
 
-        // An identical file needs no second copy.
-        if let Ok(existing) = existing
-            && existing.is_file()
+        // The first ten characters are the date without the time.
+        let day: String = dates::format_local(self.source.time_ms as i64).chars().take(10).collect();
+        let mut dated_paths = (1..1000).map(|number| dated_name(&local_path, entry.kind, &day, number));
+        dated_paths.find(|path| path.symlink_metadata().is_err()).ok_or("too many copies are there already")
+    }
+
+    /// Returns the local path that the placement asks for, whatever is there now.
+    fn requested_path(&self, key: &[u8]) -> Result<PathBuf, &'static str> {
+        if path::check_key(key).is_err() {
+            return Err("this is no name of a file");
+        }
+        if let RestorePlacement::Into(folder) = self.placement {
+            return Ok(folder.join(names::to_safe_name(path::name(key))));
+        }
+        if !self.source.has_local_paths(self.session) {
+            return Err(NO_ORIGINAL_PATH);
+        }
+        names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)
+    }
+
+    fn is_in_potluck_folder(&self, local_path: &Path) -> bool {
+        // The path may not exist yet, so resolve the symlinks of its nearest ancestor that does.
+        let Some(resolved) = local_path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()) else {
+            return false;
+        };
+        self.home.path().canonicalize().is_ok_and(|potluck_folder| resolved.starts_with(potluck_folder))
+    }
+
+    /// Returns whether `local_path` is unused, or already has the file `entry`, which then needs no second copy.
+    async fn is_free_or_identical(&self, local_path: &Path, entry: &Entry) -> bool {
+        let existing = local_path.symlink_metadata();
+        // A database's journal would be applied to the restored file, even if the database itself was deleted.
+        if databases::has_journal(local_path) {
+            return false;
+        }
+        let Ok(existing) = existing else { return true };
+        let may_be_identical = existing.is_file()
             && !existing.is_placeholder()
             && existing.len() == entry.size
-            && entry.kind == EntryKind::File
-            && !databases::has_journal(&local_path)
-            && let Ok(file) = File::open(&local_path)
-            && self.source.reader.matches(entry, BoundedReader::new(file, &existing)).await.is_ok_and(|is_same| is_same)
-        {
-            return Ok(local_path);
+            && entry.kind == EntryKind::File;
+        if !may_be_identical {
+            return false;
         }
-
-        let day: String = dates::format_local(self.source.time_ms as i64).chars().take(10).collect();
-        let names = (1..1000).map(|number| dated_name(&local_path, entry.kind, &day, number));
-        names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
+        let Ok(file) = File::open(local_path) else { return false };
+        matches!(self.source.reader.matches(entry, BoundedReader::new(file, &existing)).await, Ok(true))
     }
 
     /// Restores an entry to its [`SelectionRestore::target`]. The `displacer` moves replaced local files into a dated
@@ -113,9 +138,14 @@ impl SelectionRestore<'_> {
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
         let Self { session, home, source, .. } = self;
-        let keep = *self.placement != RestorePlacement::Replace;
-        let options =
-            RestoreOptions { preserve_all: source.has_local_paths(session), keep, ..RestoreOptions::default() };
+        let keeps_existing_files = *self.placement != RestorePlacement::Replace;
+        // Restore owners, hard links and special files only from a trusted backup that belongs on this computer.
+        let preserves_all_metadata = source.has_local_paths(session);
+        let options = RestoreOptions {
+            preserve_all: preserves_all_metadata,
+            keep: keeps_existing_files,
+            ..RestoreOptions::default()
+        };
         Restore { session, reader: &source.reader, home, options, reporter }
             .restore_entry_with(key, entry, target, displacer)
             .await

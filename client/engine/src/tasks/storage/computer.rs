@@ -41,7 +41,7 @@ pub struct LargestChildren<'a> {
 struct BackupRoot<'a> {
     source: &'a BrowseSource,
     /// Its current key.
-    root: Bytes,
+    key: Bytes,
 }
 
 /// The last backups of one computer, or the live files.
@@ -66,6 +66,7 @@ async fn size_in(source: &BrowseSource, key: &Bytes) -> Result<u64, SessionError
 /// Returns the inner one of two nested keys, which is all that they have in common. Returns `None` if they are not
 /// nested.
 fn intersection<'k>(root: &'k Bytes, key: &'k Bytes) -> Option<&'k Bytes> {
+    // `is_within` takes the inner key first.
     if path::is_within(root, key) {
         Some(root)
     } else if path::is_within(key, root) {
@@ -76,25 +77,29 @@ fn intersection<'k>(root: &'k Bytes, key: &'k Bytes) -> Option<&'k Bytes> {
 }
 
 impl<'a> LastBackups<'a> {
-    /// Selects the latest backups from one computer's `history`, sorted newest first. Returns `None` if it has no
-    /// files.
+    /// Finds the newest backup of each path in one computer's `history`, which must be sorted newest first. Returns
+    /// `None` if no backup has any of its paths.
     pub(super) async fn of(history: &[&'a BrowseSource]) -> Result<Option<Self>, SessionError> {
         let mut roots = Vec::<BackupRoot<'a>>::new();
         let mut covered_folders = Vec::<Bytes>::new();
         for source in history {
             let paths = match &source.snapshot {
+                // An earlier state of the live files is not needed, as the live files themselves are a source.
                 Some(listed) if listed.snapshot.is_of_live_files() => continue,
                 Some(listed) => &listed.snapshot.paths[..],
+                // The live files have a single root, the top folder.
                 None => &[Bytes::new()],
             };
-            for stored in paths {
-                let Ok(folder) = path::dir(stored).map(|folder| source.current_key(&folder)) else { continue };
-                if covered_folders.iter().any(|newer| path::is_within(&folder, newer)) {
+            for stored_path in paths {
+                // The path may name a file. Treat it as a folder for this test, which then needs no read.
+                let Ok(folder) = path::dir(stored_path).map(|folder| source.current_key(&folder)) else { continue };
+                if covered_folders.iter().any(|covered_folder| path::is_within(&folder, covered_folder)) {
                     continue;
                 }
                 covered_folders.push(folder);
-                if let Some((key, _)) = reader_of(source).lookup(stored).await? {
-                    roots.push(BackupRoot { source, root: source.current_key(&key) });
+                // The lookup yields the real key, which ends in a slash only for a folder.
+                if let Some((stored_key, _)) = reader_of(source).lookup(stored_path).await? {
+                    roots.push(BackupRoot { source, key: source.current_key(&stored_key) });
                 }
             }
         }
@@ -103,7 +108,7 @@ impl<'a> LastBackups<'a> {
 
     /// Returns the backups from which the files are taken, newest first.
     pub(super) fn sources(&self) -> Vec<&'a BrowseSource> {
-        let mut sources = Vec::from_iter(self.roots.iter().map(|backup| backup.source));
+        let mut sources = Vec::from_iter(self.roots.iter().map(|root| root.source));
         sources.dedup_by_key(|source| &source.id);
         sources
     }
@@ -112,9 +117,9 @@ impl<'a> LastBackups<'a> {
     pub async fn common_folder(&self) -> Result<SizedPath<'a>, SessionError> {
         let newest = &self.roots[0];
         let contains_all_roots = |key: &Bytes| {
-            (key.is_empty() || key.ends_with(b"/")) && self.roots.iter().all(|backup| backup.root.starts_with(key))
+            (key.is_empty() || key.ends_with(b"/")) && self.roots.iter().all(|root| root.key.starts_with(key))
         };
-        let mut common_key = newest.root.clone();
+        let mut common_key = newest.key.clone();
         while !contains_all_roots(&common_key) {
             common_key.truncate(path::parent(&common_key).len());
         }
@@ -129,8 +134,8 @@ impl<'a> LastBackups<'a> {
         let mut total_bytes = 0_u64;
         // The keys whose sizes newer backups have contributed. None of them lies inside another.
         let mut counted_keys = Vec::<&Bytes>::new();
-        for BackupRoot { source, root } in &self.roots {
-            let Some(shared_key) = intersection(root, key) else { continue };
+        for BackupRoot { source, key: root_key } in &self.roots {
+            let Some(shared_key) = intersection(root_key, key) else { continue };
             let is_already_counted = counted_keys.iter().any(|counted_key| path::is_within(shared_key, counted_key));
             if is_already_counted {
                 continue;
@@ -150,17 +155,13 @@ impl<'a> LastBackups<'a> {
     /// Returns the largest children of the folder with this current key.
     pub async fn largest_in(&self, folder: &Bytes) -> Result<LargestChildren<'a>, SessionError> {
         let mut children = BTreeMap::<Bytes, SizedPath<'a>>::new();
-        for BackupRoot { source, root } in &self.roots {
+        for BackupRoot { source, key: root_key } in &self.roots {
             // The folder lies within this backup's path, so older backups add nothing.
-            if path::is_within(folder, root) {
+            if path::is_within(folder, root_key) {
                 self.add_children(source, folder, &mut children).await?;
                 break;
             }
-            // The backup's path lies below the folder. Add the child that leads to it.
-            let Some(relative_root) = root.strip_prefix(&folder[..]) else { continue };
-            let name_len =
-                relative_root.iter().position(|byte| *byte == b'/').map_or(relative_root.len(), |slash| slash + 1);
-            let child = root.slice(..folder.len() + name_len);
+            let Some(child) = child_leading_to(folder, root_key) else { continue };
             if !children.contains_key(&child) {
                 let bytes = self.size(&child).await?;
                 children.insert(child.clone(), SizedPath { source, key: child, bytes });
@@ -169,7 +170,8 @@ impl<'a> LastBackups<'a> {
         let mut largest = Vec::from_iter(children.into_values());
         largest.sort_by_key(|child| Reverse(child.bytes));
         largest.truncate(MAX_LISTED_CHILDREN);
-        let other_bytes = largest.iter().map(|child| child.bytes).fold(self.size(folder).await?, u64::saturating_sub);
+        let listed_bytes = largest.iter().map(|child| child.bytes).fold(0, u64::saturating_add);
+        let other_bytes = self.size(folder).await?.saturating_sub(listed_bytes);
         Ok(LargestChildren { largest, other_bytes })
     }
 
@@ -180,22 +182,31 @@ impl<'a> LastBackups<'a> {
         folder: &Bytes,
         children: &mut BTreeMap<Bytes, SizedPath<'a>>,
     ) -> Result<(), SessionError> {
-        let Some(stored) = source.stored_key(folder) else { return Ok(()) };
+        let Some(stored_key) = source.stored_key(folder) else { return Ok(()) };
         let reader = reader_of(source);
-        let mut listing = reader.list(stored)?;
+        let mut listing = reader.list(stored_key)?;
         while children.len() < MAX_EXAMINED_CHILDREN
             && let Some(child) = listing.next().await?
         {
-            let current = source.current_key(&child.key);
-            if children.contains_key(&current) || !current.starts_with(folder) {
+            let current_key = source.current_key(&child.key);
+            if children.contains_key(&current_key) || !current_key.starts_with(folder) {
                 continue;
             }
             let bytes = match child.entry {
                 Some(file) if !child.key.ends_with(b"/") => file.size,
-                _ => self.size(&current).await?,
+                // A folder's size is computed, since it may have no entry of its own and may span several backups.
+                _ => self.size(&current_key).await?,
             };
-            children.insert(current.clone(), SizedPath { source, key: current, bytes });
+            children.insert(current_key.clone(), SizedPath { source, key: current_key, bytes });
         }
         Ok(())
     }
+}
+
+/// Returns the child of `folder` on the way to `descendant`, such as `home/ann/` for `home/` and `home/ann/photos/`.
+/// Returns `None` if `descendant` does not lie below `folder`.
+fn child_leading_to(folder: &Bytes, descendant: &Bytes) -> Option<Bytes> {
+    let relative_key = descendant.strip_prefix(&folder[..])?;
+    let name_len = relative_key.iter().position(|byte| *byte == b'/').map_or(relative_key.len(), |slash| slash + 1);
+    Some(descendant.slice(..folder.len() + name_len))
 }

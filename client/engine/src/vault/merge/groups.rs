@@ -30,8 +30,8 @@ enum GroupResolution {
 }
 
 /// The losing side's version of a group, which becomes a conflict copy.
-pub(super) struct DisplacedGroup<'a> {
-    state: GroupState,
+pub(super) struct LosingGroup<'a> {
+    version: GroupState,
     side: &'a MergeSide,
     /// The key and entry of a member that this side has written. The copy is named after its writer and its date.
     written_member: (Bytes, Entry),
@@ -45,7 +45,7 @@ pub(super) struct GroupMerger<'a, S> {
     ours: &'a MergeSide,
     theirs: &'a MergeSide,
     resolved: BTreeMap<FileGroup, GroupResolution>,
-    pub(super) displaced: Vec<DisplacedGroup<'a>>,
+    pub(super) displaced: Vec<LosingGroup<'a>>,
     /// The groups that one side has changed and the other has deleted or renamed.
     pub(super) orphaned_edits: Vec<OrphanedEdit>,
 }
@@ -78,8 +78,8 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
     ) -> Result<Winner, VaultError> {
         let Difference { key, left: our_entry, right: their_entry } = difference;
         let Some(group) = FileGroup::of(key) else { return Ok(as_single_file) };
-        // Unless its name indicates a group, a file can only be a database, and only if its size fits one. This saves
-        // loading a group for most files.
+        // `FileGroup::of` treats any file as a possible database. Unless its name indicates a group, as a journal's
+        // does, it is one only if its size is valid for SQLite. This test saves loading a group for most files.
         let may_be_group = group.is_implied_by(key)
             || our_entry.iter().chain(their_entry).any(|entry| group.allows_root_size(entry.size));
         if !may_be_group {
@@ -97,53 +97,66 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         Ok(match resolution {
             GroupResolution::NoGroup => as_single_file,
             GroupResolution::Whole(winner) if content(our_entry) != content(their_entry) => winner,
-            // Only metadata or insignificant members differ, so choose as for a single file, but make no conflict copy.
-            _ if as_single_file.is_ours() => Winner::Ours,
-            _ => Winner::Theirs,
+            // Only metadata or insignificant members differ, which is not worth a conflict copy.
+            GroupResolution::Whole(_) | GroupResolution::Equivalent => as_single_file.without_conflict_copy(),
         })
     }
 
     /// Compares both sides' versions of a group with the base, and decides which side wins.
     async fn resolve(&mut self, group: &FileGroup) -> Result<GroupResolution, VaultError> {
-        let our_state = GroupState::load(self.store, self.vault_keys, &self.ours.files, group).await?;
-        let their_state = GroupState::load(self.store, self.vault_keys, &self.theirs.files, group).await?;
-        if !GroupState::form_a_group(&[&our_state, &their_state]) {
+        let our_version = GroupState::load(self.store, self.vault_keys, &self.ours.files, group).await?;
+        let their_version = GroupState::load(self.store, self.vault_keys, &self.theirs.files, group).await?;
+        if !GroupState::form_a_group(&[&our_version, &their_version]) {
             return Ok(GroupResolution::NoGroup);
         }
-        let differing = our_state.differing_keys(&their_state, self.vault_keys);
-        let our_changes = self.changes_of(&our_state, &differing).await?;
-        let their_changes = self.changes_of(&their_state, &differing).await?;
-        if our_changes.is_empty() && their_changes.is_empty() {
-            return Ok(GroupResolution::Equivalent);
-        }
-        let winner = if their_changes.is_empty() {
-            Winner::Ours
-        } else if our_changes.is_empty() {
-            Winner::Theirs
-        } else if their_state.is_empty() {
-            // A change beats a deletion.
-            self.record_orphaned_edit(&our_state, Winner::Ours).await?;
-            Winner::Ours
-        } else if our_state.is_empty() {
-            self.record_orphaned_edit(&their_state, Winner::Theirs).await?;
-            Winner::Theirs
-        } else if self.rank(&our_state, self.ours) > self.rank(&their_state, self.theirs) {
-            self.displace(their_state, self.theirs, &their_changes);
-            Winner::Ours
-        } else {
-            self.displace(our_state, self.ours, &our_changes);
-            Winner::Theirs
+        let differing_members = our_version.differing_keys(&their_version, self.vault_keys);
+        let our_changes = self.changes_of(&our_version, &differing_members).await?;
+        let their_changes = self.changes_of(&their_version, &differing_members).await?;
+        let resolution = match (our_changes.is_empty(), their_changes.is_empty()) {
+            (true, true) => GroupResolution::Equivalent,
+            (false, true) => GroupResolution::Whole(Winner::Ours),
+            (true, false) => GroupResolution::Whole(Winner::Theirs),
+            (false, false) => GroupResolution::Whole(
+                self.resolve_conflict(our_version, &our_changes, their_version, &their_changes).await?,
+            ),
         };
-        Ok(GroupResolution::Whole(winner))
+        Ok(resolution)
     }
 
-    /// Returns those of the `differing` keys at which a side differs from the base.
-    async fn changes_of(&self, state: &GroupState, differing: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
+    /// Chooses the winner of a group that both sides have changed, and records what the user must be told about the
+    /// loser.
+    async fn resolve_conflict(
+        &mut self,
+        our_version: GroupState,
+        our_changes: &[Bytes],
+        their_version: GroupState,
+        their_changes: &[Bytes],
+    ) -> Result<Winner, VaultError> {
+        // A change beats a deletion.
+        if their_version.is_empty() {
+            self.record_orphaned_edit(&our_version, Winner::Ours).await?;
+            return Ok(Winner::Ours);
+        }
+        if our_version.is_empty() {
+            self.record_orphaned_edit(&their_version, Winner::Theirs).await?;
+            return Ok(Winner::Theirs);
+        }
+        if self.rank(&our_version, self.ours) > self.rank(&their_version, self.theirs) {
+            self.record_losing_group(their_version, self.theirs, their_changes);
+            Ok(Winner::Ours)
+        } else {
+            self.record_losing_group(our_version, self.ours, our_changes);
+            Ok(Winner::Theirs)
+        }
+    }
+
+    /// Returns those of the `differing_members` keys at which a side differs from the base.
+    async fn changes_of(&self, version: &GroupState, differing_members: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
         let mut changed = Vec::new();
-        for key in differing.iter().copied() {
+        for key in differing_members.iter().copied() {
             let old = self.base.get(self.store, self.vault_keys, key).await?;
-            let old = old.filter(|old| state.group.is_significant(key, old.size));
-            let new = state.significant_at(key);
+            let old = old.filter(|old| version.group.is_significant(key, old.size));
+            let new = version.significant_at(key);
             if old.map(|old| old.content_id(self.vault_keys)) != new.map(|new| new.content_id(self.vault_keys)) {
                 changed.push(key.clone());
             }
@@ -151,25 +164,27 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         Ok(changed)
     }
 
-    /// Ranks a version of a group. The greater one keeps the name, whichever side is ours.
-    fn rank(&self, state: &GroupState, side: &MergeSide) -> impl Ord + use<S> {
+    /// Ranks a version of a group by its newest modification time, then by its commit's time, and then by its contents.
+    /// The greater one keeps the name, whichever side is ours.
+    fn rank(&self, version: &GroupState, side: &MergeSide) -> impl Ord + use<S> {
         let contents =
-            Vec::from_iter(state.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.vault_keys))));
-        (state.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
+            Vec::from_iter(version.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.vault_keys))));
+        (version.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
     }
 
     /// Records the losing version of a group, so that it becomes a conflict copy. `changes` are the keys that its side
     /// has changed.
-    fn displace(&mut self, state: GroupState, side: &'a MergeSide, changes: &[Bytes]) {
-        let written_member = changes.iter().find_map(|key| state.members.get_key_value(key)).or(state.newest());
+    fn record_losing_group(&mut self, version: GroupState, side: &'a MergeSide, changes: &[Bytes]) {
+        let written_member = changes.iter().find_map(|key| version.members.get_key_value(key)).or(version.newest());
         if let Some((key, entry)) = written_member {
             let written_member = (key.clone(), entry.clone());
-            self.displaced.push(DisplacedGroup { state, side, written_member });
+            self.displaced.push(LosingGroup { version, side, written_member });
         }
     }
 
     /// Records a group that one side has edited and the other no longer has, so that the merge can look for a rename.
-    /// Its first significant member that the base has too stands for it.
+    /// That search looks for one file, so the group is represented by its first significant member that exists in the
+    /// base.
     async fn record_orphaned_edit(&mut self, edited: &GroupState, editing_side: Winner) -> Result<(), VaultError> {
         let is_ours = editing_side.is_ours();
         for (key, _) in edited.significant() {
@@ -186,7 +201,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
     }
 }
 
-impl DisplacedGroup<'_> {
+impl LosingGroup<'_> {
     /// Returns the conflict, and the entries of its copy under a name that neither of the `trees` uses.
     pub(super) async fn conflict_copy<S: NodeStore>(
         &self,
@@ -200,15 +215,17 @@ impl DisplacedGroup<'_> {
         if let Some(history) = history {
             side.device = history.writer_of(store, vault_keys, key, entry).await;
         }
-        let path = self.state.group.root().clone();
+        let path = self.version.group.root().clone();
         let mut number = 0;
         loop {
             number += 1;
             // The copy moves to the top folder if a member's path would otherwise get too long.
-            let copy = self.state.fitting_root(copy_name(&path, entry, &side, number));
-            if is_free(store, vault_keys, trees[0], &copy).await? && is_free(store, vault_keys, trees[1], &copy).await?
-            {
-                let members = self.state.copied_to(&copy);
+            let copy = self.version.fitting_root(copy_name(&path, entry, &side, number));
+            let [our_tree, their_tree] = trees;
+            let is_name_unused = is_free(store, vault_keys, our_tree, &copy).await?
+                && is_free(store, vault_keys, their_tree, &copy).await?;
+            if is_name_unused {
+                let members = self.version.copied_to(&copy);
                 return Ok((Conflict { path, copy }, members));
             }
         }

@@ -25,44 +25,53 @@ pub(crate) struct CommitHistory<'a> {
 }
 
 impl CommitHistory<'_> {
-    /// Returns the host whose commit gave the file at the path `key` the content of `file`, or `UNKNOWN_WRITER`.
+    /// Returns the host whose commit gave the file at `path` the content of `file`, or `UNKNOWN_WRITER`.
+    ///
+    /// It walks back through the commits for as long as they have that content. The oldest such commit wrote it, unless
+    /// one of its parents cannot be read and so may have had the content too.
     pub(crate) async fn writer_of<S: NodeStore>(
         &self,
         store: &S,
-        keys: &VaultKeys,
-        key: &[u8],
+        vault_keys: &VaultKeys,
+        path: &[u8],
         file: &Entry,
     ) -> String {
-        let content = Some(file.content_id(keys));
-        let mut host = self.uncommitted_host.unwrap_or(UNKNOWN_WRITER).to_string();
-        let mut queue = VecDeque::from(self.tips.clone());
-        let mut all_readable = true;
+        let content_id = file.content_id(vault_keys);
+        let mut oldest_host_with_content = self.uncommitted_host.unwrap_or(UNKNOWN_WRITER).to_string();
+        let mut unchecked_parents = VecDeque::from(self.tips.clone());
+        let mut are_parents_readable = true;
         for _ in 0..MAX_COMMITS_SEARCHED {
-            let Some(next) = queue.pop_front() else { return if all_readable { host } else { UNKNOWN_WRITER.into() } };
-            let Ok(commit) = Commit::load(store, keys, &next).await else {
-                all_readable = false;
+            let Some(parent) = unchecked_parents.pop_front() else {
+                return if are_parents_readable { oldest_host_with_content } else { UNKNOWN_WRITER.into() };
+            };
+            let Ok(commit) = Commit::load(store, vault_keys, &parent).await else {
+                are_parents_readable = false;
                 continue;
             };
-            let old_entry = tree::get(store, keys, &commit.files, key).await;
-            all_readable &= old_entry.is_ok();
-            if old_entry.is_ok_and(|old_entry| old_entry.map(|entry| entry.content_id(keys)) == content) {
-                // This commit already had the content, so follow its parents to find the first one that did.
-                host = commit.host;
-                all_readable = true;
-                queue = commit.parents.iter().map(|parent| parent.commit).collect();
+            match tree::get(store, vault_keys, &commit.files, path).await {
+                // This commit already had the content, so start over with its parents.
+                Ok(Some(entry)) if entry.content_id(vault_keys) == content_id => {
+                    oldest_host_with_content = commit.host;
+                    unchecked_parents = commit.parents.iter().map(|parent| parent.commit).collect();
+                    are_parents_readable = true;
+                }
+                Ok(_) => {}
+                Err(_) => are_parents_readable = false,
             }
         }
         UNKNOWN_WRITER.into()
     }
 
-    /// Returns the last entry that the removed folder at the path `key` has had.
-    pub(crate) async fn folder<S: NodeStore>(&self, store: &S, keys: &VaultKeys, key: &[u8]) -> Option<Entry> {
+    /// Returns the last entry that the removed folder at `path` has had.
+    pub(crate) async fn folder<S: NodeStore>(&self, store: &S, vault_keys: &VaultKeys, path: &[u8]) -> Option<Entry> {
         let mut queue = VecDeque::from(self.tips.clone());
         let mut visited = HashSet::new();
         for _ in 0..MAX_COMMITS_SEARCHED {
-            let Ok(commit) = Commit::load(store, keys, &queue.pop_front()?).await else { continue };
-            if let Ok(Some((found, entry))) = tree::lookup(store, keys, &commit.files, key).await
-                && found == key
+            let Ok(commit) = Commit::load(store, vault_keys, &queue.pop_front()?).await else { continue };
+            // The lookup also finds a file of that name, whose path lacks the final slash. A folder that exists only as
+            // the parent of other paths has no entry, and gets a default one.
+            if let Ok(Some((found_path, entry))) = tree::lookup(store, vault_keys, &commit.files, path).await
+                && found_path == path
             {
                 return Some(entry.unwrap_or_else(Entry::dir));
             }

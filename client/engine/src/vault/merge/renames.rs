@@ -14,50 +14,52 @@ use potluck_proto::id::Digest;
 use super::{Conflict, MergeBase, MergeSide};
 use crate::file_group::FileGroup;
 use crate::vault::entry::{Entry, EntryKind};
-use crate::vault::keys::VaultKeys;
 use crate::vault::tree::{Diff, Difference};
+use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError, path};
 
-/// Looks for the new names of edited files that are gone on the other side. `C` identifies contents.
+/// Looks for the new names of edited files that are gone on the other side. `C` identifies a file's contents, and is
+/// generic because callers identify them in different ways.
 pub(crate) struct RenameSearch<C> {
     /// The old keys, each with the contents before the edit.
     edited: Vec<(Bytes, C)>,
     /// For each way to match an edited file, the first added file that does so, if there is one yet.
-    added: BTreeMap<MatchKey<C>, Option<Bytes>>,
+    first_matches: BTreeMap<MatchCriterion<C>, Option<Bytes>>,
 }
 
 /// What an added file may have in common with an edited one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum MatchKey<C> {
-    Both(C, Bytes),
+enum MatchCriterion<C> {
+    ContentsAndFileName(C, Bytes),
     Contents(C),
     FileName(Bytes),
 }
 
+/// Returns the root of a file's group. An ordinary file is its own root.
 fn group_root(key: &Bytes) -> Bytes {
     FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone())
 }
 
-impl<C: Copy + Ord> MatchKey<C> {
+impl<C: Copy + Ord> MatchCriterion<C> {
     /// Returns all ways to match a file, the strongest first.
     fn all_of(key: &Bytes, contents: C) -> [Self; 3] {
-        // A repository shares most of its files with its copies, so the name of a file in it begins with the
-        // repository's.
+        // A file in a repository is named from the repository's folder on: `x/.git/HEAD` is matched as `.git/HEAD`.
+        // Plain `HEAD` would match every copy of the repository too.
         let name = key.slice(path::parent(&group_root(key)).len()..);
-        [Self::Both(contents, name.clone()), Self::Contents(contents), Self::FileName(name)]
+        [Self::ContentsAndFileName(contents, name.clone()), Self::Contents(contents), Self::FileName(name)]
     }
 }
 
 impl<C: Copy + Ord> RenameSearch<C> {
     pub(crate) fn new(edited: Vec<(Bytes, C)>) -> Self {
-        let wanted = edited.iter().flat_map(|(key, contents)| MatchKey::all_of(key, *contents));
-        Self { added: wanted.map(|match_key| (match_key, None)).collect(), edited }
+        let criteria = edited.iter().flat_map(|(key, contents)| MatchCriterion::all_of(key, *contents));
+        Self { first_matches: criteria.map(|criterion| (criterion, None)).collect(), edited }
     }
 
     /// Considers a file that the renaming side has added.
     pub(crate) fn offer(&mut self, key: &Bytes, contents: C) {
-        for match_key in MatchKey::all_of(key, contents) {
-            if let Some(first @ None) = self.added.get_mut(&match_key) {
+        for criterion in MatchCriterion::all_of(key, contents) {
+            if let Some(first @ None) = self.first_matches.get_mut(&criterion) {
                 *first = Some(key.clone());
             }
         }
@@ -66,20 +68,25 @@ impl<C: Copy + Ord> RenameSearch<C> {
     /// Returns one conflict for each edited file or repository that has a new name. Its `path` is the new name, and its
     /// `copy` the old one.
     pub(crate) fn into_conflicts(self) -> Vec<Conflict> {
-        let mut renamed = BTreeMap::new();
-        for (old, contents) in &self.edited {
-            let found = MatchKey::all_of(old, *contents).into_iter().find_map(|it| self.added.get(&it)?.as_ref());
-            let Some(new) = found else { continue };
-            // Only a repository is reported by its root. An ordinary file may merely be named like a database's
-            // journal.
-            let is_repository = group_root(old).ends_with(b"/") && group_root(new).ends_with(b"/");
+        let mut new_name_by_old = BTreeMap::new();
+        for (old_key, contents) in &self.edited {
+            let criteria = MatchCriterion::all_of(old_key, *contents);
+            let Some(new_key) = criteria.iter().find_map(|criterion| self.first_matches.get(criterion)?.as_ref())
+            else {
+                continue;
+            };
+            // Only a repository, whose root is a folder, is reported by its root. An ordinary file may merely be named
+            // like a database's journal.
+            let old_root = group_root(old_key);
+            let new_root = group_root(new_key);
+            let is_repository = old_root.ends_with(b"/") && new_root.ends_with(b"/");
             if !is_repository {
-                renamed.insert(old.clone(), new.clone());
-            } else if group_root(old) != group_root(new) {
-                renamed.entry(group_root(old)).or_insert_with(|| group_root(new));
+                new_name_by_old.insert(old_key.clone(), new_key.clone());
+            } else if old_root != new_root {
+                new_name_by_old.entry(old_root).or_insert(new_root);
             }
         }
-        renamed.into_iter().map(|(copy, path)| Conflict { path, copy }).collect()
+        new_name_by_old.into_iter().map(|(old_name, new_name)| Conflict { path: new_name, copy: old_name }).collect()
     }
 }
 
@@ -92,22 +99,26 @@ pub(super) struct OrphanedEdit {
 }
 
 impl OrphanedEdit {
-    /// Returns the edit if only one side has the key, and has changed its contents since `old`.
-    pub(super) fn of(keys: &VaultKeys, old: Option<&Entry>, difference: &Difference) -> Option<Self> {
-        let edited = difference.left.as_ref().xor(difference.right.as_ref())?;
-        let key = &difference.key;
-        let old_contents = old?.content_id(keys);
-        // In a file group, only members that hold its data count, and not lock files and the like.
+    /// Returns the edit if only one side has the key, and has changed its contents since `base_entry`.
+    pub(super) fn of(vault_keys: &VaultKeys, base_entry: Option<&Entry>, difference: &Difference) -> Option<Self> {
+        let Difference { key, left: our_entry, right: their_entry } = difference;
+        let edited = match (our_entry, their_entry) {
+            (Some(entry), None) | (None, Some(entry)) => entry,
+            _ => return None,
+        };
+        let old_contents = base_entry?.content_id(vault_keys);
+        // An ordinary file counts as a group of one. In a real group, only members that hold its data count, and not
+        // lock files and the like.
         let is_significant = FileGroup::of(key).is_some_and(|group| group.is_significant(key, edited.size));
-        let is_edited = is_significant && edited.content_id(keys) != old_contents;
-        is_edited.then(|| Self { key: key.clone(), old_contents, is_ours: difference.left.is_some() })
+        let is_edited = is_significant && edited.content_id(vault_keys) != old_contents;
+        is_edited.then(|| Self { key: key.clone(), old_contents, is_ours: our_entry.is_some() })
     }
 }
 
 /// Finds the conflicts between these edits and the other side's renames.
 pub(super) async fn conflicts<S: NodeStore>(
     store: &S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     base: &MergeBase,
     [ours, theirs]: [&MergeSide; 2],
     edits: Vec<OrphanedEdit>,
@@ -119,13 +130,13 @@ pub(super) async fn conflicts<S: NodeStore>(
             continue;
         }
         let mut search = RenameSearch::new(edits.into_iter().map(|edit| (edit.key, edit.old_contents)).collect());
-        let mut diff = Diff::new(keys, &editing.files, &renaming.files);
-        while let Some(Difference { key, left, right }) = diff.next(store).await? {
-            if let (None, Some(added)) = (left, right)
-                && added.kind != EntryKind::Dir
-                && base.get(store, keys, &key).await?.is_none()
+        let mut diff = Diff::new(vault_keys, &editing.files, &renaming.files);
+        while let Some(Difference { key, left: on_editing_side, right: on_renaming_side }) = diff.next(store).await? {
+            if let (None, Some(added_entry)) = (on_editing_side, on_renaming_side)
+                && added_entry.kind != EntryKind::Dir
+                && base.get(store, vault_keys, &key).await?.is_none()
             {
-                search.offer(&key, added.content_id(keys));
+                search.offer(&key, added_entry.content_id(vault_keys));
             }
         }
         conflicts.extend(search.into_conflicts());

@@ -30,27 +30,38 @@ const MAX_WORD_NUMBER_LEN: usize = 2;
 /// Punctuation that may surround an address.
 const ADDRESS_DELIMITERS: &str = ",;\"'“”‘’`()<>|";
 
+/// The heading "cluster" counts if it is among this many words before a key.
+const MAX_HEADING_DISTANCE_WORDS: usize = 3;
 /// Parses a sheet: first cuts out the keys and addresses, and then reads the recovery phrase from the rest.
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
     let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
-    let groups = alphanumeric_groups(&text);
+    let (found, remaining_text) = cut_out_keys(&text)?;
+    check_for_mistyped_keys(&remaining_text, found.cluster.is_some())?;
+    let secret = VaultSecret::from_words(&remaining_text)?;
+    Ok(RecoverySheet { secret, cluster: found.cluster.ok_or(SheetError::NoCluster)?, nodes: found.nodes })
+}
+
+/// Returns the keys and addresses in a text, and the text without them. For example, `able cluster: KEY acid` leaves
+/// `able : : acid`. The colons keep the surrounding words apart.
+fn cut_out_keys(text: &str) -> Result<(SheetKeys, Zeroizing<String>), SheetError> {
+    let groups = alphanumeric_groups(text);
     let mut found = SheetKeys::default();
-    // The text without keys and addresses, up to `parsed_len`.
+    // `remaining_text` has what is left of the first `parsed_len` bytes.
     let mut remaining_text = Zeroizing::new(String::with_capacity(text.len()));
     let mut parsed_len = 0;
     for (group_index, group) in groups.iter().enumerate() {
         if group.start < parsed_len {
             continue;
         }
-        let Some((key, key_end)) = key_at(&text, &groups, group_index) else { continue };
+        let Some((key, key_end)) = key_at(text, &groups, group_index) else { continue };
         let text_before = &text[parsed_len..group.start];
         let text_after = found
             .add(key, text_before, &text[key_end..])
             .map_err(|error| SheetError::Node(text[..key_end].lines().count(), error.into()))?;
         parsed_len = text.len() - text_after.len();
 
-        // Drop the heading, because "cluster" is also a valid word of a recovery phrase. A colon stands in for the
-        // heading and for the key, so that the words around them stay apart.
+        // Drop the heading, because "cluster" is also a valid word of a recovery phrase. Each part is followed by a
+        // colon, in place of the heading or the key.
         for part in text_before.split("cluster:") {
             remaining_text.extend([part, ":"]);
         }
@@ -58,10 +69,7 @@ pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
         remaining_text.extend(text[group.start..parsed_len].matches('\n'));
     }
     remaining_text.push_str(&text[parsed_len..]);
-
-    check_for_mistyped_keys(&remaining_text, found.cluster.is_some())?;
-    let secret = VaultSecret::from_words(&remaining_text)?;
-    Ok(RecoverySheet { secret, cluster: found.cluster.ok_or(SheetError::NoCluster)?, nodes: found.nodes })
+    Ok((found, remaining_text))
 }
 
 /// The keys that have been found so far.
@@ -90,7 +98,8 @@ impl SheetKeys {
             return Ok(rest);
         }
         // Of several candidates for the cluster's id, the first one counts, unless only a later one has the heading.
-        let has_heading = text_before.split_whitespace().rev().take(3).any(|word| word.contains("cluster"));
+        let has_heading =
+            text_before.split_whitespace().rev().take(MAX_HEADING_DISTANCE_WORDS).any(|word| word.contains("cluster"));
         if self.cluster.is_none() || (has_heading && !self.cluster_has_heading) {
             self.cluster = Some(ClusterId(key.0));
             self.cluster_has_heading = has_heading;
@@ -147,27 +156,46 @@ pub(super) fn digits(text: &str) -> Zeroizing<String> {
 
 /// Parses a key that begins with the group `first`, and returns it with the offset of its end.
 fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, usize)> {
-    let is_hex = |index: &usize| digits(&text[groups[*index].clone()]).bytes().all(|digit| digit.is_ascii_hexdigit());
-    let mut length = 0;
-    let last = (first..groups.len()).take_while(is_hex).find(|index| {
-        length += groups[*index].len();
-        length >= KEY_DIGITS
-    })?;
-    // A key does not begin or end between two hex groups of equal length. Otherwise, in "face 0007 0e15 …", the word
-    // "face" would be taken for the start of a key, which would then end one group early.
-    let is_between_like_groups = |index: usize| {
-        let (Some(previous), Some(next)) = (groups[..index].last(), groups.get(index)) else { return false };
-        let are_alike =
-            previous.len() == next.len() && previous.len() < KEY_DIGITS && is_hex(&(index - 1)) && is_hex(&index);
-        are_alike && matches!(&text[previous.end..next.start], " " | "-")
-    };
+    let last = last_group_of_key(text, groups, first)?;
     let written = &text[groups[first].start..groups[last].end];
     // These characters belong to an address or to a numbered list, and never separate the groups of a key.
     let spans_other_text = written.contains(['.', ')', '@']);
-    if spans_other_text || is_between_like_groups(first) || is_between_like_groups(last + 1) {
+    // The word "face" consists of hex digits. In "face 0007 0e15 …", a key that began with it would end one group
+    // early, in the middle of a run of like groups. So a key may neither begin nor end there.
+    if spans_other_text || continues_hex_run(text, groups, first) || continues_hex_run(text, groups, last + 1) {
         return None;
     }
     Some((digits(written).parse().ok()?, groups[last].end))
+}
+
+/// Returns the index of the group at which the hex groups from `first` on have enough digits for a key.
+fn last_group_of_key(text: &str, groups: &[Range<usize>], first: usize) -> Option<usize> {
+    let mut digit_count = 0;
+    for (index, group) in groups.iter().enumerate().skip(first) {
+        if !is_hex_group(text, group) {
+            return None;
+        }
+        digit_count += group.len();
+        if digit_count >= KEY_DIGITS {
+            return Some(index);
+        }
+    }
+    None
+}
+
+/// Returns whether the group at `index` and the one before it are hex groups of equal length, with only a space or a
+/// hyphen between them.
+fn continues_hex_run(text: &str, groups: &[Range<usize>], index: usize) -> bool {
+    let (Some(previous), Some(group)) = (groups[..index].last(), groups.get(index)) else { return false };
+    let have_same_length = previous.len() == group.len() && previous.len() < KEY_DIGITS;
+    have_same_length
+        && is_hex_group(text, previous)
+        && is_hex_group(text, group)
+        && matches!(&text[previous.end..group.start], " " | "-")
+}
+
+fn is_hex_group(text: &str, group: &Range<usize>) -> bool {
+    digits(&text[group.clone()]).bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
@@ -187,22 +215,38 @@ fn parse_node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueEr
 
 /// Parses one address from the start of a text, and returns the rest too.
 fn parse_address(text: &str) -> Result<(Address, &str), ParseValueError> {
-    let is_delimiter = |letter: char| letter.is_whitespace() || ADDRESS_DELIMITERS.contains(letter);
-    let text = text.trim_start_matches(is_delimiter);
-    let (written, rest) = text.split_at(text.find(is_delimiter).unwrap_or(text.len()));
+    let text = text.trim_start_matches(is_address_delimiter);
+    let (written, rest) = split_first_word(text);
     let written = written.trim_end_matches(['.', ':']);
-    let parse_with_port = |port| match node_name(written) {
-        Some(_) => Address::read(written, port),
-        None => Address::numeric(written, port).map(Address::Numeric),
+    let is_dns_name = node_name(written).is_some();
+    let parse_with_default_port = |port| {
+        if is_dns_name { Address::read(written, port) } else { Address::numeric(written, port).map(Address::Numeric) }
     };
-    let with_default_port = parse_with_port(NODE_PORT)?;
-    // The port may be separate: "192.0.2.7: 4811", "192.0.2.7, port 4811".
-    let port_text =
-        rest.trim_start_matches([' ', '\t', ',', ';', ':']).trim_start_matches("port").trim_start_matches([' ', ':']);
-    let (port, after) = port_text.split_at(port_text.find(is_delimiter).unwrap_or(port_text.len()));
-    match port.trim_end_matches('.').parse() {
-        // The number is only a default. If the address has another port of its own, the number is not part of it.
-        Ok(port) if parse_with_port(port)?.port() == port => Ok((parse_with_port(port)?, after)),
-        _ => Ok((with_default_port, rest)),
+    let address = parse_with_default_port(NODE_PORT)?;
+
+    if let Some((port, after_port)) = separate_port(rest) {
+        let address_with_port = parse_with_default_port(port)?;
+        // In "192.0.2.7:4811 12", the address has a port of its own, and the 12 belongs to the following text.
+        if address_with_port.port() == port {
+            return Ok((address_with_port, after_port));
+        }
     }
+    Ok((address, rest))
+}
+
+/// Parses a port that is written apart from its address, as in "192.0.2.7: 4811" or "192.0.2.7, port 4811". `text` is
+/// what follows the address. Returns the rest too.
+fn separate_port(text: &str) -> Option<(u16, &str)> {
+    let port_text =
+        text.trim_start_matches([' ', '\t', ',', ';', ':']).trim_start_matches("port").trim_start_matches([' ', ':']);
+    let (port, rest) = split_first_word(port_text);
+    Some((port.trim_end_matches('.').parse().ok()?, rest))
+}
+
+fn split_first_word(text: &str) -> (&str, &str) {
+    text.split_at(text.find(is_address_delimiter).unwrap_or(text.len()))
+}
+
+fn is_address_delimiter(letter: char) -> bool {
+    letter.is_whitespace() || ADDRESS_DELIMITERS.contains(letter)
 }

@@ -1,7 +1,7 @@
 //! Searches the keys (paths) of many similar trees, such as all snapshots of a vault, for matching names.
 //!
 //! A tree node that the trees share is read only once, so each match is reported for the first tree that has it. Many
-//! nodes are fetched at a time.
+//! tree nodes are fetched at a time. In this file, "node" always means a tree node.
 
 use std::collections::HashSet;
 
@@ -12,8 +12,8 @@ use potluck_proto::id::ChunkId;
 use super::node::{NodeItems, TreeNode};
 use super::{Root, SkippedSubtree};
 use crate::vault::entry::{Entry, EntryKind};
-use crate::vault::keys::VaultKeys;
 use crate::vault::subtree::Subtree;
+use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError, unreadable};
 
 /// Most nodes that are fetched at once.
@@ -39,8 +39,8 @@ impl TreeSearch {
         Self { prefix, visited: HashSet::new(), stack: Vec::new(), reads_leaves: true }
     }
 
-    /// Starts on the next tree. Without `reads_leaves`, nothing is matched: the tree's nodes are only marked as
-    /// visited, so that later trees skip what they share with it.
+    /// Starts on the next tree. Without `reads_leaves`, nothing is matched: the inner nodes are read, but the leaves
+    /// are only marked as visited. Later trees then skip all that they share with this one.
     pub(crate) fn begin(&mut self, root: &Root, reads_leaves: bool) {
         self.stack = Vec::new();
         self.reads_leaves = reads_leaves;
@@ -49,13 +49,15 @@ impl TreeSearch {
         }
     }
 
+    /// Marks a node as visited, and schedules it for reading unless it was visited before.
     fn push(&mut self, node: Subtree) {
         let is_new = if self.visited.len() < MAX_VISITED {
             self.visited.insert(node.id)
         } else {
             !self.visited.contains(&node.id)
         };
-        if is_new && (self.reads_leaves || node.height > 0) {
+        let is_leaf = node.height == 0;
+        if is_new && (self.reads_leaves || !is_leaf) {
             self.stack.push(node);
         }
     }
@@ -64,56 +66,73 @@ impl TreeSearch {
     pub(crate) async fn next<S: NodeStore>(
         &mut self,
         store: &S,
-        keys: &VaultKeys,
+        vault_keys: &VaultKeys,
         matches: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Option<Vec<SearchResult>> {
-        let height = self.stack.last()?.height;
+        let nodes = self.pop_batch()?;
         let prefix = self.prefix.clone();
-        let count = self.stack.iter().rev().take(MAX_CONCURRENT_LOADS).take_while(|node| node.height == height).count();
-        let nodes = self.stack.split_off(self.stack.len() - count);
-        let matches = |key: &[u8]| key.starts_with(&prefix) && matches(key);
+        let is_match = |key: &[u8]| key.starts_with(&prefix) && matches(key);
         let loaded = join_all(nodes.iter().map(|node| store.load(&node.pointer))).await;
 
-        let mut found = Vec::new();
+        // The batch is in descending key order, so the results are collected in that order and reversed at the end.
+        let mut results = Vec::new();
         for (node, bytes) in nodes.iter().zip(loaded) {
-            // Check a leaf's keys first. Decoding and verifying its entries would take most of the time.
-            let items = bytes.and_then(|bytes| {
-                let is_wanted = height > 0 || TreeNode::leaf_has(&bytes, matches).map_err(unreadable("a tree node"))?;
-                Ok(if is_wanted {
-                    TreeNode::verified(&bytes, keys, node)?.items
-                } else {
-                    NodeItems::Entries(Vec::new())
-                })
-            });
-            match items {
-                Ok(NodeItems::Entries(all)) => found.extend(
-                    all.into_iter()
-                        .rev()
-                        // Partly uploaded files (`HALF_SENT`) are never shown.
-                        .filter(|(key, entry)| matches(key) && entry.kind != EntryKind::HALF_SENT)
-                        .map(Ok),
-                ),
-                Ok(NodeItems::Children(mut all)) => {
-                    // Keep the children that can have keys with the prefix. That includes the first one that ends
-                    // beyond them.
-                    let first_beyond_prefix =
-                        all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix));
-                    all.truncate(first_beyond_prefix + 1);
-                    for (_, child) in all.into_iter().rev().take_while(|(last, _)| *last >= prefix) {
-                        self.push(child);
+            match bytes.and_then(|bytes| decode_if_needed(&bytes, vault_keys, node, is_match)) {
+                Ok(NodeItems::Entries(entries)) => {
+                    for (key, entry) in entries.into_iter().rev() {
+                        // Partly uploaded files are never shown.
+                        if is_match(&key) && entry.kind != EntryKind::HALF_SENT {
+                            results.push(Ok((key, entry)));
+                        }
                     }
                 }
-                Err(why) => {
+                Ok(NodeItems::Children(children)) => self.push_children(children),
+                Err(error) => {
                     // Forget the node, because another tree may have a readable copy of it in another stripe.
                     self.visited.remove(&node.id);
-                    found.push(Err((
-                        SkippedSubtree { pointer: node.pointer, entries: node.count, bytes: node.size },
-                        why,
-                    )));
+                    let skipped = SkippedSubtree { pointer: node.pointer, entries: node.count, bytes: node.size };
+                    results.push(Err((skipped, error)));
                 }
             }
         }
-        found.reverse();
-        Some(found)
+        results.reverse();
+        Some(results)
     }
+
+    /// Takes the next nodes from the stack, in descending key order. They all have the same height, because a leaf must
+    /// not be reported before the descendants of an earlier inner node.
+    fn pop_batch(&mut self) -> Option<Vec<Subtree>> {
+        let height = self.stack.last()?.height;
+        let count = self.stack.iter().rev().take(MAX_CONCURRENT_LOADS).take_while(|node| node.height == height).count();
+        Some(self.stack.split_off(self.stack.len() - count))
+    }
+
+    /// Schedules those children that can have keys with the prefix. Each child comes with its last key.
+    fn push_children(&mut self, mut children: Vec<(Bytes, Subtree)>) {
+        // The first child that ends beyond the prefix may still begin within it.
+        let first_beyond_prefix =
+            children.partition_point(|(last_key, _)| *last_key < self.prefix || last_key.starts_with(&self.prefix));
+        children.truncate(first_beyond_prefix + 1);
+        for (last_key, child) in children.into_iter().rev() {
+            if last_key < self.prefix {
+                break;
+            }
+            self.push(child);
+        }
+    }
+}
+
+/// Decodes and verifies a node. That takes most of a search's time, so a leaf without a matching key is returned as
+/// empty instead.
+fn decode_if_needed(
+    bytes: &Bytes,
+    vault_keys: &VaultKeys,
+    node: &Subtree,
+    is_match: impl Fn(&[u8]) -> bool,
+) -> Result<NodeItems, VaultError> {
+    let is_leaf = node.height == 0;
+    if is_leaf && !TreeNode::leaf_has(bytes, is_match).map_err(unreadable("a tree node"))? {
+        return Ok(NodeItems::Entries(Vec::new()));
+    }
+    Ok(TreeNode::verified(bytes, vault_keys, node)?.items)
 }
