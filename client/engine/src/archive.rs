@@ -48,7 +48,7 @@ pub use self::restore::{
     DisplacedFiles, DisplacedFolder, Displacer, MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection,
     size_of,
 };
-pub(crate) use self::restore::{RecoveryWave, ReplaceableFiles};
+pub(crate) use self::restore::{FolderMapping, RecoveryWave, ReplaceableFiles};
 pub(crate) use self::secrets::SEARCHED_FILE_SIZES;
 pub use self::secrets::{SecretFinder, SecretKind};
 pub use self::simple::{

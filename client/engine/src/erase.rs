@@ -56,7 +56,7 @@ pub struct Erasure {
     /// The erasures of the other paths under which the same file is reachable through links.
     aliases: Vec<Self>,
     /// The index of the alias that contains no links, if the path itself does contain one.
-    link_free_alias: Option<usize>,
+    real_path_index: Option<usize>,
 }
 
 /// Which snapshots a path is erased from.
@@ -79,8 +79,10 @@ enum EraseExtent {
     SharedContents,
 }
 
-/// An erasure whose snapshots are rewritten, with the erased contents of the path and of each alias. Pass it to
-/// [`Erasure::finish`].
+/// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
+///
+/// For the path and for each alias, it has the fingerprints of the erased files. The vault no longer has those, and
+/// `finish` needs them to verify that no other computer's backup has one of the files again.
 #[must_use]
 pub struct RewrittenErasure(Vec<ErasedContents>);
 
@@ -116,7 +118,8 @@ pub struct ErasePreview {
     pub is_staged: bool,
     /// The open gifts of that path, or of one above or below it.
     pub gifts: Vec<String>,
-    /// The other open gifts. Each of them is ended too if it keeps stripes alive that may contain the path.
+    /// The other open gifts. A gift keeps its stripes from being deleted, so one of these is ended too if its stripes
+    /// may contain the erased data.
     pub other_gifts: Vec<String>,
     /// The size of its largest version, in bytes.
     pub bytes: u64,
@@ -195,6 +198,14 @@ fn refuse<T>(reason: &str) -> Result<T, TaskError> {
     Err(io::Error::other(reason).into())
 }
 
+/// Saves on this computer which `stripes` must be repacked, and which snapshots the erasure has replaced.
+fn record_pending_work(session: &Session, stripes: &[StripeId], preview: &ErasePreview) -> io::Result<()> {
+    Erasures::change(session.folder(), |erasures| {
+        erasures.stripes.extend(stripes.iter().map(ToString::to_string));
+        let replaced = preview.snapshots.iter().map(|(old, _)| Snapshot::identity(&old.snapshot));
+        erasures.add_replaced(replaced, session.now_ms());
+    })
+}
 /// Returns this computer's last complete backup of each set of paths, the newest first.
 fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let devices = own_devices(session);
@@ -220,7 +231,7 @@ impl Erasure {
     }
 
     fn without_aliases(path: &[u8], scope: EraseScope) -> Result<Self, TaskError> {
-        Ok(Self { target: EraseTarget::new(path)?, scope, aliases: Vec::new(), link_free_alias: None })
+        Ok(Self { target: EraseTarget::new(path)?, scope, aliases: Vec::new(), real_path_index: None })
     }
 
     /// Adds the aliases of the path: where the links above it lead on this computer, and the paths that lead to it
@@ -234,6 +245,7 @@ impl Erasure {
         }
         let Some(given_path) = names::local(self.target.file_key()) else { return Ok(self) };
         let mut alias_paths = aliases::through_local_links(&given_path);
+        // The last of those paths is the one with all links resolved.
         let real_path = alias_paths.last().unwrap_or(&given_path).clone();
 
         let snapshots = session.snapshots(state).await?;
@@ -249,7 +261,7 @@ impl Erasure {
         for path in alias_paths {
             self.aliases.push(Self::without_aliases(&names::stored(&path), self.scope.clone())?);
         }
-        self.link_free_alias =
+        self.real_path_index =
             self.aliases.iter().position(|alias| names::local(alias.target.file_key()).as_ref() == Some(&real_path));
         Ok(self)
     }
@@ -257,7 +269,7 @@ impl Erasure {
     /// Returns the path at which a backup of this computer would now find the file, in the form of a snapshot's paths.
     #[must_use]
     pub fn real_path(&self) -> Vec<u8> {
-        match self.link_free_alias {
+        match self.real_path_index {
             Some(index) => self.aliases[index].target.path(),
             None => self.target.path(),
         }
@@ -316,8 +328,8 @@ impl Erasure {
 
     /// Removes the data from this computer's caches and from the cluster, and verifies the result.
     ///
-    /// With `ends_grace_period`, the nodes free everything that was deleted at once. That needs the vault's recovery
-    /// phrase.
+    /// With `ends_grace_period`, the nodes do not wait before they free the vault's deleted data, including what was
+    /// deleted earlier. That needs the vault's recovery phrase.
     pub async fn finish(
         &self,
         session: &Session,
@@ -326,6 +338,7 @@ impl Erasure {
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<EraseResult, TaskError> {
+        // The cached file contents can go at once. The cached names go below, once the pruned state exists.
         Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
         let options = PruneOptions { ends_grace_period, ..PruneOptions::default() };
         let prune = Box::pin(Prune::plan(session, &options, observer)).await?;
@@ -350,22 +363,26 @@ impl Erasure {
         })
     }
 
-    /// Ends the gifts of the path, and the gifts that would keep alive one of the `tainted` stripes, which may contain
-    /// its data. Returns the ended gifts.
-    async fn end_gifts(&self, writer: &mut Writer, tainted: &[StripeId]) -> Result<Vec<GiftRecord>, TaskError> {
+    /// Ends the gifts of the path, and the gifts that would keep alive one of the `stripes_with_erased_data` stripes,
+    /// which may contain its data. Returns the ended gifts.
+    async fn end_gifts(
+        &self,
+        writer: &mut Writer,
+        stripes_with_erased_data: &[StripeId],
+    ) -> Result<Vec<GiftRecord>, TaskError> {
         let session = writer.session().clone();
         let gifts = GiftRecord::list_open(&session, writer.base()).await?;
         if gifts.is_empty() {
             return Ok(gifts);
         }
-        let mut clean = pruning::live_stripes(writer, &Progress::default()).await?;
-        for stripe in tainted {
-            clean.remove(stripe);
+        let mut stripes_that_stay = pruning::live_stripes(writer, &Progress::default()).await?;
+        for stripe in stripes_with_erased_data {
+            stripes_that_stay.remove(stripe);
         }
         let mut ended = Vec::new();
         for gift in gifts {
             let must_end = gift.overlaps_path(self.target.file_key())
-                || !gift.stripes(&session).await.is_ok_and(|stripes| stripes.is_subset(&clean));
+                || !gift.stripes(&session).await.is_ok_and(|stripes| stripes.is_subset(&stripes_that_stay));
             if must_end {
                 ended.push(gift);
             }
@@ -378,6 +395,7 @@ impl Erasure {
     /// applied.
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+        // Merge in the other devices' latest changes first, so that the path is erased from those too.
         let state = pruning::commit_pending_merge(&mut writer).await?.clone();
         let preview = preview_path(self, session, &state, ErasedContents::default()).await?;
         if !preview.changes_vault() {
@@ -394,20 +412,10 @@ impl Erasure {
         // Record the affected stripes now. After the commit, nothing shows which stripes held the path.
         let stripes = footprints::stripes_with_dropped_data(&mut writer).await?;
         let ended = self.end_gifts(&mut writer, &stripes).await?;
-        Erasures::change(vault, |erasures| {
-            erasures.stripes.extend(stripes.iter().map(ToString::to_string));
-            let replaced = preview.snapshots.iter().map(|(old, _)| Snapshot::identity(&old.snapshot));
-            erasures.add_replaced(replaced, session.now_ms());
-        })?;
+        record_pending_work(session, &stripes, &preview)?;
         writer.commit().await?;
 
-        // This picks the last complete snapshot, or the last one if none is complete, since the oldest come first.
-        let newest_backup = preview.entirely_erased().max_by_key(|listed| listed.snapshot.complete);
-        if self.scope != EraseScope::LiveFiles
-            && let Some(newest_backup) = newest_backup
-        {
-            exclusions::record_erased_backup(session, &self.target.absolute_path, newest_backup)?;
-        }
+        self.record_for_undo(session, &preview)?;
         for gift in &ended {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
@@ -417,6 +425,18 @@ impl Erasure {
         Ok(preview)
     }
 
+    /// Records the newest backup that had the path. If the user undeletes that backup, the path's exclusion from the
+    /// nightly backup ends.
+    fn record_for_undo(&self, session: &Session, preview: &ErasePreview) -> io::Result<()> {
+        // This picks the last complete snapshot, or the last one if none is complete, since the oldest come first.
+        let newest_backup = preview.entirely_erased().max_by_key(|listed| listed.snapshot.complete);
+        if self.scope != EraseScope::LiveFiles
+            && let Some(newest_backup) = newest_backup
+        {
+            exclusions::record_erased_backup(session, &self.target.absolute_path, newest_backup)?;
+        }
+        Ok(())
+    }
     /// Replaces each of the preview's snapshots with its rewritten version, and updates their ids in the agent's
     /// `journal`.
     async fn rewrite_snapshots(
@@ -437,13 +457,14 @@ impl Erasure {
             };
             let new_id = self.target.rewrite(writer, &reader, old, &removal).await?;
             // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
-            for loss in journal.maintenance.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id))
-            {
+            let large_losses = &mut journal.maintenance.large_losses;
+            for loss in large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
                 loss.before.clone_from(&new_id);
             }
         }
         Ok(())
     }
+
     /// Removes the path from the `live` files, with its journals if it is a database.
     async fn remove_live(&self, writer: &mut Writer, live: &Reader) -> Result<(), TaskError> {
         if self.target.is_database_in(live).await? {

@@ -4,21 +4,15 @@
 //! plan consists of *parts*, each one backed-up path from one snapshot. A recovery never overwrites the user's files: a
 //! file whose path is occupied is *put aside*, that is, restored into a separate folder.
 //!
-//! | state | meaning |
-//! |---|---|
-//! | *pending* | It has not ended. The nightly run continues it instead of making a backup. |
-//! | *ended* | Backups run again. Files that are still missing are gaps, which each nightly run tries to fill. |
-//! | *provisional* | Pending or ended, but a newer backup of the old computer may still appear. |
-//! | *unfinished* | It is pending or provisional, or has gaps that the user has not accepted. |
+//! A typical recovery goes like this:
 //!
-//! When a newer backup appears, a provisional recovery *catches up*: it switches to a new plan, and the parts of the
-//! old one become *superseded*. A *final* plan never catches up, because the user has chosen its backup or the computer
-//! was stolen.
+//! 1. `computers` finds the lost computer, and `plan` chooses its snapshots.
+//! 2. Each night, `attempt` restores more files. No backup runs meanwhile.
+//! 3. The recovery *ends*, and backups run again. Files that are still missing are gaps, which later runs try to fill.
 //!
-//! If the old computer still works, there is a *handover*: it makes a last backup, which the recovery catches up with.
-//! Its devices are then *retired*: they lose access, but their backups stay trusted.
-//!
-//! `computers` finds the lost computer, `plan` chooses its snapshots, and `attempt` does one run of the work.
+//! The plan is *provisional* while a newer backup of the lost computer may still appear. That is so if nodes were
+//! offline during the planning, or if that computer still works and has been asked for a final backup (a *handover*).
+//! When such a backup appears, `catch_up` switches to a plan for it, even after the end, and step 2 begins again.
 
 mod absent_disks;
 mod attempt;
@@ -63,7 +57,7 @@ use crate::local::choices::UserChoices;
 use crate::local::home::{Home, VaultFolder};
 use crate::local::recovery;
 use crate::message::Message;
-use crate::session::{Freshness, Session, SessionError};
+use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 use crate::vault::gaps::Gaps;
 
 /// The saved state of a recovery. Times are in milliseconds since 1970.
@@ -84,6 +78,7 @@ pub struct Recovery {
     #[serde(default)]
     handover: Option<Handover>,
     /// How many more files are put aside now than before the recovery caught up with a later backup.
+    /// These conflict with the later backup, so the user must choose between the versions.
     #[serde(default)]
     late_conflicts: u64,
     /// The files that were still missing when the recovery ended.
@@ -112,11 +107,11 @@ struct RecoveryProgress {
     /// The recovery has ended at least once. From then on, a restored file that the user deletes is not restored again.
     #[serde(rename = "is_handed_over")]
     has_ended_once: bool,
-    /// The last run was not waiting for any node.
+    /// The last run was not waiting for any node, so any wait was for a disk.
     waits_only_for_disk: bool,
     /// A later backup has replaced one whose files were already restored, and may have deleted some of them.
     has_leftovers: bool,
-    /// The number of files that were put aside when the recovery first caught up with a later backup after its end.
+    /// The baseline for `late_conflicts`: how many files had been put aside when an ended recovery first caught up.
     #[serde(rename = "aside_before")]
     put_aside_before_catch_up: Option<u64>,
 }
@@ -227,6 +222,18 @@ impl Recovery {
     /// Switches to another plan for the same computer and home folder. The local paths stay the same. A file that is
     /// already restored is replaced by the new plan's version, unless the user has changed it.
     fn switch_plan(&mut self, plan: RecoveryPlan) {
+        self.adopt_user_decisions(&plan);
+        if self.plan.restores_same_as(&plan) {
+            // Only the list of disks that are still to be plugged in may have changed.
+            self.plan.expected_folders = plan.expected_folders;
+        } else {
+            self.restart_with(plan);
+        }
+    }
+
+    /// Takes over from a new `plan` that the computer was stolen, or that the user has chosen the backup. Either makes
+    /// the plan final: it no longer switches to a newer backup.
+    fn adopt_user_decisions(&mut self, plan: &RecoveryPlan) {
         self.plan.is_stolen |= plan.is_stolen;
         self.plan.is_chosen |= plan.is_chosen;
         if plan.is_stolen {
@@ -235,11 +242,10 @@ impl Recovery {
         if plan.is_final() && self.handover.is_none() {
             self.provisional_ms = None;
         }
-        if self.plan.restores_same_as(&plan) {
-            self.plan.expected_folders = plan.expected_folders;
-            return;
-        }
+    }
 
+    /// Replaces the plan with one for other snapshots, and resets the progress that no longer applies.
+    fn restart_with(&mut self, plan: RecoveryPlan) {
         if plan.is_final() {
             // A final plan may go back to older versions. The ledger may still list those as restored, although they
             // were replaced since. So start a new ledger.
@@ -256,13 +262,16 @@ impl Recovery {
     }
 
     /// Updates a provisional plan to the lost computer's newest backup. It needs a quorum, and does not save the
-    /// result. New folders keep their old paths if the user `may_write` there.
+    /// result. A newly added folder outside the home is restored to its old path if `may_write` allows that path.
     pub async fn catch_up(&mut self, session: &Session, may_write: impl Fn(&Path) -> bool) -> Result<(), SessionError> {
         let Some(planned_ms) = self.provisional_ms else { return Ok(()) };
         let state = session.history().confirmed_state().await?;
         let mut snapshots = session.snapshots(&state).await?;
-        // Ignore backups from after the planning: whoever finds the lost computer can still back up with it.
-        snapshots.retain(|listed| self.handover.is_some() || !listed.snapshot.is_dated_in_future(planned_ms));
+        // Without a handover, ignore backups from after the planning: whoever finds the lost computer can still back up
+        // with it.
+        let is_after_planning =
+            |listed: &ListedSnapshot| listed.snapshot.is_dated_in_future(planned_ms);
+        snapshots.retain(|listed| self.handover.is_some() || !is_after_planning(listed));
         let computers = LostComputer::all(session, &state, &snapshots).await?;
         let is_planned = |computer: &&LostComputer| {
             self.plan.is_for(computer) && computer.last_backup().snapshot.time_ms >= self.plan.backup_ms
@@ -272,18 +281,10 @@ impl Recovery {
         if let Some(lost) = lost
             && !self.plan.is_chosen
         {
-            let locations = &self.plan.locations;
-            let mut newer_plan = RecoveryPlan::for_computer(
-                (session, &state),
-                lost,
-                (&locations.home, locations.is_untrusted),
-                may_write,
-            )
-            .await?;
-            newer_plan.adopt_surviving_disks(&self.plan);
+            let newer_plan = self.plan_for_newest_backup(session, &state, lost, may_write).await?;
             // After a mass deletion or rewrite, the newer backup may be encrypted by ransomware. So first finish
             // restoring the older backup.
-            if self.ended_ms.is_none() && self.has_large_loss_until(&newer_plan) {
+            if self.ended_ms.is_none() && self.has_large_loss_before(&newer_plan) {
                 return Ok(());
             }
             self.adopt_newer_plan(newer_plan, lost);
@@ -298,14 +299,28 @@ impl Recovery {
         Ok(())
     }
 
+    /// Plans the recovery of the `lost` computer's newest backup, with the same choices as the current plan.
+    async fn plan_for_newest_backup(
+        &self,
+        session: &Session,
+        state: &State,
+        lost: &LostComputer,
+        may_write: impl Fn(&Path) -> bool,
+    ) -> Result<RecoveryPlan, SessionError> {
+        let RecoveryLocations { home, is_untrusted, .. } = &self.plan.locations;
+        let mut plan = RecoveryPlan::for_computer((session, state), lost, (home, *is_untrusted), may_write).await?;
+        // The user still has some of that computer's external disks, whose files need no download.
+        plan.adopt_surviving_disks(&self.plan);
+        Ok(plan)
+    }
     /// Returns whether many files were deleted or rewritten between the current plan's backup and that of `newer_plan`.
-    fn has_large_loss_until(&self, newer_plan: &RecoveryPlan) -> bool {
+    fn has_large_loss_before(&self, newer_plan: &RecoveryPlan) -> bool {
         newer_plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms)
     }
 
     /// Switches to the plan for a newer backup of the `lost` computer, and records the folders that this backup adds.
     fn adopt_newer_plan(&mut self, mut newer_plan: RecoveryPlan, lost: &LostComputer) {
-        let keeps_older_files = self.has_large_loss_until(&newer_plan);
+        let keeps_older_files = self.has_large_loss_before(&newer_plan);
         if keeps_older_files {
             newer_plan
                 .add_note(Message::plain("The files from before stay here, and their newer versions are put aside."));
@@ -325,7 +340,8 @@ impl Recovery {
         self.new_folders.extend(added_paths.into_iter().map(|path| self.plan.locations.local_path(path)));
     }
 
-    /// Retires the `old` computer if it has made its last backup, or if that backup is no longer expected.
+    /// Revokes the `old` computer's access if it has made its final backup, or if that backup is no longer expected.
+    /// Its backups stay trusted.
     async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
         let has_made_final_backup = old.is_some_and(LostComputer::has_made_final_backup);
@@ -338,9 +354,10 @@ impl Recovery {
         let name = human::name(self.plan.host.as_bytes());
         let are_all_retired = handover.retire(session).await?;
         if !are_all_retired {
-            // Some of the old computer's last writes are not merged yet. A key that may prune retries at the next run.
-            // The guest key for nightly backups can never merge them, so it asks the user to revoke the computer.
-            if session.may_remove().is_ok() && !is_overdue {
+            // The old computer can be retired only once its last changes to the vault have been merged. A key that may
+            // prune can merge them, and so tries again at the next run. Any other key asks the user to revoke it.
+            let can_retry_later = session.may_remove().is_ok() && !is_overdue;
+            if can_retry_later {
                 return Ok(());
             }
             self.plan.add_note(Message::new(

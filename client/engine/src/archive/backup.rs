@@ -2,8 +2,10 @@
 //!
 //! A new snapshot starts as a *draft*: an editable copy of its *parent*, which is this device's last snapshot of the
 //! same paths. Files with unchanged metadata are not opened. A file that cannot be read keeps its last stored version,
-//! and the snapshot records it as a *gap*. A gap is *open* until the user accepts it. A stopped backup commits an
+//! and the snapshot records it as a gap, which is *open* until the user accepts it. A stopped backup commits an
 //! incomplete snapshot, from which the next one resumes.
+//!
+//! Instead of files, the source may be a single stream, such as standard input.
 
 pub(crate) mod hosts;
 mod identity_check;
@@ -94,7 +96,7 @@ pub struct BackupStats {
     pub bytes: u64,
     /// The bytes to be read, without the holes of sparse files. Only a dry run counts this.
     allocated: u64,
-    /// Paths that could not be read completely.
+    /// Paths that could not be read completely, and whose gaps the user has not accepted.
     pub left_out: u64,
     /// Whether one of the paths that the caller named, or a whole disk, was left out.
     pub lacks_named_path_or_disk: bool,
@@ -143,8 +145,8 @@ pub struct Backup<'a> {
 pub struct StartedBackup {
     _lock: Option<BackupLock>,
     started_at: Instant,
-    /// The new snapshot's metadata, without files.
-    metadata: Snapshot,
+    /// The new snapshot's time, host, paths and tags, without files.
+    header: Snapshot,
 }
 
 impl<'a> Backup<'a> {
@@ -169,11 +171,11 @@ impl<'a> Backup<'a> {
     /// Counts what a backup on top of `state` would read. Stores nothing, and needs no [`Backup::start`].
     pub async fn dry_run(&self, state: &State, reporter: &dyn Reporter) -> Result<BackupStats, SessionError> {
         let session = self.session;
-        let metadata = self.new_metadata();
+        let header = self.new_header();
         let mut pass = BackupPass::new(self, reporter);
         let snapshots = readable_snapshots(session, state, reporter).await?;
-        let parent = find_parent(session, &snapshots, &metadata).map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = RelatedSnapshots::select(session, state, &snapshots, &metadata, &parent);
+        let parent = find_parent(session, &snapshots, &header).map(|parent| parent.snapshot).unwrap_or_default();
+        pass.related = RelatedSnapshots::select(session, state, &snapshots, &header, &parent);
         pass.was_parent_searched_for_secrets = was_searched_for_secrets(session, &parent);
         count_changes(&mut pass, &session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.recorder.stats.allocated, reporter).await;
@@ -188,8 +190,9 @@ impl<'a> Backup<'a> {
             Some(_) => None,
         };
         self.session.connection().retry_outages_for(OUTAGE_TIMEOUT);
-        screened::record_search_start(self.session, self.source);
-        Ok(StartedBackup { _lock: lock, started_at: Instant::now(), metadata: self.new_metadata() })
+        // Note since when files have been searched for secrets, so that later backups need not search unchanged ones.
+        screened::record_secret_search_start(self.session, self.source);
+        Ok(StartedBackup { _lock: lock, started_at: Instant::now(), header: self.new_header() })
     }
 
     /// Stores the source and commits the snapshot.
@@ -220,34 +223,52 @@ impl<'a> Backup<'a> {
         reporter: &dyn Reporter,
     ) -> Result<BackupResult, StoreError> {
         let session = self.session;
-        let mut metadata = started.metadata.clone();
+        let mut header = started.header.clone();
         let mut pass = BackupPass::new(self, reporter);
         self.prepare_writer(&mut writer, reporter).await?;
 
         let mut snapshots = readable_snapshots(session, writer.base(), reporter).await?;
         if self.options.time_ms.is_none() {
-            self.correct_time(&mut metadata, started.started_at, &snapshots).await;
+            self.correct_time(&mut header, started.started_at, &snapshots).await;
         }
-        // A scheduled backup checks whether this computer has been cloned or replaced.
-        let mut identity_check = None;
-        if let Some(record) = &self.setup_record {
-            let check =
-                Box::pin(IdentityCheck::run(session, writer.base(), &mut snapshots, record, metadata.time_ms)).await;
-            pass.setup_record = Some(check.setup_record.clone());
-            identity_check = Some(check);
-        }
+        let identity_check = self.check_identity(writer.base(), &mut snapshots, header.time_ms).await;
+        pass.setup_record = identity_check.as_ref().map(|check| check.setup_record.clone());
 
-        let parent = self.choose_parent(writer.base(), &snapshots, &metadata, reporter).await;
+        let parent = self.choose_parent(writer.base(), &snapshots, &header, reporter).await;
         // An incomplete parent is an interrupted run of this backup, so the new snapshot replaces it.
         let replaced_key = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
-        self.load_history(&mut pass, &mut writer, &snapshots, &metadata, &parent).await;
+        self.load_history(&mut pass, &mut writer, &snapshots, &header, &parent).await;
 
         reporter.report(Event::Stoppable);
         let draft = SnapshotDraft::based_on(Some(&parent));
-        let mut in_progress = SnapshotInProgress { draft, metadata, started_at: started.started_at, replaced_key };
+        let mut in_progress =
+            SnapshotInProgress { draft, metadata: header, started_at: started.started_at, replaced_key };
         self.read_source(&mut pass, &mut writer, &mut in_progress, &parent, reporter).await?;
+        self.commit_snapshot(pass, writer, in_progress, identity_check, reporter).await
+    }
 
+    /// Checks whether this computer has been cloned or replaced, and removes a clone's backups from `snapshots`. Only a
+    /// scheduled backup does this. `time_ms` is the time of the new snapshot.
+    async fn check_identity(
+        &self,
+        state: &State,
+        snapshots: &mut Vec<ListedSnapshot>,
+        time_ms: u64,
+    ) -> Option<IdentityCheck> {
+        let setup_record = self.setup_record.as_ref()?;
+        Some(Box::pin(IdentityCheck::run(self.session, state, snapshots, setup_record, time_ms)).await)
+    }
+
+    /// Commits the draft as a snapshot, and then updates this computer's local records.
+    async fn commit_snapshot(
+        &self,
+        mut pass: BackupPass<'_>,
+        mut writer: Writer,
+        mut in_progress: SnapshotInProgress,
+        identity_check: Option<IdentityCheck>,
+        reporter: &dyn Reporter,
+    ) -> Result<BackupResult, StoreError> {
         let complete = !pass.is_stopped();
         reporter.report(Event::Phase(Phase::Committing));
         // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
@@ -255,9 +276,11 @@ impl<'a> Backup<'a> {
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
 
+        // Save how far the search for silently damaged files has come, so that the next backup continues there.
         pass.rechecker.save(complete, &pass.recorder.stats.gaps);
         if complete {
-            self.update_local_records(&mut pass, identity_check, snapshot.left_out, reporter);
+            let open_gap_count = snapshot.left_out;
+            self.update_local_records(&mut pass, identity_check, open_gap_count, reporter);
         }
         Ok(BackupResult {
             id,
@@ -273,7 +296,7 @@ impl<'a> Backup<'a> {
     /// Sets the compression level, and loads the index of the vault's chunks for deduplication.
     async fn prepare_writer(&self, writer: &mut Writer, reporter: &dyn Reporter) -> Result<(), SessionError> {
         writer.set_compression_level(self.options.compression);
-        // Deduplicate against the whole vault, without asking the nodes whether they still have each chunk.
+        // Do not ask the nodes about each chunk that is reused. Instead, `load_history` checks once for lost stripes.
         dedup::skip_reuse_checks(writer);
         reporter.report(Event::Phase(Phase::Indexing));
         if self.options.reread {
@@ -288,13 +311,14 @@ impl<'a> Backup<'a> {
 
     /// Corrects the new snapshot's time if the local clock is wrong, and keeps it after that of the earlier
     /// `snapshots`.
-    async fn correct_time(&self, metadata: &mut Snapshot, started_at: Instant, snapshots: &[ListedSnapshot]) {
+    async fn correct_time(&self, header: &mut Snapshot, started_at: Instant, snapshots: &[ListedSnapshot]) {
         let session = self.session;
         if let ClockStatus::Wrong(_) = session.connection().check_clock().await {
-            metadata.time_ms = session.now_ms().saturating_sub(started_at.elapsed().as_millis() as u64);
+            // The check has corrected the session's clock, so compute the start time again.
+            header.time_ms = session.now_ms().saturating_sub(started_at.elapsed().as_millis() as u64);
         }
         let trusted = snapshots.iter().filter(|listed| session.snapshot_list().trusts(listed));
-        metadata.order_after(trusted.map(|listed| &listed.snapshot));
+        header.order_after(trusted.map(|listed| &listed.snapshot));
     }
 
     /// Chooses the parent. With the option `reread`, a parent whose tree cannot be read is reported and not used.
@@ -302,10 +326,10 @@ impl<'a> Backup<'a> {
         &self,
         state: &State,
         snapshots: &[ListedSnapshot],
-        metadata: &Snapshot,
+        header: &Snapshot,
         reporter: &dyn Reporter,
     ) -> Option<ListedSnapshot> {
-        let parent = find_parent(self.session, snapshots, metadata)?;
+        let parent = find_parent(self.session, snapshots, header)?;
         if self.options.reread
             && let Err(error) = self.session.reader(&state.at(&parent.snapshot)).ensure_tree_readable().await
         {
@@ -322,11 +346,11 @@ impl<'a> Backup<'a> {
         pass: &mut BackupPass<'_>,
         writer: &mut Writer,
         snapshots: &[ListedSnapshot],
-        metadata: &Snapshot,
+        header: &Snapshot,
         parent: &Snapshot,
     ) {
         let session = self.session;
-        pass.related = RelatedSnapshots::select(session, writer.base(), snapshots, metadata, parent);
+        pass.related = RelatedSnapshots::select(session, writer.base(), snapshots, header, parent);
         pass.was_parent_searched_for_secrets = was_searched_for_secrets(session, parent);
         if !self.options.reread {
             // Find out which data of these trees the cluster has lost, so that the backup does not reuse it.
@@ -334,6 +358,7 @@ impl<'a> Backup<'a> {
         }
         pass.recorder.parent_gaps = session.snapshot_list().gaps(writer.base(), parent).await;
         if self.is_scheduled() {
+            // The last scheduled backup shows which cache folders are usually left out.
             pass.last_scheduled = Box::pin(LastScheduledBackup::find(session, writer.base(), snapshots, parent)).await;
         }
         pass.rechecker.set_parent(parent, &pass.recorder.parent_gaps);
@@ -377,7 +402,9 @@ impl<'a> Backup<'a> {
         open_gap_count: u64,
         reporter: &dyn Reporter,
     ) {
+        // Report how many locked files and cloud placeholders were skipped.
         pass.recorder.skipped.finish(reporter);
+        // No upload of a large file is left to be resumed.
         pass.resume_log.clear();
         // The user's acceptance of a damaged file or of another disk applies only once, and this backup has used it.
         if self.is_scheduled()
@@ -396,8 +423,8 @@ impl<'a> Backup<'a> {
         }
     }
 
-    /// Returns the new snapshot's metadata, without any files.
-    fn new_metadata(&self) -> Snapshot {
+    /// Returns the new snapshot's time, host, paths and tags, without any files.
+    fn new_header(&self) -> Snapshot {
         let Self { session, options, .. } = self;
         Snapshot {
             time_ms: options.time_ms.unwrap_or_else(|| session.now_ms()),

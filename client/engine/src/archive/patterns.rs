@@ -4,8 +4,11 @@
 //! *readings* (interpretations), ordered from the most literal one. Before a job starts, a trial run matches them
 //! against all paths, and the first reading that matches anything becomes the pattern's meaning.
 //!
-//! A reading is *unlikely* if it treats a word in brackets as a character class. Patterns are matched against *keys*:
-//! paths without the leading slash, where a folder's ends in a slash.
+//! A reading is *unlikely* if it treats a word in brackets as a character class. It is inactive during the trial run,
+//! but `resolve` may choose it. A backup then disables it again with `drop_unlikely`, so that it excludes nothing.
+//!
+//! Patterns are matched against *keys*: paths without the leading slash, where a folder's ends in a slash. Each match
+//! is recorded, for `resolve` and `warnings`.
 
 mod readings;
 
@@ -83,8 +86,10 @@ struct Rule {
 }
 
 impl Patterns {
-    /// Compiles the patterns. One that begins with `./` is relative to the working folder or, if that leads into none
-    /// of the `folders`, to each of them. `any_case` ignores case.
+    /// Compiles the patterns. `folders` are the backed-up folders, and `any_case` ignores case.
+    ///
+    /// `./tmp` is relative to the working folder. If that leads outside the `folders`, it also means `tmp` in each of
+    /// them.
     pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
         let mut rules = Vec::new();
         let mut globs = GlobSetBuilder::new();
@@ -154,7 +159,7 @@ impl Patterns {
         }
     }
 
-    /// Whether the key itself matches. A folder's key ends in a slash.
+    /// Whether the key itself matches. A folder's key ends in a slash. This also records which readings have matched.
     pub(crate) fn matches(&self, key: &[u8]) -> bool {
         self.decision(key).unwrap_or(false)
     }
@@ -169,18 +174,21 @@ impl Patterns {
     }
 
     /// Returns the decision of the last pattern that applies to a key: true for a match, false for a `!` exception, and
-    /// `None` if no pattern applies.
+    /// `None` if no pattern applies. Every reading that applies is marked as matched, even an inactive one.
     fn decision(&self, key: &[u8]) -> Option<bool> {
         if self.is_empty() {
             return None;
         }
         let folder = key.strip_suffix(b"/");
         let mut decision = None;
-        for glob in self.globs.matches(OsStr::from_bytes(&paths::composed(folder.unwrap_or(key)))) {
+        let nfc_path = paths::composed(folder.unwrap_or(key));
+        for glob in self.globs.matches(OsStr::from_bytes(&nfc_path)) {
             let rule = &self.rules[self.rule_of_glob[glob]];
             if folder.is_some() || !rule.reading.only_folders {
                 rule.has_matched.store(true, Ordering::Relaxed);
-                decision = rule.is_active.then_some(!rule.reading.is_exception).or(decision);
+                if rule.is_active {
+                    decision = Some(!rule.reading.is_exception);
+                }
             }
         }
         decision
@@ -188,23 +196,35 @@ impl Patterns {
 
     /// Returns the patterns that have matched nothing so far, or perhaps not what the user meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
-        // Do not warn about the paths that the setup wizard excludes whether or not they exist: the folders of
-        // programs, and the Windows registry.
-        let is_usual = |path: &str| is_in_program_folder(path.as_bytes()) || path.contains("/ntuser.dat.");
-        let should_match = |written: &Pattern| !written.is_path || !is_usual(&written.text);
-        let mut unmatched =
-            Vec::from_iter(self.patterns.iter().map(|written| should_match(written).then_some(written)));
-        let mut brackets_as_class = Vec::new();
-        for rule in self.rules.iter().filter(|rule| rule.is_active && rule.has_matched.load(Ordering::Relaxed)) {
-            unmatched[rule.pattern] = None;
-            brackets_as_class.extend(rule.reading.is_unlikely.then(|| &self.patterns[rule.pattern]));
+        let mut warnings =
+            PatternWarnings { brackets_as_class: Vec::new(), brackets_as_name: Vec::new(), unmatched: Vec::new() };
+        let mut has_active_match = vec![false; self.patterns.len()];
+        let mut has_unlikely_match = vec![false; self.patterns.len()];
+        for rule in self.rules.iter().filter(|rule| rule.has_matched.load(Ordering::Relaxed)) {
+            has_active_match[rule.pattern] |= rule.is_active;
+            has_unlikely_match[rule.pattern] |= rule.reading.is_unlikely;
+            if rule.is_active && rule.reading.is_unlikely {
+                warnings.brackets_as_class.push(&self.patterns[rule.pattern]);
+            }
         }
-        // Of the patterns that are still unmatched, separate those whose inactive, unlikely reading would have matched.
-        let unlikely_matches =
-            self.rules.iter().filter(|rule| rule.reading.is_unlikely && rule.has_matched.load(Ordering::Relaxed));
-        let brackets_as_name = unlikely_matches.filter_map(|rule| unmatched[rule.pattern].take()).collect();
-        PatternWarnings { brackets_as_class, brackets_as_name, unmatched: unmatched.into_iter().flatten().collect() }
+        for (index, pattern) in self.patterns.iter().enumerate() {
+            if has_active_match[index] || is_default_exclusion(pattern) {
+                continue;
+            }
+            if has_unlikely_match[index] {
+                warnings.brackets_as_name.push(pattern);
+            } else {
+                warnings.unmatched.push(pattern);
+            }
+        }
+        warnings
     }
+}
+
+/// Returns whether the setup wizard excludes this path whether or not it exists. It does so for the folders of
+/// programs, and for the Windows registry.
+fn is_default_exclusion(pattern: &Pattern) -> bool {
+    pattern.is_path && (is_in_program_folder(pattern.text.as_bytes()) || pattern.text.contains("/ntuser.dat."))
 }
 
 /// Patterns that may be mistakes.

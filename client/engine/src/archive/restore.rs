@@ -7,7 +7,7 @@
 //!
 //! A local file is overwritten only if the vault has its contents (`versions`). Otherwise it is *displaced*, that is,
 //! moved into a dated folder (`displaced`). A *file group*, such as a SQLite database with its journals or a Git
-//! repository, is kept, moved and restored as a whole (`rounds/databases`, `rounds/repositories`).
+//! repository, is kept, moved and restored as a whole (`driver/databases`, `driver/repositories`).
 //!
 //! A *key* is a path as a snapshot's tree stores it: without the leading slash, and with a trailing one for a folder.
 
@@ -34,7 +34,7 @@ pub use self::displaced::{DisplacedFiles, DisplacedFolder, Displacer};
 use self::driver::{JobLength, RestoreDriver, Wanted};
 pub use self::metadata::MetadataErrors;
 pub(crate) use self::replaceable::ReplaceableFiles;
-pub(crate) use self::wave::RecoveryWave;
+pub(crate) use self::wave::{FolderMapping, RecoveryWave};
 use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
@@ -84,11 +84,13 @@ impl Restore<'_> {
     ) -> Result<RestoreStats, RestoreError> {
         self.session.connection().retry_total_outages_for(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
-        // The base folder maps to the target, which keeps its owner and its mode.
+        // The base folder maps to the target, which keeps its owner and its mode. A folder that is wanted only as an
+        // ancestor is created if it is missing, but is otherwise left unchanged.
         let wanted = |key: &[u8], entry: &Entry| match selection.classify(key, entry) {
             Wanted::Yes if *key == base_key => Wanted::Ancestor,
             wanted => wanted,
         };
+        // The dated folder for displaced files is placed according to the paths that are restored.
         let displacer = Displacer::new(self.session, self.home, &selection.restored_paths(&base_key, target));
         let driver =
             RestoreDriver::new(Restore { reader, ..self }, base_key.clone(), target, JobLength::Long, &displacer);
@@ -110,6 +112,7 @@ impl Restore<'_> {
         displacer: &Displacer,
     ) -> Result<RestoreStats, RestoreError> {
         if entry.kind != EntryKind::Dir {
+            // A long job records its progress, so that it can be resumed. One small file is not worth that.
             let length = if entry.size > files::SMALL_FILE_LIMIT { JobLength::Long } else { JobLength::Short };
             let driver = RestoreDriver::new(self, key.clone(), target, length, displacer);
             return driver.restore_one(key, entry, target).await;
@@ -187,14 +190,19 @@ pub struct RestoreStats {
     pub metadata_errors: MetadataErrors,
 }
 
+/// What the patterns of a selection do with the paths that they match.
+#[derive(Debug, Clone, Copy)]
+enum PatternEffect {
+    Include,
+    Exclude,
+}
 /// The part of a snapshot to restore.
 #[derive(Debug)]
 pub struct Selection {
     /// Sorted, and none is inside another.
     roots: Vec<(Bytes, Entry)>,
     patterns: Patterns,
-    /// Whether the patterns select files (true) or exclude them (false).
-    keeps_matches: bool,
+    pattern_effect: PatternEffect,
     /// The absolute paths that were backed up.
     backed_up_paths: Vec<Bytes>,
 }
@@ -207,7 +215,12 @@ impl Selection {
         roots.dedup_by(|(key, _), (outer_key, outer_entry)| {
             key == outer_key || (outer_entry.kind == EntryKind::Dir && key.starts_with(outer_key))
         });
-        Self { roots, patterns: Patterns::default(), keeps_matches: false, backed_up_paths: snapshot.paths.clone() }
+        Self {
+            roots,
+            patterns: Patterns::default(),
+            pattern_effect: PatternEffect::Exclude,
+            backed_up_paths: snapshot.paths.clone(),
+        }
     }
 
     /// Keeps only the matches of `patterns` if `keeps_matches` is set, and drops them otherwise.
@@ -221,18 +234,24 @@ impl Selection {
         keeps_matches: bool,
     ) -> Result<Self, SessionError> {
         if patterns.are_ambiguous() {
-            // The results are not needed here. The patterns record which of their readings have matched.
-            let reader = reader.clone().with_catalog();
-            for (key, _) in &self.roots {
-                patterns.matches_with_parents(key);
-                let mut scan = reader.scan(key.clone());
-                while let Some((key, _)) = UnreadableParts::default().next_entry(&mut scan).await? {
-                    patterns.matches(&key);
-                }
-            }
+            self.match_all_keys(reader, &patterns).await?;
         }
         patterns.resolve();
-        Ok(Self { patterns, keeps_matches, ..self })
+        let pattern_effect = if keeps_matches { PatternEffect::Include } else { PatternEffect::Exclude };
+        Ok(Self { patterns, pattern_effect, ..self })
+    }
+
+    /// Matches every selected key against the `patterns`, only so that these record which of their readings match.
+    async fn match_all_keys(&self, reader: &Reader, patterns: &Patterns) -> Result<(), SessionError> {
+        let reader = reader.clone().with_catalog();
+        for (root_key, _) in &self.roots {
+            patterns.matches_with_parents(root_key);
+            let mut scan = reader.scan(root_key.clone());
+            while let Some((key, _)) = UnreadableParts::default().next_entry(&mut scan).await? {
+                patterns.matches(&key);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the key of the folder that directly contains all selected paths, if there is one.
@@ -278,7 +297,10 @@ impl Selection {
     /// Returns whether the patterns select an entry, and in which role.
     fn classify(&self, key: &[u8], entry: &Entry) -> Wanted {
         let is_match = self.patterns.matches_with_parents(key);
-        let is_selected = if self.keeps_matches { is_match } else { !is_match };
+        let is_selected = match self.pattern_effect {
+            PatternEffect::Include => is_match,
+            PatternEffect::Exclude => !is_match,
+        };
         if !is_selected {
             Wanted::No
         } else if is_only_ancestor(key, entry, &self.backed_up_paths) {

@@ -1,4 +1,5 @@
-//! Walks local folders for `backup` and `put`, and applies the exclusions.
+//! Walks local folders and applies the exclusions, for a backup or for a *put*, which copies a folder into the vault's
+//! live files.
 //!
 //! The walk is depth-first, yields each folder before its contents, and keeps only one branch in memory. For a backup,
 //! paths come in the order of their *keys* (their paths in the snapshot), so that they can be merged with a scan of the
@@ -51,7 +52,8 @@ pub struct WalkEntry {
     pub(super) is_tagged: bool,
     /// Where its name was listed. `None` for the path at which the walk starts, and for that path's ancestors.
     pub(super) origin: Option<ListingOrigin>,
-    /// What the backup records for the next one. The walk fills in a folder's excluded names, and the backup the rest.
+    /// Facts that the snapshot stores so that the next backup can tell exclusion from deletion, and one disk from
+    /// another. The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
     /// The corresponding path in an image, if the backup reads from one.
     in_image: Option<PathBuf>,
@@ -63,7 +65,8 @@ impl WalkEntry {
         self.in_image.as_deref().unwrap_or(&self.path)
     }
 
-    /// Returns the entry for the file whose name has this suffix added. It still has this file's metadata.
+    /// Returns the entry for a database's journal, whose name adds a suffix such as `-wal`. It still has the database's
+    /// metadata.
     pub(super) fn with_suffix(&self, suffix: &str) -> Self {
         let path = path_with_suffix(&self.path, suffix);
         let in_image = self.in_image.as_deref().map(|path| path_with_suffix(path, suffix));
@@ -88,14 +91,15 @@ struct PendingPath {
     path: PathBuf,
     key: Vec<u8>,
     origin: Option<ListingOrigin>,
-    /// Whether to visit its contents. False for the ancestors of a named path.
+    /// Whether to visit its contents. This is false only for the folders above the outermost named paths.
     descends: bool,
-    /// It is excluded, and is visited only because a named path lies below it.
+    /// It is an excluded folder, and is visited only because a nested named path lies below it.
     is_excluded_ancestor: bool,
 }
 
 impl PendingPath {
-    /// Returns whether the walk has found this path in a folder, rather than starting at or below it.
+    /// Returns whether the walk has found this path in a folder's listing. If not, it is an outermost named path or a
+    /// folder above one.
     fn was_listed(&self) -> bool {
         self.origin.is_some()
     }
@@ -234,79 +238,85 @@ impl<'a> Walk<'a> {
         if !is_other_file_system {
             return true;
         }
-        !(filter.excludes.other_file_systems || self.is_unwanted_mount(folder) || self.omit_if_late_mount(folder))
+        if filter.excludes.other_file_systems || self.is_unwanted_mount(folder) {
+            return false;
+        }
+        !self.omit_if_late_mount(folder)
     }
 
-    /// Returns whether an excluded file system is mounted here. Errors from such a mount are ignored: it may be dead,
-    /// or belong to another user and be closed even to root.
-    fn is_unwanted_mount(&self, next: &PendingPath) -> bool {
+    /// Returns whether a vault is mounted here, or any file system while the user excludes those. Errors from such a
+    /// mount are ignored: it may be dead, or belong to another user and be closed even to root.
+    fn is_unwanted_mount(&self, pending: &PendingPath) -> bool {
         let excludes_all = matches!(self.mode, WalkMode::Backup(filter) if filter.excludes.other_file_systems);
-        next.was_listed() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
+        pending.was_listed() && mount_table::at(&pending.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
     /// Reads a path's metadata, and queues its children if it is a folder to descend into.
-    fn examine(&mut self, next: &PendingPath, in_image: Option<&ImagePath>) -> io::Result<ExaminedPath> {
+    fn examine(&mut self, pending: &PendingPath, in_image: Option<&ImagePath>) -> io::Result<ExaminedPath> {
         let is_put = matches!(self.mode, WalkMode::Put(_));
-        let read_path = in_image.map_or(&next.path, |image| &image.path);
+        let read_path = in_image.map_or(&pending.path, |image| &image.path);
         if let WalkMode::Backup(filter) = self.mode
-            && next.key.ends_with(b"/")
+            && pending.key.ends_with(b"/")
         {
-            filter.disks.check_responsive(&next.path)?;
+            filter.disks.check_responsive(&pending.path)?;
         }
-        let follows_link = is_put && !next.was_listed();
+        let follows_link = is_put && !pending.was_listed();
         let metadata = if follows_link { stat(read_path) } else { lstat(read_path) }?;
         let device = in_image.map_or(metadata.dev(), |image| image.original_device);
-        let has_folder_key = next.key.ends_with(b"/") || next.key.is_empty();
+        let has_folder_key = pending.key.ends_with(b"/") || pending.key.is_empty();
         if !is_put && metadata.is_dir() != has_folder_key {
             return Err(io::Error::other("its kind changed during the backup"));
         }
 
-        if metadata.is_dir() && self.decide_to_enter(next, device) {
-            let listing::FolderExclusions { excluded, is_tagged } = self.push_children(next, read_path, device)?;
+        if metadata.is_dir() && self.decide_to_enter(pending, device) {
+            let listing::FolderExclusions { excluded, is_tagged } = self.push_children(pending, read_path, device)?;
             return Ok(ExaminedPath { metadata, device, excluded, is_tagged });
         }
-        let is_skipped_mount = metadata.is_dir() && next.descends;
+        // A folder that should have been entered, but was not, is a skipped mount. All its contents count as excluded.
+        let is_skipped_mount = metadata.is_dir() && pending.descends;
         let excluded = if is_skipped_mount { ExcludedNames::all() } else { ExcludedNames::default() };
         Ok(ExaminedPath { metadata, device, excluded, is_tagged: false })
     }
 
     /// Visits one path. Returns `None` if it yields no entry, because it is excluded or was deleted meanwhile.
-    fn visit(&mut self, next: PendingPath) -> Result<Option<WalkEntry>, UnreadablePath> {
+    fn visit(&mut self, pending: PendingPath) -> Result<Option<WalkEntry>, UnreadablePath> {
         let mut in_image = None;
         if let WalkMode::Backup(filter) = self.mode {
             // Do not back up the image itself.
-            if filter.images.iter().any(|image| image.mount_point == next.path) {
+            if filter.images.iter().any(|image| image.mount_point == pending.path) {
                 return Ok(None);
             }
-            in_image = filter.in_image(&next.path);
+            in_image = filter.in_image(&pending.path);
         }
-        let ExaminedPath { metadata, device, excluded, is_tagged } = match self.examine(&next, in_image.as_ref()) {
+        let ExaminedPath { metadata, device, excluded, is_tagged } = match self.examine(&pending, in_image.as_ref()) {
             Ok(examined) => examined,
             Err(error) => {
-                let is_harmless =
-                    self.deletion_check.was_deleted(&next.path, next.origin, &error) || self.is_unwanted_mount(&next);
-                return if is_harmless { Ok(None) } else { Err(UnreadablePath { path: next.path, error }) };
+                let is_harmless = self.deletion_check.was_deleted(&pending.path, pending.origin, &error)
+                    || self.is_unwanted_mount(&pending);
+                return if is_harmless { Ok(None) } else { Err(UnreadablePath { path: pending.path, error }) };
             }
         };
         if let WalkMode::Backup(filter) = self.mode
-            && gets_no_entry(filter, &next.key, &metadata)
+            && gets_no_entry(filter, &pending.key, &metadata)
         {
             return Ok(None);
         }
+        // Track when the files of the latest database server were last written, which shows whether it is running. The
+        // server ignores files outside its folder.
         if metadata.is_file()
             && let Some(server) = self.database_servers.last_mut()
         {
-            server.record_file(&next.path, &metadata);
+            server.record_file(&pending.path, &metadata);
         }
         Ok(Some(WalkEntry {
-            is_mount_point: metadata.is_dir() && has_mounted_disk(&next, device),
-            is_named: next.descends && (!next.was_listed() || self.is_named_nested(&next.path)),
-            is_ancestor: !next.descends,
+            is_mount_point: metadata.is_dir() && has_mounted_disk(&pending, device),
+            is_named: pending.descends && (!pending.was_listed() || self.is_named_nested(&pending.path)),
+            is_ancestor: !pending.descends,
             is_tagged,
-            path: next.path,
-            key: next.key,
+            path: pending.path,
+            key: pending.key,
             metadata,
-            origin: next.origin,
+            origin: pending.origin,
             provenance: Provenance { excluded, ..Provenance::default() },
             in_image: in_image.map(|image| image.path),
         }))
@@ -338,8 +348,8 @@ impl Iterator for Walk<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let next = self.stack.pop()?;
-            if let Some(item) = self.visit(next).transpose() {
+            let pending = self.stack.pop()?;
+            if let Some(item) = self.visit(pending).transpose() {
                 return Some(item);
             }
         }

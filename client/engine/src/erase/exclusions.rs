@@ -1,14 +1,14 @@
 //! Keeps an erased path out of the nightly backup. `--erase` removes a path from all backups, but if the file is still
 //! on the disk, the next backup would upload it again.
 //!
-//! The exclusion is an edit of the *profile*, the nightly backup's settings. An `ErasedPath` records that edit:
-//! `excluded` has the paths that were added to `exclude-path`, and `dropped` has those that were removed from `paths`.
-//! There can be several, since links may lead to the file under other paths.
+//! The exclusion is an edit of the *profile*, the nightly backup's settings. An `ErasedPath` records that edit: the
+//! paths that were added to `exclude-path`, and those that were removed from `paths`. There can be several, since links
+//! may lead to the file under other paths.
 //!
 //! The exclusion ends when the local file is deleted, or when the user undoes the erasure by undeleting the old
 //! backups. An undo is detected from the backups themselves, so any computer and any version of Potluck can perform it.
-//! For that, the record names the newest erased backup by its *lineage*: an identifier that, unlike a snapshot's id,
-//! stays the same when the snapshot is rewritten.
+//! For that, the record names the newest backup that had the path. It uses the `stable_backup_id`, which, unlike a
+//! snapshot's id, stays the same when the snapshot is rewritten.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,13 +33,13 @@ const MAX_ERASED_PATHS: usize = 1000;
 
 /// A gap of these kinds at or above a path means that the backup could not determine whether the path exists.
 const INCONCLUSIVE_GAPS: [GapKind; 7] = [
-    GapKind::Disk,
-    GapKind::Exchanged,
-    GapKind::Cloned,
-    GapKind::Unreadable,
-    GapKind::Cloud,
-    GapKind::Mount,
-    GapKind::Unrecovered,
+    GapKind::Disk,        // The disk was not mounted.
+    GapKind::Exchanged,   // Another disk was mounted instead.
+    GapKind::Cloned,      // A possibly outdated clone of the disk was mounted.
+    GapKind::Unreadable,  // The folder could not be read.
+    GapKind::Cloud,       // The folder was only in a cloud service.
+    GapKind::Mount,       // The backup did not enter this mount.
+    GapKind::Unrecovered, // A recovery has not restored the path yet.
 ];
 
 /// Returns the paths that the setting `key` lists in `profile`, but not in `baseline`.
@@ -73,6 +73,7 @@ pub fn exclude_erased(session: &Session, path: &[u8], edited: &Profile) -> io::R
 fn mount_point_of(path: &Path) -> Option<PathBuf> {
     path.ancestors().find(|folder| is_mount_point(folder)).map(Into::into)
 }
+
 /// Records the newest backup from which a path was erased. If that backup has the path again, the erasure was undone.
 pub(super) fn record_erased_backup(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     UserChoices::change(session.folder(), |choices| {
@@ -114,6 +115,7 @@ fn is_certainly_deleted(erased: &ErasedPath, backed_up_folders: &[PathBuf], gaps
 /// Ends the exclusions for which `should_end` is true, and returns their former records.
 fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
     let mut ended = UserChoices::of(vault).erased;
+    // The record of an exclusion that has already ended lists no excluded paths.
     ended.retain(|erased| !erased.excluded.is_empty() && should_end(erased));
     if ended.is_empty() {
         return Ok(Vec::new());
@@ -131,7 +133,7 @@ fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool)
         for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
             erased.excluded.clear();
         }
-        // Keep the records with dropped folders, because an undo must add those to the profile again.
+        // Keep a record if the erasure has removed folders from the profile, because an undo must add those again.
         choices.erased.retain(|erased| !erased.excluded.is_empty() || !erased.dropped.is_empty());
     })?;
     Ok(ended)
@@ -159,12 +161,12 @@ pub fn end_exclusion_of(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
     Ok(!end_exclusions(vault, |erased| erased.excluded.iter().any(|excluded| excluded == path))?.is_empty())
 }
 
-/// Returns whether the newest erased backup has the path again. Undeleting an older backup does not undo the erasure.
+/// Returns whether the newest backup that had the path has it again. Undeleting an older one does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     let (snapshots, _) = session.snapshot_list().readable(state).await?;
     for listed in snapshots {
-        let is_erased_backup = erased.backup == Some(stable_backup_id(&listed));
-        if is_erased_backup && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
+        let is_recorded_backup = erased.backup == Some(stable_backup_id(&listed));
+        if is_recorded_backup && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);
         }
     }
@@ -173,10 +175,12 @@ async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Res
 
 /// Reverts the changes that an erasure has made to the nightly profile.
 fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError> {
+    // The session may be that of the nightly device, but the profile is in the main device's folder.
     let mut profile = Profile::nightly(&session.folder().shared_folder())?;
     let mut folders = profile.paths("paths")?;
     // If the user has turned the nightly backup off, do not turn it on again.
-    if !profile.backup()?.has_files() {
+    let is_turned_off = !profile.backup()?.has_files();
+    if is_turned_off {
         return Ok(());
     }
     folders.retain(|folder| !erased.dropped.contains(folder));

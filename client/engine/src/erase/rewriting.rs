@@ -28,7 +28,7 @@ pub(super) struct EraseTarget {
     file_key: Bytes,
     /// Its key as a folder, with a trailing slash.
     folder_key: Bytes,
-    /// The path as a gap records it.
+    /// The absolute path as text, which is how a gap records it. Bytes that are not UTF-8 are replaced.
     pub(super) absolute_path: String,
 }
 
@@ -50,7 +50,7 @@ impl EraseTarget {
         &self.file_key
     }
 
-    /// Returns the absolute path, in the form that a snapshot stores.
+    /// Returns the exact bytes of the absolute path, as a snapshot's list of paths has them.
     pub(super) fn path(&self) -> Vec<u8> {
         [b"/", &self.file_key[..]].concat()
     }
@@ -132,7 +132,7 @@ impl EraseTarget {
 
         let draft = SnapshotDraft::based_on(Some(&old.snapshot));
         let mut rewrite =
-            SnapshotRewrite { target: self, removal, writer, reader, old, draft, description: old.snapshot.clone() };
+            SnapshotRewrite { target: self, removal, writer, reader, old, draft, header: old.snapshot.clone() };
         match removal {
             Removal::WholePath => rewrite.remove_whole_path().await?,
             Removal::Files(keys) => {
@@ -142,7 +142,7 @@ impl EraseTarget {
             }
         }
         // The entries for partly uploaded files have no file name, so any of them may belong to the path.
-        rewrite.remove_erased_below(HALF_SENT_PREFIX.into()).await?;
+        rewrite.remove_partial_uploads().await?;
         rewrite.update_records().await?;
         rewrite.save().await.map(Some)
     }
@@ -159,7 +159,7 @@ struct SnapshotRewrite<'a> {
     /// The new snapshot's tree.
     draft: SnapshotDraft,
     /// The new snapshot's time, host, paths and counts.
-    description: Snapshot,
+    header: Snapshot,
 }
 
 impl<'a> SnapshotRewrite<'a> {
@@ -186,17 +186,29 @@ impl<'a> SnapshotRewrite<'a> {
         if self.reader.get(&target.file_key).await?.is_some() {
             self.remove(target.file_key.clone()).await?;
         }
-        self.remove_erased_below(target.folder_key.clone()).await
+        self.remove_folder().await
     }
 
-    /// Removes the entries with this key prefix that are in the removed folder or are partly uploaded files.
-    async fn remove_erased_below(&mut self, prefix: Bytes) -> Result<(), SessionError> {
+    /// Removes the target as a folder, with everything in it.
+    async fn remove_folder(&mut self) -> Result<(), SessionError> {
         let reader = self.reader;
         let old = self.old;
-        let mut scan = Scan::new(reader.keys(), &old.snapshot.files, prefix);
+        let mut scan = Scan::new(reader.keys(), &old.snapshot.files, self.target.folder_key.clone());
+        while let Some((key, _)) = scan.next(reader).await? {
+            self.remove(key).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the entries that an interrupted backup has made for its partly uploaded files.
+    async fn remove_partial_uploads(&mut self) -> Result<(), SessionError> {
+        let reader = self.reader;
+        let old = self.old;
+        let mut scan = Scan::new(reader.keys(), &old.snapshot.files, HALF_SENT_PREFIX.into());
         while let Some((key, entry)) = scan.next(reader).await? {
+            let is_partial_upload = entry.kind == EntryKind::HALF_SENT;
             let is_in_removed_folder = self.removed_folder().is_some_and(|folder| key.starts_with(folder));
-            if is_in_removed_folder || entry.kind == EntryKind::HALF_SENT {
+            if is_partial_upload || is_in_removed_folder {
                 self.remove(key).await?;
             }
         }
@@ -220,20 +232,22 @@ impl<'a> SnapshotRewrite<'a> {
     /// Copies the gaps from the old first folder to the new one, without those that would reveal erased names.
     fn update_gaps(&mut self, old_first: &Entry, new_first: &mut Entry) {
         let erased_path = &self.target.absolute_path;
-        let time_ms = self.description.time_ms;
+        let time_ms = self.header.time_ms;
         let recorded_gaps = Gaps::read_from(old_first, time_ms);
         let added_gap = self.gap_for_other_computer();
-        if added_gap.is_none() && recorded_gaps.is_none() && !Gaps::mentions(new_first, erased_path) {
+        let needs_update = added_gap.is_some() || recorded_gaps.is_some() || Gaps::mentions(new_first, erased_path);
+        if !needs_update {
             return;
         }
 
         // A snapshot without a record of its gaps only states how many paths it has left out.
-        let old_gaps = recorded_gaps.unwrap_or_else(|| Gaps::from_count(self.description.left_out));
+        let old_gaps = recorded_gaps.unwrap_or_else(|| Gaps::from_count(self.header.left_out));
         let is_erased = |gap: &Gap| matches!(self.removal, Removal::WholePath) && is_within(&gap.path, erased_path);
         let remaining_gaps = old_gaps.all().iter().filter(|gap| !is_erased(gap)).cloned();
         let new_gaps = Gaps::from_iter(remaining_gaps.chain(added_gap));
         let unaccepted_gaps = new_gaps.open();
-        self.description.left_out = unaccepted_gaps.map(|gap| gap.count).fold(0, u64::saturating_add);
+        let left_out_count = unaccepted_gaps.map(|gap| gap.count).fold(0, u64::saturating_add);
+        self.header.left_out = left_out_count;
         new_gaps.write_to(new_first, time_ms);
     }
 
@@ -241,7 +255,7 @@ impl<'a> SnapshotRewrite<'a> {
     fn gap_for_other_computer(&self) -> Option<Gap> {
         let is_foreign =
             signer_of(self.old).is_some_and(|signer| !own_devices(self.writer.session()).contains(&signer));
-        if !is_foreign || self.description.is_of_live_files() {
+        if !is_foreign || self.header.is_of_live_files() {
             return None;
         }
         let parent = [b"/", path::parent(&self.target.file_key).strip_suffix(b"/").unwrap_or_default()].concat();
@@ -254,10 +268,9 @@ impl<'a> SnapshotRewrite<'a> {
     async fn save(mut self) -> Result<String, SessionError> {
         let guest_author = self.old.guest;
         let replaced_key = Some(self.old.key.clone());
-        let saved = self
-            .writer
-            .save_snapshot_as(guest_author, &mut self.draft, self.description.clipped(), replaced_key)
-            .await?;
+        // An old version may have stored a host name or paths that exceed today's limits, so they are clipped.
+        let saved =
+            self.writer.save_snapshot_as(guest_author, &mut self.draft, self.header.clipped(), replaced_key).await?;
         Ok(saved.id)
     }
 }

@@ -11,67 +11,111 @@ use crate::{dates, human};
 
 /// An action that resolves a problem, or helps to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "their labels describe them")]
 pub enum Remedy {
     /// No command can help, as when a disk must be plugged in. The advice says what to do.
     ByHand,
+    /// Run the nightly backup now.
     BackUp {
+        /// The path of the nightly profile.
         nightly: PathBuf,
     },
+    /// Run the backup of another profile.
     RunProfile {
+        /// The path of that profile.
         profile: PathBuf,
     },
+    /// Make the agent do its scheduled work now.
     RunAgent,
+    /// Start the agent, which is not running.
     StartAgent,
+    /// Set up the nightly backup.
     SetUp,
+    /// Give this computer a new device key, for example because a clone shares its key.
     NewKey,
+    /// Show how to move the backups to a vault with a new recovery phrase.
     NewWords,
+    /// Take this computer out of the cluster.
     Leave,
+    /// Continue the recovery of a lost computer.
     Recover,
+    /// Recover from an earlier backup than the last one.
     RecoverEarlier {
+        /// That backup's snapshot id.
         backup: String,
     },
+    /// Revoke another computer's access to the vault.
     Retire {
+        /// That computer's device, as `device revoke` takes it.
         device: String,
     },
+    /// Offer more space on this computer's node.
     GiveSpace,
+    /// Join the cluster again as a node, with a new invite.
     JoinAgain,
+    /// Invite another member.
     Invite,
+    /// Restore the cluster's key on this computer, in order to administer the cluster from here.
     TakeOver,
+    /// Declare that a node will not come back.
     RetireMachine {
+        /// The lost node.
         node: NodeId,
     },
+    /// Remove a node from the cluster against its will.
     EvictMachine {
+        /// The node to remove.
         node: NodeId,
     },
+    /// Make the nodes delete a vault's data. Only the founder can.
     EndVault {
+        /// The vault to delete.
         vault: VaultId,
     },
+    /// Change the cluster's scheme. Only the founder can.
     ChooseScheme {
+        /// The suggested scheme.
         scheme: Scheme,
     },
+    /// Show the possible schemes and what each costs in space.
     ReviewSchemes,
+    /// Give up the data that the cluster has lost, so that pruning can continue.
     AcceptLoss,
+    /// Bring back what was deleted.
     Undelete {
+        /// The time from which deletions are undone, in milliseconds since 1970.
         since_ms: u64,
     },
+    /// Recover the vault after a theft, and take away the thief's access.
     ShutOutThief {
+        /// The time of the theft, in milliseconds since 1970.
         since_ms: u64,
     },
+    /// Print a new recovery sheet.
     PrintSheet,
+    /// Check that the user's recovery sheet is correct.
     CheckSheet,
+    /// List the files that the backups lack.
     ReviewGaps,
+    /// List what can still be undeleted, to decide whether a deletion was intended.
     ReviewDeleted,
+    /// Show what a mass deletion or rewrite has changed.
     ReviewLoss {
+        /// The id of the last snapshot before it.
         before: String,
     },
+    /// Show the status of the mount.
     ReviewMount,
+    /// Check which files are affected by a loss.
     Check,
+    /// Like `Check`, but download and verify the data too.
     CheckData,
+    /// Start this computer's node.
     StartNode,
+    /// Diagnose why other nodes cannot reach this one.
     SetAddress,
     /// Decide whether this node publishes its address on the DHT.
     ChooseDht,
+    /// The same command as `ReviewDeleted`, labelled for a user who is looking for deleted files.
     FindDeleted,
 }
 
@@ -106,7 +150,8 @@ impl Remedy {
     pub(crate) fn render(&self, vault: Option<&str>) -> Option<RenderedRemedy> {
         // The nightly profile names its own vault.
         let vault = if matches!(self, Self::BackUp { .. }) { None } else { vault };
-        let step = |action: &str, label: &str, arguments: &[&str]| {
+        // `fix` builds a remedy that resolves the problem, and `review` one that only shows information.
+        let fix = |action: &str, label: &str, arguments: &[&str]| {
             let mut command: Vec<String> = arguments.iter().map(|argument| argument.to_string()).collect();
             // Node commands do not belong to a vault.
             if let Some(vault) = vault
@@ -128,52 +173,50 @@ impl Remedy {
         };
         let review = |action: &str, label: &str, words: &[&str]| RenderedRemedy {
             resolves_problem: false,
-            ..step(action, label, words)
+            ..fix(action, label, words)
         };
         Some(match self {
             Self::ByHand => return None,
-            Self::BackUp { nightly } => step("back-up", "Run the backup", &["run", &nightly.to_string_lossy()]),
+            Self::BackUp { nightly } => fix("back-up", "Run the backup", &["run", &nightly.to_string_lossy()]),
             Self::RunProfile { profile } => {
-                step("run-profile", "Run that profile", &["run", &profile.to_string_lossy()])
+                fix("run-profile", "Run that profile", &["run", &profile.to_string_lossy()])
             }
-            Self::RunAgent => step("run-agent", "Try again", &["agent", "now"]),
-            Self::StartAgent => step("start-agent", "Start the agent", &["agent", "start"]),
-            Self::StartNode => step("start", "Start it", &["join", "--yes"]),
-            Self::SetUp => step("set-up", "Set up the nightly backup", &["join"]),
-            Self::NewKey => step("new-key", "Give this computer its own key", &["join", "--new-key"]),
+            Self::RunAgent => fix("run-agent", "Try again", &["agent", "now"]),
+            Self::StartAgent => fix("start-agent", "Start the agent", &["agent", "start"]),
+            Self::StartNode => fix("start", "Start it", &["join", "--yes"]),
+            Self::SetUp => fix("set-up", "Set up the nightly backup", &["join"]),
+            Self::NewKey => fix("new-key", "Give this computer its own key", &["join", "--new-key"]),
             Self::NewWords => review("new-words", "Move to new words", &["vault", "move", "--help"]),
-            Self::Leave => step("leave", "Take this computer out", &["leave"]),
-            Self::Recover => step("recover", "Go on with the recovery", &["recover"]),
+            Self::Leave => fix("leave", "Take this computer out", &["leave"]),
+            Self::Recover => fix("recover", "Go on with the recovery", &["recover"]),
             Self::RecoverEarlier { backup } => {
-                step("recover-earlier", "Bring that one back", &["recover", "--backup", human::short_id(backup)])
+                fix("recover-earlier", "Bring that one back", &["recover", "--backup", human::short_id(backup)])
             }
-            Self::Retire { device } => step("retire", "Retire that computer", &["device", "revoke", device]),
-            Self::GiveSpace => step("give-space", "Give more space", &["join", "--space", "SIZE"]),
-            Self::JoinAgain => step("join-again", "Give space again", &["join", "TOKEN"]),
-            Self::Invite => step("invite", "Invite a friend", &["invite", "NAME"]),
-            Self::TakeOver => step("take-over", "Take the club over", &["node", "restore-key"]),
-            Self::RetireMachine { node } => {
-                step("retire-machine", "Go on without it", &["node", "lost", &node.short()])
-            }
-            Self::EvictMachine { node } => step("evict-machine", "Shut it out", &["node", "evict", &node.short()]),
+            Self::Retire { device } => fix("retire", "Retire that computer", &["device", "revoke", device]),
+            Self::GiveSpace => fix("give-space", "Give more space", &["join", "--space", "SIZE"]),
+            Self::JoinAgain => fix("join-again", "Give space again", &["join", "TOKEN"]),
+            Self::Invite => fix("invite", "Invite a friend", &["invite", "NAME"]),
+            Self::TakeOver => fix("take-over", "Take the club over", &["node", "restore-key"]),
+            Self::RetireMachine { node } => fix("retire-machine", "Go on without it", &["node", "lost", &node.short()]),
+            Self::EvictMachine { node } => fix("evict-machine", "Shut it out", &["node", "evict", &node.short()]),
             Self::EndVault { vault } => {
-                step("end-vault", "The founder can delete them", &["node", "vaults", "end", &vault.short()])
+                fix("end-vault", "The founder can delete them", &["node", "vaults", "end", &vault.short()])
             }
             Self::ChooseScheme { scheme } => {
-                step("choose-scheme", "The founder can choose it", &["node", "scheme", &scheme.to_string()])
+                fix("choose-scheme", "The founder can choose it", &["node", "scheme", &scheme.to_string()])
             }
             Self::ReviewSchemes => review("schemes", "See the prices", &["node", "scheme"]),
-            Self::AcceptLoss => step("accept-loss", "Otherwise go on without them", &["prune", "--accept-loss"]),
+            Self::AcceptLoss => fix("accept-loss", "Otherwise go on without them", &["prune", "--accept-loss"]),
             Self::Undelete { since_ms } => {
-                step("undelete", "Undo it", &["undelete", "--since", &dates::format_exact(*since_ms)])
+                fix("undelete", "Undo it", &["undelete", "--since", &dates::format_exact(*since_ms)])
             }
-            Self::ShutOutThief { since_ms } => step(
+            Self::ShutOutThief { since_ms } => fix(
                 "shut-out",
                 "Shut it out",
                 &["vault", "recover", "--stolen", "--since", &dates::format_exact(*since_ms)],
             ),
-            Self::PrintSheet => step("print-sheet", "Print a new one", &["vault", "sheet"]),
-            Self::CheckSheet => step("check-sheet", "Check your paper", &["vault", "sheet", "--check"]),
+            Self::PrintSheet => fix("print-sheet", "Print a new one", &["vault", "sheet"]),
+            Self::CheckSheet => fix("check-sheet", "Check your paper", &["vault", "sheet", "--check"]),
             Self::ReviewGaps => review("gaps", "See the files", &["gaps"]),
             Self::ReviewDeleted => review("deleted", "See what can come back", &["undelete"]),
             Self::ReviewLoss { before } => {

@@ -21,12 +21,12 @@ use potluck_proto::time_units::DAY_MS;
 use tokio::time::Instant;
 
 use super::Recovery;
-use super::comparison::{PartComparison, PartDifference, WAVE_COUNT};
+use super::comparison::{ComparisonPhase, PartComparison, PartDifference, WAVE_COUNT};
 use super::disks::POLL_INTERVAL;
 use super::ledger::RecoveryLedger;
 use super::leftovers::{DELETED_FOLDER, LeftoverCleaner, LeftoverTally};
-use super::plan::PlanPart;
-use super::source::{AvailableBackups, Destination, PartSource};
+use super::plan::{PlanPart, RecoveryPlan};
+use super::source::{AvailableBackups, Destination, OpenSnapshot, PartSource};
 use super::tally::{PartResult, RecoveryTally, missing_files_gap};
 use crate::archive::{Event, FileError, RecoveryWave, Reporter, Restore, RestoreError, RestoreOptions};
 use crate::human;
@@ -40,7 +40,7 @@ use crate::vault::entry::EntryKind;
 /// How long one wave waits for offline nodes, and one run for an absent disk. The next run tries again.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Offline nodes and absent disks block the backups until the recovery has tried on this many days without progress.
+/// After this many days without progress, the recovery ends although nodes or a disk are still missing.
 const MAX_WAITING_DAYS: usize = 7;
 
 /// The temporary reasons why files are missing.
@@ -58,19 +58,15 @@ struct OpenPart<'a> {
     index: usize,
     source: PartSource<'a>,
     difference: PartDifference,
-    /// The reasons for which this round's waves have left files out.
+    /// The reasons for which this round's waves have left files out. Only the tally's `reasons` are used.
     failures: Mutex<RecoveryTally>,
 }
 
-/// When a part is compared.
-#[derive(Clone, Copy, PartialEq)]
-enum ComparisonPhase {
-    /// Before the waves of a round, or after a wave that failed. The files that are found may not be durable yet.
-    Start,
-    /// After a wave that succeeded, and so has synced its files.
-    AfterWave,
-    /// The recovery is about to end, so the files that were restored earlier are checked again.
-    End,
+/// The parts of a plan whose snapshots can be read.
+struct ReadableParts<'a> {
+    parts: Vec<OpenPart<'a>>,
+    /// Another part has missing files, and its snapshot may only be on offline nodes.
+    lacks_needed_backup: bool,
 }
 
 /// Whether a run is still at work when it saves its totals.
@@ -99,7 +95,7 @@ pub(super) struct RecoveryAttempt<'a> {
     pub(super) choices: UserChoices,
 }
 
-fn unmounted(folder: &Path) -> FileError {
+fn unmounted_error(folder: &Path) -> FileError {
     FileError::Write(folder.into(), io::Error::other("its disk is not mounted"))
 }
 
@@ -115,7 +111,7 @@ fn create_target<'s>(source: &'s PartSource<'_>) -> Result<Option<&'s Destinatio
     let is_occupied = match error.kind() {
         // A file or a dead link is in the way.
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => true,
-        // Outside the home folder, this error usually means that a disk is not mounted.
+        // Inside the home folder, the user's own folder is in the way. Outside it, a disk is usually not mounted.
         ErrorKind::PermissionDenied => folder.starts_with(&source.locations.home) && source.locations.home.is_dir(),
         _ => false,
     };
@@ -141,10 +137,13 @@ impl PartCleanup<'_> {
         tally: &mut LeftoverTally,
     ) -> Result<bool, SessionError> {
         let Self { session, backups, part, source, sources } = *self;
-        let Some(gaps) = backups.gaps_since(superseded, part).await? else { return Ok(false) };
-        let Some((older, _)) = backups.open(superseded) else { return Ok(false) };
+        let Some(gaps) = backups.gaps_if_comparable(superseded, part).await? else { return Ok(false) };
+        let Some(OpenSnapshot { reader: older, .. }) = backups.open(superseded) else { return Ok(false) };
+        // This says which paths the newer backup has looked at. Only their absence means a deletion.
         let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
-        LeftoverCleaner { session, source, sources, older: &older, gaps: &gaps }.clear(coverage, tally).await?;
+        LeftoverCleaner { session, newer_part: source, all_parts: sources, older: &older, gaps: &gaps }
+            .remove_leftovers(coverage, tally)
+            .await?;
         Ok(true)
     }
 }
@@ -154,15 +153,42 @@ impl RecoveryAttempt<'_> {
     pub(super) async fn run(mut self) -> Result<(), FileError> {
         let plan = self.recovery.plan.clone();
         let backups = AvailableBackups::list(self.session, &plan).await?;
+        let ReadableParts { mut parts, lacks_needed_backup } = self.open_parts(&plan, &backups).await?;
+        // A backup that cannot be found is worth waiting for only while some node is offline.
+        let waits_for_backup = lacks_needed_backup && self.has_offline_nodes().await;
+
+        let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Unsynced).await?;
+        obstacles.nodes_offline |= waits_for_backup;
+        let is_about_to_end = self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles);
+        if is_about_to_end {
+            // `waits_for_backup` no longer matters: it is false, or the recovery has waited long enough.
+            obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::BeforeEnd).await?;
+        }
+
+        // Keep the leftovers while any file is missing, because one of them may be its only version.
+        let is_all_restored = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
+        if is_all_restored && self.recovery.progress.has_leftovers {
+            Box::pin(self.clear_leftovers(&backups, &parts)).await?;
+        }
+        self.conclude(obstacles)
+    }
+
+    /// Opens each part of the plan, and records why the others cannot be read.
+    async fn open_parts<'p>(
+        &mut self,
+        plan: &'p RecoveryPlan,
+        backups: &AvailableBackups<'_>,
+    ) -> Result<ReadableParts<'p>, FileError> {
         let mut parts = Vec::new();
         let mut lacks_needed_backup = false;
         for (index, part) in plan.parts.iter().enumerate() {
             let local_path = plan.locations.local_path(&part.path);
-            match PartSource::open(&plan, index, &backups, self.home).await {
+            match PartSource::open(plan, index, backups, self.home).await {
                 Ok(Some(source)) => {
                     let failures = Mutex::new(RecoveryTally::default());
                     parts.push(OpenPart { index, source, difference: PartDifference::default(), failures });
                 }
+                // The snapshot is not in the list, which may itself be incomplete while nodes are offline.
                 Ok(None) => {
                     let cause =
                         if backups.may_be_incomplete { "its backup cannot be found now" } else { "its backup is gone" };
@@ -177,24 +203,8 @@ impl RecoveryAttempt<'_> {
                 Err(cause) => return Err(cause.into()),
             }
         }
-        // A backup that cannot be found is worth waiting for only while some node is offline.
-        let waits_for_backup = lacks_needed_backup && self.has_offline_nodes().await;
-
-        let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Start).await?;
-        obstacles.nodes_offline |= waits_for_backup;
-        let is_about_to_end = self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles);
-        if is_about_to_end {
-            obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::End).await?;
-        }
-
-        // Keep the leftovers while any file is missing, because one of them may be its only version.
-        let is_all_restored = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
-        if is_all_restored && self.recovery.progress.has_leftovers {
-            Box::pin(self.clear_leftovers(&backups, &parts)).await?;
-        }
-        self.conclude(obstacles)
+        Ok(ReadableParts { parts, lacks_needed_backup })
     }
-
     async fn has_offline_nodes(&self) -> bool {
         !self.session.connection().unreachable_nodes().await.is_empty()
     }
@@ -328,8 +338,8 @@ impl RecoveryAttempt<'_> {
         let mut obstacles = Obstacles::default();
         for wave in 0..WAVE_COUNT {
             for part in parts.iter_mut().filter(|part| part.difference.waves.contains(&wave)) {
-                let fetched = self.run_wave(part, wave).await;
-                let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Start };
+                let fetched = self.restore_wave_until_unmount(part, wave).await;
+                let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Unsynced };
                 match fetched {
                     Ok(outcome) => obstacles.nodes_offline |= outcome.needs_offline_nodes,
                     // The other parts may lie on other disks.
@@ -347,8 +357,9 @@ impl RecoveryAttempt<'_> {
             }
         }
 
+        // A part's last comparison says whether it needs an absent disk, or a part of the backup could not be read.
         for OpenPart { difference, .. } in parts {
-            obstacles.disk = difference.needed_disk.as_deref().map(unmounted).or(obstacles.disk);
+            obstacles.disk = difference.needed_disk.as_deref().map(unmounted_error).or(obstacles.disk);
             obstacles.nodes_offline |= difference.is_incomplete && self.has_offline_nodes().await;
         }
         Ok(obstacles)
@@ -363,9 +374,8 @@ impl RecoveryAttempt<'_> {
             choices: &self.choices,
             reporter: self.reporter,
             trusts_times: progress.fully_compared_parts.contains(&part.index),
-            rechecks_restored: phase == ComparisonPhase::End && !progress.has_ended_once,
-            follows_wave: phase == ComparisonPhase::AfterWave,
-            needs_syncs: phase != ComparisonPhase::AfterWave || !part.failures.lock().reasons.is_empty(),
+            phase,
+            has_wave_failed_files: !part.failures.lock().reasons.is_empty(),
             unsynced: Vec::new(),
             repository: None,
             has_ended_once: progress.has_ended_once,
@@ -377,7 +387,7 @@ impl RecoveryAttempt<'_> {
 
         let mut result = part.difference.result.clone();
         if let Some(folder) = &part.difference.needed_disk {
-            result.tally.record_failure(folder, &unmounted(folder));
+            result.tally.record_failure(folder, &unmounted_error(folder));
         } else if !part.difference.is_incomplete {
             progress.fully_compared_parts.insert(part.index);
         }
@@ -396,13 +406,13 @@ impl RecoveryAttempt<'_> {
 
     /// Restores one wave of a part. It stops as soon as a disk is unmounted, so that no files are written into its
     /// empty mount point.
-    async fn run_wave(&self, part: &OpenPart<'_>, wave: u8) -> Result<WaveOutcome, FileError> {
+    async fn restore_wave_until_unmount(&self, part: &OpenPart<'_>, wave: u8) -> Result<WaveOutcome, FileError> {
         let restore = Box::pin(self.restore_wave(part, wave));
         tokio::select! {
-            biased;
-            folder = self.recovery.progress.disks.wait_for_unmount(&part.difference.unmounted) => Err(unmounted(folder)),
-            outcome = restore => outcome,
-        }
+                    biased;
+        folder = self.recovery.progress.disks.wait_for_unmount(&part.difference.unmounted) => Err(unmounted_error(folder)),
+                    outcome = restore => outcome,
+                }
     }
 
     /// Downloads the files of one wave, and records the reasons for any failures in the part.

@@ -1,14 +1,14 @@
 //! Compares one *part* of a recovery's plan (one backed-up path from one snapshot) with the local disk, to find what is
 //! restored and what is still missing.
 //!
-//! Each file is looked for in the *ledger* (the saved results of earlier comparisons, called *sightings*), at its own
-//! path, and among the files that were *put aside*: restored into a separate folder, because their paths were occupied.
-//! A missing file is assigned to one of four *waves* of downloads, so that small and recent files are restored first. A
-//! *key* is a path in the snapshot.
+//! Each file is looked for in the *ledger* (the saved results of earlier comparisons), at its own path, and among the
+//! files that were *put aside*: restored into a separate folder, because their paths were occupied. A missing file is
+//! marked as due in one of four *waves* of downloads, so that small and recent files are restored first.
 //!
-//! A part is compared before the waves, after each wave, and once more when the recovery is about to end. The waves
-//! then restore the keys that the comparison has marked as *due*. A file and its SQLite journals, or the files of a Git
-//! repository, are the *members* of a group, and are only restored together.
+//! A recovery *ends* when it lets the backups run again. It reopens if it then switches to a newer backup, so it may
+//! end more than once. After the first end, the user may have reorganised the files, and restored ones are left alone.
+//!
+//! A `key` is a path in the snapshot. `members` are a file and its SQLite journals, which are only restored together.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use super::ledger::{FileLocation, RecoveryLedger, ShortHash, short_hash};
 use super::local_file::LocalFile;
 use super::occupant::{GroupMember, Occupant};
 use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
-use super::source::PartSource;
+use super::source::{Destination, PartSource};
 use super::tally::{PartResult, RecoveryTally, missing_files_gap};
 use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, UnreadableParts, databases};
@@ -46,6 +46,11 @@ const PHOTO_SIZE: u64 = 16 << 20;
 const MAX_UNSYNCED_FILES: usize = 8192;
 
 /// Returns the wave of a file in a backup that was made at `time_ms`.
+///
+/// | | document-sized | photo-sized | larger |
+/// |---|---|---|---|
+/// | recent | 0 | 0 | 2 |
+/// | older | 1 | 2 | 3 |
 fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
     let is_recent = entry.mtime_ns / 1_000_000 >= (time_ms as i64).saturating_sub(RECENT_MS);
     match entry.size {
@@ -64,6 +69,15 @@ enum DueWaves {
     Only(u8),
 }
 
+/// What is at the path of a folder from the backup.
+enum FolderState {
+    /// The folder was restored earlier, and the user may since have changed or deleted it.
+    LeftToUser,
+    Exists,
+    /// Something else is at or above its path. Its files are put aside, so it does not count as missing.
+    Blocked,
+    Missing,
+}
 /// The result of a comparison.
 #[derive(Default)]
 pub(super) struct PartDifference {
@@ -100,6 +114,16 @@ impl PartDifference {
     }
 }
 
+/// When a part is compared.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ComparisonPhase {
+    /// Before the waves, or after a wave that failed. The files that are found may not be durable yet.
+    Unsynced,
+    /// After a wave that succeeded, and so has synced its files and set the folders' modes and times.
+    AfterWave,
+    /// The recovery is about to end.
+    BeforeEnd,
+}
 /// The state of one comparison.
 pub(super) struct PartComparison<'a> {
     pub(super) source: &'a PartSource<'a>,
@@ -109,30 +133,35 @@ pub(super) struct PartComparison<'a> {
     /// Whether a file with the right size and time is accepted without reading it. This is set once the part has been
     /// fully compared.
     pub(super) trusts_times: bool,
-    /// Whether files that the ledger lists as restored are checked again. This is set just before the recovery first
-    /// ends.
-    pub(super) rechecks_restored: bool,
-    /// Whether a wave has just ended, and has set the folders' modes and times.
-    pub(super) follows_wave: bool,
-    /// The recovery has ended once, so the user may have reorganised the files. Waves must then not touch what was
-    /// restored.
+    pub(super) phase: ComparisonPhase,
+    /// The recovery has ended before, so the waves must not touch what was restored.
     pub(super) has_ended_once: bool,
-    /// Whether a file that is found may not be durable yet: the user copied it in, or its wave was interrupted.
-    pub(super) needs_syncs: bool,
+    /// A wave has failed to restore some file, and may have left it unsynced.
+    pub(super) has_wave_failed_files: bool,
     /// The files that were found, and that wait for a sync.
-    pub(super) unsynced: Vec<UnsyncedSighting>,
+    pub(super) unsynced: Vec<UnsyncedFile>,
     /// The Git repository that the current key is in.
     pub(super) repository: Option<RepositoryPlan>,
 }
 
-/// A sighting that is entered into the ledger once these paths are synced.
-pub(super) struct UnsyncedSighting {
+/// A file's location, which is entered into the ledger once these paths are synced.
+pub(super) struct UnsyncedFile {
     ledger_key: ShortHash,
-    sighting: FileLocation,
+    found_at: FileLocation,
     paths: Vec<PathBuf>,
 }
 
 impl PartComparison<'_> {
+    /// Returns whether files that the ledger lists as restored are checked again. That happens just before the first
+    /// end, so that the first backup does not lack them.
+    fn rechecks_restored(&self) -> bool {
+        self.phase == ComparisonPhase::BeforeEnd && !self.has_ended_once
+    }
+
+    /// Returns whether a file that is found may not be durable yet: the user copied it in, or its wave failed.
+    fn needs_syncs(&self) -> bool {
+        self.phase != ComparisonPhase::AfterWave || self.has_wave_failed_files
+    }
     /// Runs the comparison. `unmounted` are the local folders whose disks are absent.
     pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<PartDifference, FileError> {
         let source = self.source;
@@ -163,6 +192,7 @@ impl PartComparison<'_> {
                 continue;
             }
             self.enter_repository(&key).await?;
+            // A repository is ignored if another part restores a newer state of it.
             if self.repository_action() != Some(RepositoryAction::Superseded) {
                 match entry.kind {
                     EntryKind::Dir => self.check_folder(&key, difference, &mut missing_folders),
@@ -214,8 +244,8 @@ impl PartComparison<'_> {
         let mut syncer = Syncer::default();
         let synced = files.chain(folders).try_for_each(|path| syncer.add_path(path)).and_then(|()| syncer.sync());
         synced.map_err(|error| FileError::Write(self.source.target.folder.clone(), error))?;
-        for UnsyncedSighting { ledger_key, sighting, .. } in self.unsynced.drain(..) {
-            self.ledger.set(ledger_key, Some(sighting));
+        for UnsyncedFile { ledger_key, found_at, .. } in self.unsynced.drain(..) {
+            self.ledger.set(ledger_key, Some(found_at));
         }
         Ok(())
     }
@@ -250,36 +280,45 @@ impl PartComparison<'_> {
     ) -> bool {
         let ledger_key = short_hash(local_path.as_os_str().as_bytes());
         let was_restored = self.ledger.get(ledger_key).is_some();
-        if was_restored && self.has_ended_once {
-            return false;
-        }
-        let exists = local_path.is_dir();
-        let was_deleted_by_user = was_restored && !exists;
-        if was_deleted_by_user && !self.rechecks_restored {
-            return false;
-        }
-
         // A folder counts as one entry of no bytes.
         let folder_gap = || missing_files_gap(local_path, 1, 0);
-        // If something else blocks the folder's path, its files are put aside and the folder is not missing.
-        let target = &self.source.target;
-        let is_blocked = || {
-            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(local_path)
-        };
-        if !exists && !is_blocked() {
-            missing.add_missing(folder_gap());
-            if self.has_user_accepted(folder_gap()) {
-                return false;
+        match self.folder_state(local_path, was_restored) {
+            FolderState::LeftToUser => return false,
+            FolderState::Missing => {
+                missing.add_missing(folder_gap());
+                if self.has_user_accepted(folder_gap()) {
+                    return false;
+                }
+                self.ledger.set(ledger_key, None);
             }
-            self.ledger.set(ledger_key, None);
-        } else if self.follows_wave && exists {
-            self.ledger.set(ledger_key, Some(FileLocation::InPlace));
+            // A folder counts as restored only once a wave has set its mode and time.
+            FolderState::Exists if self.phase == ComparisonPhase::AfterWave => {
+                self.ledger.set(ledger_key, Some(FileLocation::InPlace))
+            }
+            FolderState::Exists | FolderState::Blocked => {}
         }
-        // Make sure that at least the last wave runs, even if no file is missing.
+        // A folder that is not restored yet needs a wave, even if no file is missing. The last one will do.
         if self.ledger.get(ledger_key).is_none() && !self.has_user_accepted(folder_gap()) {
             difference.waves.insert(WAVE_COUNT - 1);
         }
         true
+    }
+
+    /// Examines the path of a folder. `was_restored` means that the ledger lists the folder.
+    fn folder_state(&self, local_path: &Path, was_restored: bool) -> FolderState {
+        if was_restored && self.has_ended_once {
+            return FolderState::LeftToUser;
+        }
+        if local_path.is_dir() {
+            return FolderState::Exists;
+        }
+        if was_restored && !self.rechecks_restored() {
+            return FolderState::LeftToUser;
+        }
+        let target = &self.source.target;
+        let is_blocked =
+            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(local_path);
+        if is_blocked { FolderState::Blocked } else { FolderState::Missing }
     }
 
     /// Returns whether the user has accepted that these files are missing. They are then not downloaded.
@@ -301,7 +340,7 @@ impl PartComparison<'_> {
         let mut members = vec![GroupMember { key: key.clone(), entry: Some(entry.clone()) }];
         let added_journals = self.add_journals(&mut members, journals).await;
         let is_restored_by_newer_part = self.source.has_newer(key).await;
-        let sighting = match (added_journals, is_restored_by_newer_part) {
+        let found_at = match (added_journals, is_restored_by_newer_part) {
             (Err(error), _) | (_, Err(error)) => Err(error),
             (Ok(()), Ok(true)) => return Ok(()),
             (Ok(()), Ok(false)) => self.find(&members, &local_path, absent_disk.is_some()).await,
@@ -310,11 +349,12 @@ impl PartComparison<'_> {
         let file_count = entries.clone().count() as u64;
         let bytes = entries.map(|entry| entry.size).fold(0, u64::saturating_add);
 
-        let read_error = match sighting {
+        let read_error = match found_at {
             Ok(Some(location @ (FileLocation::InPlace | FileLocation::Aside))) => {
                 count_restored(&mut difference.result.tally, location, file_count, bytes);
                 if self.is_restored_hard_link(entry, &local_path) {
-                    // A wave can link further names only to a file that it has processed.
+                    // Let a wave visit this restored name too. Otherwise it would download the file's other names as
+                    // copies, instead of linking them to this one.
                     difference.mark_due(key, DueWaves::Only(wave));
                 }
                 return Ok(());
@@ -396,18 +436,19 @@ impl PartComparison<'_> {
         let mut recorded = self.ledger.get(ledger_key);
         match self.repository_action() {
             Some(RepositoryAction::AlreadyRestored) => return Ok(Some(FileLocation::InPlace)),
-            // The members that were restored before the local repository changed must be put aside too.
+            // This computer has another state of the repository, so all its files are put aside, even those that were
+            // restored in place earlier.
             Some(RepositoryAction::Aside) if recorded == Some(FileLocation::InPlace) => recorded = None,
             _ => {}
         }
-        if is_unmounted || (is_restored(recorded) && !self.rechecks_restored) {
+        if is_unmounted || (is_restored(recorded) && !self.rechecks_restored()) {
             return Ok(recorded);
         }
         self.find_on_disk(members, ledger_key, recorded).await
     }
 
     /// Looks for a file first at its own path and then among the files put aside, and records the result in the ledger.
-    /// `recorded` is what the ledger has said so far.
+    /// `recorded` is what the ledger has said so far. The result is `DifferentFile` if only another file was found.
     async fn find_on_disk(
         &mut self,
         members: &[GroupMember],
@@ -416,34 +457,28 @@ impl PartComparison<'_> {
     ) -> Result<Option<FileLocation>, SessionError> {
         let source = self.source;
         let key = &members[0].key;
-        let mut sighting = None;
+        let mut found_at = None;
         let target = if source.is_always_put_aside(key) { None } else { Some(&source.target) };
         for (destination, location) in [(target, FileLocation::InPlace), (source.aside.as_ref(), FileLocation::Aside)] {
             let Some(destination) = destination else { continue };
             let was_restored_here = recorded == Some(location);
-            // If the ledger names another location, the file here is known to differ, whatever its size and time.
-            let trusts_times = was_restored_here || (self.trusts_times && recorded.is_none());
-            let match_by = if trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
-            let mut occupant = source.clear_and_inspect(members, destination, match_by, self.reporter).await?;
-            if occupant == Occupant::DifferentFile && location == FileLocation::InPlace && !is_restored(recorded) {
-                occupant = self.allow_replacing_git_index(key);
-            }
+            let occupant = self.inspect_location(members, destination, location, recorded).await?;
 
             match occupant {
-                Occupant::Expected if self.needs_syncs && !was_restored_here => {
+                Occupant::Expected if self.needs_syncs() && !was_restored_here => {
                     let paths = members.iter().map(|member| destination.local_path(&member.key)).collect();
-                    self.unsynced.push(UnsyncedSighting { ledger_key, sighting: location, paths });
+                    self.unsynced.push(UnsyncedFile { ledger_key, found_at: location, paths });
                     return Ok(Some(location));
                 }
-                Occupant::DifferentFile if !was_restored_here => sighting = Some(FileLocation::DifferentFile),
+                Occupant::DifferentFile if !was_restored_here => found_at = Some(FileLocation::DifferentFile),
                 // A file that was restored here and differs now has been edited by the user, and still counts as
                 // restored.
                 Occupant::Expected | Occupant::DifferentFile => {
-                    sighting = Some(location);
+                    found_at = Some(location);
                     break;
                 }
-                // If the file's own path is free, restore it there even if a copy was put aside: a truncated file, now
-                // deleted, may have caused that. Only a copy that the ledger lists is enough.
+                // The file is due at this free path, so stop searching. Go on only if the path cannot be written, or
+                // if the ledger says that the file was put aside.
                 Occupant::Free => {
                     let is_writable =
                         destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
@@ -453,10 +488,28 @@ impl PartComparison<'_> {
                 }
             }
         }
-        self.ledger.set(ledger_key, sighting);
-        Ok(sighting)
+        self.ledger.set(ledger_key, found_at);
+        Ok(found_at)
     }
 
+    /// Returns what is at a file's path in one `destination`, after deleting any remains of an interrupted or earlier
+    /// restore there. `location` says which destination that is.
+    async fn inspect_location(
+        &self,
+        members: &[GroupMember],
+        destination: &Destination,
+        location: FileLocation,
+        recorded: Option<FileLocation>,
+    ) -> Result<Occupant, SessionError> {
+        // If the ledger names another location, the file here is known to differ, whatever its size and time.
+        let trusts_times = recorded == Some(location) || (self.trusts_times && recorded.is_none());
+        let match_by = if trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
+        let occupant = self.source.clear_and_inspect(members, destination, match_by, self.reporter).await?;
+        if occupant == Occupant::DifferentFile && location == FileLocation::InPlace && !is_restored(recorded) {
+            return Ok(self.allow_replacing_git_index(&members[0].key));
+        }
+        Ok(occupant)
+    }
     /// Lets a wave replace the differing file at a key's own path if it is one that Git rewrites while it only reads,
     /// such as the index. That is not a change by the user. Returns how the path counts now.
     fn allow_replacing_git_index(&self, key: &Bytes) -> Occupant {
@@ -472,9 +525,9 @@ impl PartComparison<'_> {
     }
 }
 
-/// Returns whether a sighting says that the file was restored, at its own path or aside.
-fn is_restored(sighting: Option<FileLocation>) -> bool {
-    matches!(sighting, Some(FileLocation::InPlace | FileLocation::Aside))
+/// Returns whether a file was found restored, at its own path or aside.
+fn is_restored(found_at: Option<FileLocation>) -> bool {
+    matches!(found_at, Some(FileLocation::InPlace | FileLocation::Aside))
 }
 
 /// Adds files that were found at this location to a tally.

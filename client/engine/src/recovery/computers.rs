@@ -1,13 +1,12 @@
 //! Lists the other computers that have backed up into a vault, as the candidates for a recovery.
 //!
-//! A computer usually has two devices: its own key and a key for nightly backups. Trusted *notes* in the vault say
-//! which belong together. Without notes, as with version 0.4.0, the *setup records* are used instead: the copies of a
-//! computer's settings in its scheduled backups. Those can be forged, so they are trusted only here, where the user
-//! sees the result before acting on it. A *path set* is the list of paths of one backup.
+//! A computer usually has two devices: its own key, and a guest key for nightly backups. A backup that a guest has
+//! signed is therefore either a nightly backup or a friend's. The vault's `ComputerNotes` say which devices belong
+//! together. Without those, as with version 0.4.0, the *setup records* decide: the copies of a computer's settings in
+//! its scheduled backups. These can be forged, which is acceptable only because the user sees the list before acting on
+//! it. This file also builds this computer's own setup record, for a later recovery.
 //!
-//! The nightly key is a guest, so a backup that a guest has signed (`ListedSnapshot::guest`) is either a nightly backup
-//! or a friend's. The *successor* is the computer that replaces the lost one. This file also builds this computer's own
-//! setup record, for a later recovery.
+//! A *path set* is the list of paths of one backup. A *twin* is a clone of a computer that uses the same device keys.
 
 mod twins;
 
@@ -33,7 +32,9 @@ use crate::vault::setup::{BackupTimes, ComputerSetup, RecordedCopy};
 const MAX_COMPUTERS: usize = 64;
 const MAX_PATH_SETS: usize = 64;
 
-/// The maximum number of vault copies that a successor takes over.
+/// A computer has at most its own key and a nightly key.
+const DEVICES_PER_COMPUTER: usize = 2;
+/// The maximum number of vault copies that the recovering computer takes over.
 const MAX_COPIES: usize = 16;
 
 /// The maximum number of folders whose disks are recorded. The settings need the rest of the record's space.
@@ -68,6 +69,7 @@ pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
     }
 }
 
+/// Returns the ids of this computer's main device and of its nightly device.
 fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
     [Some(vault.clone()), vault.nightly_device()].into_iter().flatten().flat_map(|folder| folder.device())
 }
@@ -76,7 +78,8 @@ fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
 #[derive(Debug, Clone)]
 pub(super) struct PathSetBackup {
     pub(super) listed: ListedSnapshot,
-    /// Some complete snapshot has these paths. An incomplete one after it still has all of that one's files.
+    /// Some complete snapshot has these paths. Even if `listed` is incomplete, it then has all files, because it began
+    /// as a copy of that snapshot.
     pub(super) was_completed: bool,
 }
 
@@ -127,6 +130,19 @@ fn is_by_guest(backup: &ListedSnapshot) -> bool {
     backup.guest.is_some()
 }
 
+/// Returns the devices of the computer that has signed a backup, apart from the `local_devices`. `noted_computers` has
+/// the devices of each computer that the vault's notes list.
+fn devices_of_signer(
+    signer: Option<DeviceId>,
+    noted_computers: &[BTreeSet<DeviceId>],
+    local_devices: &BTreeSet<DeviceId>,
+) -> BTreeSet<DeviceId> {
+    let Some(signer) = signer else { return BTreeSet::new() };
+    match noted_computers.iter().find(|devices| devices.contains(&signer)) {
+        Some(devices) => devices - local_devices,
+        None => BTreeSet::from([signer]),
+    }
+}
 impl LostComputer {
     /// Returns the other computers that have made the `snapshots`, which must be sorted by time. The one that has
     /// backed up last comes first.
@@ -138,6 +154,7 @@ impl LostComputer {
         let local_devices = own_devices(session);
         let noted_computers = ComputerNotes::read_available(session, state).await?.computers();
         let table = session.cluster().members().table();
+        let is_revoked = |device| table.vault_states().has_revoked(session.vault_id(), device);
         // With `--erase`, a thief can rewrite other computers' backups, which are then signed by the stolen device.
         // They must not count as the stolen computer's backups.
         let is_rewritten_by_thief = |backup: &ListedSnapshot| {
@@ -152,26 +169,21 @@ impl LostComputer {
             if is_local || !is_recoverable(backup, session.now_ms()) || is_rewritten_by_thief(backup) {
                 continue;
             }
-            let index = computers.iter().position(|computer| computer.has_made(backup)).unwrap_or(computers.len());
-            if index == MAX_COMPUTERS {
-                continue;
+            if let Some(computer) = computers.iter_mut().find(|computer| computer.has_made(backup)) {
+                computer.add_older(session, state, backup).await?;
+            } else if computers.len() < MAX_COMPUTERS {
+                let devices = devices_of_signer(signer, &noted_computers, &local_devices);
+                let belongs_to_owner = !is_by_guest(backup) || session.snapshot_list().counts_as_own(backup);
+                let mut computer = Self::without_backups(devices, signer.is_some_and(is_revoked), belongs_to_owner);
+                computer.add_older(session, state, backup).await?;
+                computers.push(computer);
             }
-            if index == computers.len() {
-                let noted_devices =
-                    noted_computers.iter().find(|devices| signer.is_some_and(|signer| devices.contains(&signer)));
-                let devices =
-                    noted_devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &local_devices);
-                let is_revoked =
-                    signer.is_some_and(|signer| table.vault_states().has_revoked(session.vault_id(), signer));
-                let is_owners = !is_by_guest(backup) || session.snapshot_list().counts_as_own(backup);
-                computers.push(Self::without_backups(devices, is_revoked, is_owners));
-            }
-            computers[index].add_older(session, state, backup).await?;
         }
         for computer in &mut computers {
             computer.backups.reverse();
         }
-        Box::pin(twins::separate_twins(session, state, Self::merge_devices(computers, &local_devices))).await
+        let computers = Self::merge_devices(computers, &local_devices);
+        Box::pin(twins::separate_twins(session, state, computers)).await
     }
 
     /// Returns whether a backup is this computer's. One that records no device is matched by its host name.
@@ -206,7 +218,8 @@ impl LostComputer {
         backup: &ListedSnapshot,
     ) -> Result<(), SessionError> {
         self.backups.push(backup.clone());
-        if self.add_to_path_sets(backup, backup.snapshot.complete)
+        let is_newest_of_its_paths = self.add_to_path_sets(backup, backup.snapshot.complete);
+        if is_newest_of_its_paths
             && self.setup.is_none()
             && let Some(setup) = readable_setup(session, state, backup).await?
         {
@@ -247,8 +260,13 @@ impl LostComputer {
 
     /// Returns the devices that its setup record names. Only the owner's computers are trusted to name any.
     fn devices_in_setup(&self) -> BTreeSet<DeviceId> {
-        let setup = self.setup.iter().filter(|_| self.belongs_to_owner);
-        setup.flat_map(|(setup, _)| setup.devices.iter().take(2)).flat_map(|id| id.parse()).collect()
+        let mut devices = BTreeSet::new();
+        if self.belongs_to_owner
+            && let Some((setup, _paths)) = &self.setup
+        {
+            devices.extend(setup.devices.iter().take(DEVICES_PER_COMPUTER).flat_map(|id| id.parse::<DeviceId>()));
+        }
+        devices
     }
 
     /// Returns whether these are the own key and the nightly key of one computer. Any setup record must name both.
@@ -273,9 +291,11 @@ impl LostComputer {
         );
         let mut computers = Vec::<Self>::new();
         for candidate in candidates {
+            // A computer that has both of its devices cannot take another.
+            let lacks_second_device = |computer: &Self| computer.devices.len() == 1;
             match computers
                 .iter_mut()
-                .find(|computer| computer.devices.len() == 1 && computer.is_same_computer(&candidate))
+                .find(|computer| lacks_second_device(computer) && computer.is_same_computer(&candidate))
             {
                 Some(computer) => computer.absorb(candidate),
                 None => computers.push(candidate),
@@ -331,7 +351,9 @@ impl LostComputer {
     pub fn backup(&self, digits: &str) -> Option<&ListedSnapshot> {
         let digits = digits.to_ascii_lowercase();
         let mut matching = self.backups.iter().filter(|backup| digits.len() >= 4 && backup.id.starts_with(&digits));
-        matching.next().filter(|_| matching.next().is_none())
+        let first_match = matching.next()?;
+        let is_ambiguous = matching.next().is_some();
+        if is_ambiguous { None } else { Some(first_match) }
     }
 
     /// Returns the vault copies that its setup record lists.
@@ -343,10 +365,11 @@ impl LostComputer {
         recorded.map(|copy| RecordedCopy { updated_ms: copy.updated_ms.min(Some(last_ms)), ..copy.clone() }).collect()
     }
 
-    /// Returns whether it has made its final backup: one without gaps, after it has learnt that it has a successor.
+    /// Returns whether it has made its final backup: one without gaps, after it has learnt that it is being replaced.
     pub(super) fn has_made_final_backup(&self) -> bool {
         let last = &self.main_backup().snapshot;
-        last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_final_backup)
+        let has_open_gaps = last.left_out > 0;
+        last.complete && !has_open_gaps && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_final_backup)
     }
 
     /// Returns its host name.
@@ -355,13 +378,14 @@ impl LostComputer {
         &self.last_backup().snapshot.host
     }
 
-    /// Returns the newest snapshot of its nightly backup, or else its largest snapshot. Its successor backs up the same
-    /// folders.
+    /// Returns the newest snapshot of its nightly backup, or else its largest snapshot. The recovering computer backs
+    /// up the same folders.
     #[must_use]
     pub fn main_backup(&self) -> &ListedSnapshot {
         let mut newest_backups = self.path_sets.iter().map(|path_set| &path_set.listed);
         let main = match &self.setup {
             Some((_, paths)) => newest_backups.find(|backup| backup.snapshot.paths == *paths),
+            // `max_by_key` takes the last of equally large ones, which is the newest in this order.
             None => newest_backups.rev().max_by_key(|backup| backup.snapshot.size()),
         };
         main.unwrap_or(self.last_backup())

@@ -1,5 +1,7 @@
-//! Removes *leftovers*: files that a recovery has restored from an earlier backup, and that the old computer has
-//! deleted or moved before its last one.
+//! Removes *leftovers*: restored files that the old computer has since deleted or moved.
+//!
+//! A recovery may begin while the old computer is still in use. That computer then makes a newer backup, and the
+//! recovery switches to it. The files that only the older backup has are already on this disk, and must go.
 //!
 //! Only a file that is unmodified here is removed. It is *put aside* (moved into a separate folder), or deleted if the
 //! same content is at its new path. A file that the newer backup lacks because of a gap or an exclusion was not
@@ -20,8 +22,8 @@ use potluck_proto::id::Digest;
 use potluck_proto::text::composed;
 
 use super::local_file::LocalFile;
-use super::repositories::MatchBy;
 use super::source::{Destination, PartSource};
+use super::repositories::MatchBy;
 use crate::archive::LocalRepository;
 use crate::computers::coverage::Coverage;
 use crate::file_group::FileGroup;
@@ -48,18 +50,22 @@ pub(super) struct LeftoverTally {
 impl LeftoverTally {
     /// Records an attempt to delete a path.
     fn record_deletion(&mut self, local_path: &Path, result: io::Result<()>) {
-        self.record_put_aside(local_path, 0, result);
+        if let Err(error) = result {
+            self.record_failure(local_path, &error);
+        }
     }
 
     /// Records an attempt to put aside a path with this number of files.
     fn record_put_aside(&mut self, local_path: &Path, file_count: u64, result: io::Result<()>) {
         match result {
             Ok(()) => self.put_aside += file_count,
-            Err(error) => {
-                tracing::warn!(%error, place = ?local_path, "a file that the old computer has deleted stays");
-                self.not_removed += 1;
-            }
+            Err(error) => self.record_failure(local_path, &error),
         }
+    }
+
+    fn record_failure(&mut self, local_path: &Path, error: &io::Error) {
+        tracing::warn!(%error, place = ?local_path, "a file that the old computer has deleted stays");
+        self.not_removed += 1;
     }
 }
 
@@ -75,7 +81,8 @@ struct NewFiles {
 #[derive(Clone, Copy, PartialEq)]
 enum ObsoleteMembers {
     /// The repository must stay as it is, or was already removed as a whole.
-    NothingToDo,
+    Skip,
+    /// The repository still exists on the old computer, so only these files are deleted.
     Delete,
 }
 
@@ -83,9 +90,9 @@ enum ObsoleteMembers {
 pub(super) struct LeftoverCleaner<'a> {
     pub(super) session: &'a Session,
     /// The part in the newer backup.
-    pub(super) source: &'a PartSource<'a>,
+    pub(super) newer_part: &'a PartSource<'a>,
     /// The sources of all parts of the plan.
-    pub(super) sources: &'a [&'a PartSource<'a>],
+    pub(super) all_parts: &'a [&'a PartSource<'a>],
     /// The backup that was restored first.
     pub(super) older: &'a Reader,
     /// The gaps of the newer backup.
@@ -103,14 +110,18 @@ fn enclosing_repository(key: &Bytes) -> Option<FileGroup> {
 
 impl LeftoverCleaner<'_> {
     /// Removes the leftovers. `coverage` says which paths the newer backup was asked to back up and did not exclude.
-    pub(super) async fn clear(&self, mut coverage: Coverage, tally: &mut LeftoverTally) -> Result<(), SessionError> {
+    pub(super) async fn remove_leftovers(
+        &self,
+        mut coverage: Coverage,
+        tally: &mut LeftoverTally,
+    ) -> Result<(), SessionError> {
         let Some(new_files) = self.index_new_files().await? else {
             tally.not_removed += 1;
             return Ok(());
         };
         let mut deleted_folders = Vec::new();
         let mut repository_decisions = HashMap::new();
-        let mut differences = self.older.differences(&self.source.reader);
+        let mut differences = self.older.differences(&self.newer_part.reader);
         while let Some(difference) = differences.next().await? {
             // Only a path that the older backup has and the newer one lacks can be a leftover.
             let (key, Some(old), None) = (difference.key, difference.left, difference.right) else { continue };
@@ -119,10 +130,10 @@ impl LeftoverCleaner<'_> {
             }
             if let Some(repository) = enclosing_repository(&key) {
                 if !repository_decisions.contains_key(&repository) {
-                    let decision = self.clear_repository(&repository, &new_files, tally).await?;
+                    let decision = self.remove_repository_if_deleted(&repository, &new_files, tally).await?;
                     repository_decisions.insert(repository.clone(), decision);
                 }
-                if repository_decisions[&repository] == ObsoleteMembers::NothingToDo {
+                if repository_decisions[&repository] == ObsoleteMembers::Skip {
                     continue;
                 }
             }
@@ -143,10 +154,10 @@ impl LeftoverCleaner<'_> {
     /// Collects the new and changed files of the newer backup. Returns `None` if there are too many.
     async fn index_new_files(&self) -> Result<Option<NewFiles>, SessionError> {
         let mut new_files = NewFiles::default();
-        let mut differences = self.older.differences(&self.source.reader);
+        let mut differences = self.older.differences(&self.newer_part.reader);
         while let Some(difference) = differences.next().await? {
             let Some(new) = difference.right else { continue };
-            if !self.is_managed(&difference.key) {
+            if !self.may_touch(&difference.key) {
                 continue;
             }
             if new_files.by_folded_key.len() >= MAX_NEW_FILES {
@@ -173,7 +184,7 @@ impl LeftoverCleaner<'_> {
         };
         let is_respelled =
             || new_files.by_folded_key.get(&folded(key)).is_some_and(|new_key| inode(new_key) == inode(key));
-        Ok(self.is_managed(key) && !is_respelled() && coverage.covers(key).await? && self.was_deleted(key).await?)
+        Ok(self.may_touch(key) && !is_respelled() && coverage.covers(key).await? && self.was_deleted(key).await?)
     }
 
     /// Deletes a leftover file or puts it aside, unless it differs from `old`, the version that was restored.
@@ -204,33 +215,44 @@ impl LeftoverCleaner<'_> {
 
     /// Returns the destination to which this part restores a key.
     fn destination(&self, key: &[u8]) -> &Destination {
-        match &self.source.aside {
-            Some(aside) if self.source.is_always_put_aside(key) => aside,
-            _ => &self.source.target,
+        match &self.newer_part.aside {
+            Some(aside) if self.newer_part.is_always_put_aside(key) => aside,
+            _ => &self.newer_part.target,
         }
     }
 
-    /// Returns whether this part manages the key, at a safe local path. Among the files that were put aside, only
-    /// repositories are kept up to date.
-    fn is_managed(&self, key: &Bytes) -> bool {
-        let (root, _) = &self.source.root;
-        let target = self.destination(key);
-        let name = key.strip_suffix(b"/").unwrap_or(key);
-        let is_in_part = root.ends_with(b"/") && key.starts_with(root);
-        // A forged backup can have keys with `..`.
-        let is_normalized = path::file(name).is_ok_and(|normalized| normalized == name);
-        if !is_in_part || !is_normalized || self.source.skips(key) {
+    /// Returns whether the cleaner may touch the local file for a key: this part restores it, and it is safe to reach.
+    fn may_touch(&self, key: &Bytes) -> bool {
+        if !self.is_restored_by_part(key) {
             return false;
         }
-        let is_kept_up_to_date = !self.source.is_always_put_aside(key) || self.source.repository_of(key).is_some();
-        is_kept_up_to_date && target.has_no_link_above(&target.local_path(key))
+        // Files that are restored into the separate folder stay there for the user to review. A repository there is
+        // still updated, as a mix of two states would be corrupt.
+        let is_left_for_review =
+            self.newer_part.is_always_put_aside(key) && self.newer_part.repository_of(key).is_none();
+        let destination = self.destination(key);
+        !is_left_for_review && destination.has_no_link_above(&destination.local_path(key))
+    }
+
+    /// Returns whether a key is valid, lies in this part's folder, and is not left to another part.
+    fn is_restored_by_part(&self, key: &Bytes) -> bool {
+        let (root_key, _) = &self.newer_part.root;
+        let is_in_part = root_key.ends_with(b"/") && key.starts_with(root_key);
+        // A forged backup can have keys with `..`.
+        let name = key.strip_suffix(b"/").unwrap_or(key);
+        let is_normalized = path::file(name).is_ok_and(|normalized| normalized == name);
+        is_in_part && is_normalized && !self.newer_part.skips(key)
     }
 
     /// Returns whether a key is missing from the newer backups because it was deleted, and not because of a gap.
     async fn was_deleted(&self, key: &Bytes) -> Result<bool, SessionError> {
         // Only the parts that restore this path count. Another part's backup may be older, and still have the file.
-        for source in self.sources.iter().filter(|source| key.starts_with(&source.root.0) && !source.skips(key)) {
-            if source.reader.get(key).await?.is_some() {
+        let restores_key = |part: &PartSource<'_>| {
+            let (root_key, _) = &part.root;
+            key.starts_with(root_key) && !part.skips(key)
+        };
+        for part in self.all_parts.iter().filter(|part| restores_key(part)) {
+            if part.reader.get(key).await?.is_some() {
                 return Ok(false);
             }
         }
@@ -240,7 +262,7 @@ impl LeftoverCleaner<'_> {
 
     /// Removes a repository as a whole if the old computer has deleted or moved it, and it is unchanged here. Returns
     /// whether the caller must still delete single obsolete files in it.
-    async fn clear_repository(
+    async fn remove_repository_if_deleted(
         &self,
         group: &FileGroup,
         new_files: &NewFiles,
@@ -248,16 +270,18 @@ impl LeftoverCleaner<'_> {
     ) -> Result<ObsoleteMembers, SessionError> {
         let root = group.root();
         let destination = self.destination(root);
-        if !self.is_managed(root) || self.source.is_repository_changed(group, destination, MatchBy::SizeAndTime).await?
+        // A repository that was used on this computer stays as it is.
+        if !self.may_touch(root)
+            || self.newer_part.is_repository_changed(group, destination, MatchBy::SizeAndTime).await?
         {
-            return Ok(ObsoleteMembers::NothingToDo);
+            return Ok(ObsoleteMembers::Skip);
         }
         if !self.was_deleted(root).await? {
             return Ok(ObsoleteMembers::Delete);
         }
         let local_path = destination.local_path(root);
         if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
-            return Ok(ObsoleteMembers::NothingToDo);
+            return Ok(ObsoleteMembers::Skip);
         }
         let local = LocalRepository::list(group, &local_path);
         if self.was_moved(group, &local, new_files).await? {
@@ -265,7 +289,7 @@ impl LeftoverCleaner<'_> {
         } else {
             tally.record_put_aside(&local_path, local.paths.len() as u64, self.put_aside(root, &local_path));
         }
-        Ok(ObsoleteMembers::NothingToDo)
+        Ok(ObsoleteMembers::Skip)
     }
 
     /// Returns whether each significant file of a local repository is unmodified, and also exists at a new path.
@@ -290,8 +314,10 @@ impl LeftoverCleaner<'_> {
     async fn is_needed_by_database(&self, key: &Bytes) -> Result<bool, SessionError> {
         let Some(group @ FileGroup::Database(_)) = FileGroup::of(key) else { return Ok(false) };
         let destination = self.destination(key);
-        if key != group.root() {
-            let database = destination.local_path(group.root()).metadata();
+        let database_key = group.root();
+        if key != database_key {
+            // The key is a journal. It stays if its database exists, and has a size that a SQLite database can have.
+            let database = destination.local_path(database_key).metadata();
             return Ok(database.is_ok_and(|metadata| metadata.is_file() && group.allows_root_size(metadata.len())));
         }
         for journal in Vec::from_iter(group.companions()) {
@@ -320,7 +346,7 @@ impl LeftoverCleaner<'_> {
     /// Moves a file or folder into `DELETED_FOLDER`, under its full old path. It overwrites nothing.
     fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
-        let aside = self.source.locations.aside_folder.join(DELETED_FOLDER).join(names::to_safe_name(name));
+        let aside = self.newer_part.locations.aside_folder.join(DELETED_FOLDER).join(names::to_safe_name(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }

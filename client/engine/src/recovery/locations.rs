@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::FolderMapping;
 use crate::computers::history::RecoveredPaths;
 use crate::computers::path_map::{PathMap, PathMove};
 use crate::known_paths::{PROGRAM_PARENT_FOLDERS, STARTUP_FOLDERS};
@@ -40,7 +41,7 @@ pub struct RecoveryLocations {
     /// must not be mixed into them.
     #[serde(rename = "in_use")]
     used_settings_folders: Vec<String>,
-    /// A thief may have made the backup. All settings are then put aside, because they could start malicious programs.
+    /// A thief may have made the backup. All programs' settings are then put aside, because they could start malware.
     #[serde(rename = "is_doubted")]
     pub is_untrusted: bool,
 }
@@ -57,25 +58,37 @@ pub(super) struct BackupOrigin<'a> {
     pub(super) is_untrusted: bool,
 }
 
+/// Returns whether the folder `name` holds a program's settings or data. It lies in `parent`, which is relative to the
+/// home folder. Examples are `.mozilla`, `.config/vlc` and `Pictures/Photos.photoslibrary`.
+fn is_settings_folder(parent: &str, name: &str) -> bool {
+    match parent {
+        "" => name.starts_with('.'),
+        "Pictures" => name.ends_with(".photoslibrary"),
+        _ => true,
+    }
+}
+
 /// Returns the non-empty settings folders of programs in this home folder.
 fn folders_in_use(home: &Path) -> Vec<String> {
     let mut folders = Vec::new();
     for parent in ["", "Pictures"].into_iter().chain(PROGRAM_PARENT_FOLDERS) {
         for entry in home.join(parent).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let belongs_to_program = match parent {
-                "" => name.starts_with('.'),
-                "Pictures" => name.ends_with(".photoslibrary"),
-                _ => true,
-            };
             let folder = format!("{parent}/{name}").trim_start_matches('/').to_owned();
-            let has_files = || entry.path().read_dir().is_ok_and(|mut folders| folders.next().is_some());
-            if belongs_to_program && !PROGRAM_PARENT_FOLDERS.contains(&&folder[..]) && has_files() {
+            // A folder such as `.config` is shared by many programs, so its subfolders are listed instead.
+            let is_shared = PROGRAM_PARENT_FOLDERS.contains(&folder.as_str());
+            let has_files = || entry.path().read_dir().is_ok_and(|mut children| children.next().is_some());
+            if is_settings_folder(parent, &name) && !is_shared && has_files() {
                 folders.push(folder);
             }
         }
     }
     folders
+}
+
+/// Returns whether a path is a folder, or lies inside it.
+pub(super) fn is_at_or_below(path: &[u8], folder: &[u8]) -> bool {
+    relative_to(path, folder).is_some()
 }
 
 /// Returns a path relative to a folder, if it is that folder or lies inside it.
@@ -148,18 +161,21 @@ impl RecoveryLocations {
         }
     }
 
-    /// Adopts what an `earlier` plan has decided for the paths that it `covers`. Deciding again would be wrong: the
-    /// files restored since would make their folders look in use, and a disk may be absent right now.
-    pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
+    /// Adopts what an `earlier` plan has decided for its paths. Deciding again would be wrong: the files restored since
+    /// would make their folders look in use, and a disk may be absent right now.
+    pub(super) fn continue_from(&mut self, earlier: &Self, is_in_earlier_plan: impl Fn(&[u8]) -> bool) {
         self.aside_folder.clone_from(&earlier.aside_folder);
         self.used_settings_folders.clone_from(&earlier.used_settings_folders);
+        // An untrusted backup keeps no path outside the home. So the earlier choice holds only if the trust is the
+        // same.
         if self.is_untrusted == earlier.is_untrusted {
-            self.unmoved_paths.retain(|path| !covers(path));
+            self.unmoved_paths.retain(|path| !is_in_earlier_plan(path));
             self.unmoved_paths.extend_from_slice(&earlier.unmoved_paths);
         }
     }
 
-    /// Makes a backed-up path go into the folder for files that are put aside.
+    /// Makes a backed-up path outside the old home go into the folder for files that are put aside. A path inside the
+    /// home is not affected.
     pub(super) fn put_aside(&mut self, path: &[u8]) {
         self.unmoved_paths.retain(|other| other != path);
     }
@@ -179,22 +195,23 @@ impl RecoveryLocations {
         let is_setting = first_component.starts_with(b".")
             || STARTUP_FOLDERS.iter().any(|name| first_component.eq_ignore_ascii_case(name.as_bytes()));
         (self.is_untrusted && is_setting)
-            || self.used_settings_folders.iter().any(|folder| relative_to(rest, folder.as_bytes()).is_some())
+            || self.used_settings_folders.iter().any(|folder| is_at_or_below(rest, folder.as_bytes()))
     }
 
     fn keeps_its_path(&self, path: &[u8]) -> bool {
-        self.unmoved_paths.iter().any(|folder| relative_to(path, folder).is_some())
+        self.unmoved_paths.iter().any(|folder| is_at_or_below(path, folder))
     }
 
     /// Returns the local path for a path of a snapshot, which must not contain `..`.
     #[must_use]
     pub fn local_path(&self, path: &[u8]) -> PathBuf {
-        let rest = path.strip_prefix(b"/").unwrap_or(path);
-        let local_path = match (self.relative_to_old_home(path), names::local(rest)) {
-            (Some(rest), _) => self.home.join(names::to_safe_name(rest)),
-            (None, Some(local_path)) if self.keeps_its_path(path) => local_path,
-            _ => self.aside_folder.join(names::to_safe_name(rest)),
+        let key = path.strip_prefix(b"/").unwrap_or(path);
+        let local_path = match (self.relative_to_old_home(path), names::local(key)) {
+            (Some(path_in_home), _) => self.home.join(names::to_safe_name(path_in_home)),
+            (None, Some(same_path)) if self.keeps_its_path(path) => same_path,
+            _ => self.aside_folder.join(names::to_safe_name(key)),
         };
+        // This drops a trailing slash.
         local_path.components().collect()
     }
 
@@ -210,26 +227,26 @@ impl RecoveryLocations {
         RecoveredPaths { old_home: self.old_home.clone(), map: PathMap(moves.collect()) }
     }
 
-    /// Returns the local path for a path in the lost computer's settings, which uses that system's syntax. Returns
-    /// `None` if the text is not an absolute path.
+    /// Returns the local path for a path in the lost computer's Potluck profile, which uses that system's syntax.
+    /// Returns `None` if the text is not an absolute path.
     #[must_use]
     pub fn local_path_of_setting(&self, text: &str) -> Option<PathBuf> {
         stored_path(text).map(|path| self.local_path(&path))
     }
 
-    /// Returns how the files below a backed-up path are put aside if their own paths are occupied: the key of a folder
-    /// in the snapshot, and the local folder that stands for it.
+    /// Returns where the files below a backed-up path go if their own paths are occupied.
     ///
-    /// For a path in the old home, that key is the home's, so `home/ann/a.jpg` becomes `From laptop 2027-01-05/a.jpg`.
-    /// Returns `None` if the path's normal location is already in that folder, so that there is no second choice.
-    pub(super) fn aside_mapping(&self, path: &[u8]) -> Option<(Bytes, &Path)> {
-        if self.relative_to_old_home(path).is_some() {
-            Some((path::dir(&self.old_home).ok()?, &self.aside_folder))
+    /// `home/ann/a.jpg` becomes `From laptop 2027-01-05/a.jpg`, and `srv/b.jpg` becomes
+    /// `From laptop 2027-01-05/srv/b.jpg`. The result is `None` if the path normally goes into that folder anyway.
+    pub(super) fn fallback_if_occupied(&self, path: &[u8]) -> Option<FolderMapping<'_>> {
+        let snapshot_key = if self.relative_to_old_home(path).is_some() {
+            path::dir(&self.old_home).ok()?
         } else if self.keeps_its_path(path) {
-            Some((Bytes::new(), &self.aside_folder))
+            Bytes::new()
         } else {
-            None
-        }
+            return None;
+        };
+        Some(FolderMapping { snapshot_key, local_folder: &self.aside_folder })
     }
 }
 

@@ -8,7 +8,8 @@
 //!   The download replaces such a file. Only a database with journals is deleted first, as its files cannot be replaced
 //!   in one step.
 //!
-//! The vault has every byte of what is deleted. A `PartSource` reads one backed-up path from one snapshot.
+//! The vault has every byte of what is deleted. A `PartSource` reads one backed-up path from one snapshot, and a `key`
+//! is a path in that snapshot.
 
 use std::path::{Path, PathBuf};
 
@@ -40,6 +41,14 @@ pub(super) enum Occupant {
     DifferentFile,
 }
 
+/// How a local file compares with the backup.
+enum MemberState {
+    Matches,
+    Obsolete,
+    /// It is a journal that no backup has.
+    LocalJournal,
+    Different,
+}
 /// What is on the disk for a file and its journals.
 #[derive(Default)]
 struct LocalGroup<'a> {
@@ -52,6 +61,23 @@ struct LocalGroup<'a> {
     has_local_journal: bool,
 }
 
+impl LocalGroup<'_> {
+    /// Returns the local file if the group is just an older version of `entry` at `main_path`, which the download can
+    /// replace in one step.
+    fn sole_older_version(&self, main_path: &Path, entry: Option<&Entry>) -> Option<&LocalFile<'_>> {
+        let [(path, local)] = &self.files[..] else { return None };
+        // A remnant has the entry's time. It must be deleted, or a later comparison might take it for the correct file.
+        let is_remnant = local.has_time_of(entry?);
+        if *path == main_path && !is_remnant { Some(local) } else { None }
+    }
+
+    /// Deletes the local files, the journals first, and returns whether all are gone. Nothing is deleted if the user
+    /// has written to one of them since it was compared.
+    fn try_delete(&self) -> bool {
+        let are_unchanged = self.files.iter().all(|(_, local)| local.is_unchanged_since_found());
+        are_unchanged && self.files.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok())
+    }
+}
 impl PartSource<'_> {
     /// Returns what is at the path of a file and its journals, after deleting any obsolete files there. `members`
     /// starts with the file itself.
@@ -86,6 +112,7 @@ impl PartSource<'_> {
         match_by: MatchBy,
         reporter: &dyn Reporter,
     ) -> Result<Option<LocalGroup<'p>>, SessionError> {
+        // Any file is treated as a database here. One that is no database simply has no journals.
         let database = FileGroup::Database(members[0].key.clone());
         let mut local_group = LocalGroup::default();
         for (GroupMember { key, entry }, path) in members.iter().zip(paths) {
@@ -96,17 +123,17 @@ impl PartSource<'_> {
                 local_group.lacks_member |= is_needed;
                 continue;
             };
-            if local.metadata.is_file() && database.is_reader_trace(key, local.metadata.len()) {
+            let is_reader_trace = local.metadata.is_file() && database.is_reader_trace(key, local.metadata.len());
+            if is_reader_trace {
                 local_group.lacks_member |= is_needed;
                 // A power cut can leave an empty journal too.
                 local_group.has_obsolete_member |= is_needed && self.is_obsolete(key, entry.as_ref(), &local).await?;
-            } else if !self.matches_backup(entry.as_ref(), &local, match_by, reporter).await? {
-                if self.is_obsolete(key, entry.as_ref(), &local).await? {
-                    local_group.has_obsolete_member = true;
-                } else if entry.is_none() {
-                    local_group.has_local_journal = true;
-                } else {
-                    return Ok(None);
+            } else {
+                match self.classify_member(key, entry.as_ref(), &local, match_by, reporter).await? {
+                    MemberState::Matches => {}
+                    MemberState::Obsolete => local_group.has_obsolete_member = true,
+                    MemberState::LocalJournal => local_group.has_local_journal = true,
+                    MemberState::Different => return Ok(None),
                 }
             }
             local_group.files.push((path, local));
@@ -114,6 +141,25 @@ impl PartSource<'_> {
         Ok(Some(local_group))
     }
 
+    /// Compares a `local` file that holds data with the backup's `entry` for it.
+    async fn classify_member(
+        &self,
+        key: &[u8],
+        entry: Option<&Entry>,
+        local: &LocalFile<'_>,
+        match_by: MatchBy,
+        reporter: &dyn Reporter,
+    ) -> Result<MemberState, SessionError> {
+        Ok(if self.matches_backup(entry, local, match_by, reporter).await? {
+            MemberState::Matches
+        } else if self.is_obsolete(key, entry, local).await? {
+            MemberState::Obsolete
+        } else if entry.is_none() {
+            MemberState::LocalJournal
+        } else {
+            MemberState::Different
+        })
+    }
     /// Returns whether a local file is the backup's `entry`. The bytes that it reads for a match are reported as
     /// progress.
     async fn matches_backup(
@@ -145,14 +191,9 @@ impl PartSource<'_> {
     ) -> Result<Occupant, SessionError> {
         // Do not touch a database with a journal that was written here, or anything behind a link.
         let may_touch = !local_group.has_local_journal && destination.has_no_link_above(main_path);
-        // Let the download replace a single old version. A remnant must be deleted: it has the entry's time, so a later
-        // comparison might take it for the correct file.
-        if let ([(path, local)], Some(entry)) = (&local_group.files[..], &main_file.entry)
-            && may_touch
-            && *path == main_path
-            && !local.has_time_of(entry)
-        {
-            self.replaceable_files.add(path, &local.metadata);
+        if may_touch && let Some(local) = local_group.sole_older_version(main_path, main_file.entry.as_ref()) {
+            // The download overwrites only the files that are listed here.
+            self.replaceable_files.add(main_path, &local.metadata);
             return Ok(Occupant::Free);
         }
         if !self.superseded_backups.is_empty()
@@ -161,11 +202,8 @@ impl PartSource<'_> {
             // Read one byte, and so fail if the newer version is unreachable: an older version is better than none.
             self.reader.open(entry.clone()).read_at(0, 1).await?;
         }
-        // The user may have written to a file while it was being compared.
-        let may_delete = may_touch && local_group.files.iter().all(|(_, local)| local.is_unchanged_since_found());
         // If the files cannot be deleted, the correct ones are restored into a separate folder.
-        let is_deleted =
-            may_delete && local_group.files.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
+        let is_deleted = may_touch && local_group.try_delete();
         Ok(if is_deleted { Occupant::Free } else { Occupant::DifferentFile })
     }
 

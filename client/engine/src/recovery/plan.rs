@@ -1,13 +1,13 @@
 //! Plans a recovery: chooses the snapshots that restore a computer, and explains to the user what they lack.
 //!
-//! A plan consists of *parts*, each one backed-up path from one snapshot. The newest backup of a path comes first, and
-//! older backups add the files that it lacks. The exception is the nightly backup: it *hides* older backups of its
-//! paths, so that deleted files stay deleted. A *note* is a sentence for the user, and a *large loss* is a mass
-//! deletion or rewrite between two backups.
+//! A plan consists of *parts*, each one backed-up path from one snapshot. The computer's *main backup* is its nightly
+//! one, or its largest if it had no schedule. Of its other backups, the newest of each list of paths counts.
 //!
-//! A *path set* is the list of paths of one backup, and each path set is represented by its newest backup. The *main
-//! backup* is the nightly one, or the largest if the computer had no schedule. A *gap* is a file that a backup should
-//! have but lacks.
+//! For example, the main backup has `/home/ann`, and manual backups have `/home/ann/Photos` and `/srv`. `/srv` becomes
+//! a part of its own. If the backup of `Photos` is newer than the main one, it becomes a part too, and its versions
+//! win. If it is older, the main backup *hides* it, so that deleted photos stay deleted.
+//!
+//! A *note* is a sentence for the user, and a *large loss* is a mass deletion or rewrite between two backups.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::absent_disks::AbsentFolder;
 use super::computers::{LostComputer, PathSetBackup};
 use super::exclusions::{ExcludedPath, recent_exclusions};
-use super::locations::{BackupOrigin, RecoveryLocations, relative_to, stored_path, usual_home};
+use super::locations::{BackupOrigin, RecoveryLocations, is_at_or_below, relative_to, stored_path, usual_home};
 use crate::archive::size_of;
 use crate::computers::facts::stable_backup_id;
 use crate::computers::{CURRENT_BACKUP_AGE_MS, LargeLoss, recent_losses};
@@ -64,14 +64,15 @@ pub struct RecoveryPlan {
     /// Their total size in bytes. This is an overestimate where two backups overlap.
     #[serde(rename = "total")]
     pub total_bytes: u64,
-    /// Sentences for the user about what is not restored.
+    /// Sentences for the user about what is not restored, as plain text. Earlier versions read and wrote only these.
     pub notes: Vec<String>,
     /// The same notes, with wording for both the terminal and the web UI. Plans of earlier versions have none.
     #[serde(default)]
     messages: Vec<Message>,
     /// The backups lack some of the computer's files.
     pub is_partial: bool,
-    /// The computer was stolen, so none of its later backups may be used.
+    /// The computer was stolen, so none of its later backups may be used. `locations.is_untrusted` says whether the
+    /// thief may have made even this backup.
     #[serde(default)]
     pub is_stolen: bool,
     /// The user has chosen this backup, so no later one may replace it.
@@ -110,13 +111,24 @@ pub struct RecoveryPlan {
     pub(super) planned_from_stale_state_ms: Option<u64>,
 }
 
-/// Returns a snapshot's outermost paths. The home folder is listed separately even if it lies inside one of them,
-/// because it may be restored to another location.
-fn outermost_paths(backup: &PathSetBackup, home: &[u8]) -> Vec<Vec<u8>> {
+/// Returns whether a path lies inside a folder, and is not that folder itself.
+fn is_strictly_below(path: &[u8], folder: &[u8]) -> bool {
+    relative_to(path, folder).is_some_and(|rest| !rest.is_empty())
+}
+
+/// Returns a snapshot's paths, without those that lie inside another.
+fn outermost_paths(backup: &PathSetBackup) -> Vec<Vec<u8>> {
     let mut paths = Vec::from_iter(backup.listed.snapshot.paths.iter().map(|path| path.to_vec()));
     paths.sort_by(|left, right| left.split(|byte| *byte == b'/').cmp(right.split(|byte| *byte == b'/')));
-    paths.dedup_by(|path, outer| relative_to(path, outer).is_some());
-    if !home.is_empty() && paths.iter().any(|path| relative_to(home, path).is_some_and(|rest| !rest.is_empty())) {
+    paths.dedup_by(|path, outer| is_at_or_below(path, outer));
+    paths
+}
+
+/// Returns the paths of a snapshot that become parts. The `home` folder, if it is known, is listed separately even if
+/// it lies inside another path, because it may be restored to another location.
+fn part_paths(backup: &PathSetBackup, home: &[u8]) -> Vec<Vec<u8>> {
+    let mut paths = outermost_paths(backup);
+    if !home.is_empty() && paths.iter().any(|path| is_strictly_below(home, path)) {
         paths.insert(0, home.to_vec());
     }
     paths
@@ -129,27 +141,28 @@ async fn erased_folders(
     computer: &LostComputer,
 ) -> Result<Vec<Vec<u8>>, SessionError> {
     let main = computer.main_backup();
-    let mut emptied = Vec::new();
+    let mut erased_paths = Vec::new();
     if !computer.path_sets.iter().any(|backup| backup.listed == *main && backup.was_completed) {
-        return Ok(emptied);
+        return Ok(erased_paths);
     }
     let reader = session.reader(&state.at(&main.snapshot));
     let gaps = session.snapshot_list().gaps(state, &main.snapshot).await;
     for path in &main.snapshot.paths {
-        let explains = |gap: &Gap| gap.kind != GapKind::Erased && relative_to(path, gap.path.as_bytes()).is_some();
+        let explains = |gap: &Gap| gap.kind != GapKind::Erased && is_at_or_below(path, gap.path.as_bytes());
         if !gaps.all().iter().any(explains) && reader.lookup(path).await?.is_none() {
-            emptied.push(path.to_vec());
+            erased_paths.push(path.to_vec());
         }
     }
-    Ok(emptied)
+    Ok(erased_paths)
 }
 
 /// Returns the folders of a computer's nightly backup, including those that `--erase` has removed from it.
 fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
     let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices_json.as_ref());
     let choices = recorded.and_then(|text| serde_json::from_str::<UserChoices>(text).ok()).unwrap_or_default();
-    let dropped = choices.erased.iter().flat_map(|it| &it.dropped).filter_map(|it| stored_path(it.to_str()?));
-    computer.main_backup().snapshot.paths.iter().map(|path| path.to_vec()).chain(dropped).collect()
+    let removed_by_erase =
+        choices.erased.iter().flat_map(|erased| &erased.dropped).filter_map(|folder| stored_path(folder.to_str()?));
+    computer.main_backup().snapshot.paths.iter().map(|path| path.to_vec()).chain(removed_by_erase).collect()
 }
 
 /// Returns a computer's recent large losses, and adds a sentence about each to `notes`.
@@ -168,7 +181,9 @@ async fn report_recent_losses(
         });
     let last = computer.last_backup();
     losses.retain(|loss| {
-        loss.before.as_ref() != Some(&last.id) && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
+        // If the user has chosen the backup from just before a loss, that loss does not affect the recovery.
+        let is_after_last_backup = loss.before.as_ref() == Some(&last.id);
+        !is_after_last_backup && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
     });
     notes.extend(losses.iter().filter_map(loss_note));
     losses
@@ -223,7 +238,7 @@ fn skipped_backup_note(newest: &str) -> Message {
     Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short_id(newest)))
 }
 
-/// Chooses the parts of a plan, by visiting the newest backup of each path set, the newest first.
+/// Chooses the parts of a plan, by visiting the newest backup of each list of paths, the newest first.
 struct PartChooser<'a> {
     session: &'a Session,
     state: &'a State,
@@ -231,7 +246,7 @@ struct PartChooser<'a> {
     /// The lost computer's home folder. It is empty if unknown.
     old_home: &'a [u8],
     /// The main backup, once it has been visited and if it was completed. It hides the older backups of its paths.
-    hiding_backup: Option<&'a PathSetBackup>,
+    newer_main_backup: Option<&'a PathSetBackup>,
     parts: Vec<PlanPart>,
     notes: Vec<Message>,
     total_bytes: u64,
@@ -252,7 +267,7 @@ impl<'a> PartChooser<'a> {
             state,
             computer,
             old_home,
-            hiding_backup: None,
+            newer_main_backup: None,
             parts: Vec::new(),
             notes: Vec::new(),
             total_bytes: 0,
@@ -261,7 +276,7 @@ impl<'a> PartChooser<'a> {
         };
         for backup in &computer.path_sets {
             let newer_part_count = chooser.parts.len();
-            for path in outermost_paths(backup, old_home) {
+            for path in part_paths(backup, old_home) {
                 chooser.add_path(backup, path, newer_part_count).await?;
             }
             let is_main = backup.listed == *computer.main_backup();
@@ -270,7 +285,7 @@ impl<'a> PartChooser<'a> {
                 chooser.add_gap_notes(backup).await;
             }
             if is_main && backup.was_completed {
-                chooser.hiding_backup.get_or_insert(backup);
+                chooser.newer_main_backup.get_or_insert(backup);
             }
         }
         Ok(chooser)
@@ -285,40 +300,28 @@ impl<'a> PartChooser<'a> {
         newer_part_count: usize,
     ) -> Result<(), SessionError> {
         let listed = &backup.listed;
-        let main_backup = self.computer.main_backup();
-        let hidden_paths =
-            self.hiding_backup.map(|hiding_backup| outermost_paths(hiding_backup, b"")).unwrap_or_default();
-        if let Some(hiding_backup) = self.hiding_backup {
-            let is_hidden = hidden_paths.iter().any(|hidden_path| relative_to(&path, hidden_path).is_some());
-            if is_hidden && self.size_in(hiding_backup, &path).await?.is_some() {
-                return Ok(());
-            }
-            // The user stopped backing up this path long ago. Do not restore it, but say where it is.
-            if listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) < main_backup.snapshot.time_ms {
-                self.notes.push(not_restored_note(
-                    &human::name(&path),
-                    &human::date(listed.snapshot.time_ms),
-                    human::short_id(&listed.id),
-                ));
-                return Ok(());
-            }
+        if self.is_hidden(&path).await? {
+            return Ok(());
+        }
+        if self.is_abandoned(backup) {
+            // Do not restore the path, but say where it is.
+            let date = human::date(listed.snapshot.time_ms);
+            self.notes.push(not_restored_note(&human::name(&path), &date, human::short_id(&listed.id)));
+            return Ok(());
         }
         let Some(mut bytes) = self.size_in(backup, &path).await? else { return Ok(()) };
 
-        // Leave out the subfolders that the main backup or another part of this backup restores.
         let (newer_parts, sibling_parts) = self.parts.split_at(newer_part_count);
-        let paths_of_other_parts = sibling_parts.iter().map(|part| part.path.clone()).chain(hidden_paths);
-        let is_subfolder = |other_path: &Vec<u8>| relative_to(other_path, &path).is_some_and(|rest| !rest.is_empty());
-        let subpaths_of_other_parts = Vec::from_iter(paths_of_other_parts.filter(is_subfolder));
+        let subpaths_of_other_parts = self.subpaths_restored_elsewhere(&path, sibling_parts);
         for subfolder in &subpaths_of_other_parts {
             bytes = bytes.saturating_sub(self.size_in(backup, subfolder).await?.unwrap_or(0));
         }
-        let overlaps =
-            |part: &&PlanPart| relative_to(&path, &part.path).is_some() || relative_to(&part.path, &path).is_some();
+        let overlaps = |part: &&PlanPart| is_at_or_below(&path, &part.path) || is_at_or_below(&part.path, &path);
         let overriding_paths = newer_parts.iter().filter(overlaps).map(|part| part.path.clone()).collect();
 
-        let is_in_home = !self.old_home.is_empty() && relative_to(&path, self.old_home).is_some();
-        if listed == main_backup && !is_in_home {
+        // A folder of the main backup outside the home may have been on a separate disk, which may still exist.
+        let is_in_home = !self.old_home.is_empty() && is_at_or_below(&path, self.old_home);
+        if listed == self.computer.main_backup() && !is_in_home {
             self.absent_folders.extend(AbsentFolder::of(self.computer, &path, bytes));
         }
         self.parts.push(PlanPart {
@@ -332,6 +335,26 @@ impl<'a> PartChooser<'a> {
         Ok(())
     }
 
+    /// Returns whether the main backup is newer than the one being visited, and has this path.
+    async fn is_hidden(&self, path: &[u8]) -> Result<bool, SessionError> {
+        let Some(main_backup) = self.newer_main_backup else { return Ok(false) };
+        let is_covered = outermost_paths(main_backup).iter().any(|main_path| is_at_or_below(path, main_path));
+        Ok(is_covered && self.size_in(main_backup, path).await?.is_some())
+    }
+
+    /// Returns whether the user stopped making this backup long before the main one.
+    fn is_abandoned(&self, backup: &PathSetBackup) -> bool {
+        let outdated_ms = backup.listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS);
+        self.newer_main_backup.is_some() && outdated_ms < self.computer.main_backup().snapshot.time_ms
+    }
+
+    /// Returns the paths inside `path` that a newer main backup restores, or one of the `sibling_parts` from the same
+    /// backup.
+    fn subpaths_restored_elsewhere(&self, path: &[u8], sibling_parts: &[PlanPart]) -> Vec<Vec<u8>> {
+        let main_paths = self.newer_main_backup.map(outermost_paths).unwrap_or_default();
+        let sibling_paths = sibling_parts.iter().map(|part| part.path.clone());
+        sibling_paths.chain(main_paths).filter(|subpath| is_strictly_below(subpath, path)).collect()
+    }
     /// Returns the size of a path in a backup, in bytes, or `None` if the backup lacks it.
     async fn size_in(&self, backup: &PathSetBackup, path: &[u8]) -> Result<Option<u64>, SessionError> {
         let reader = self.session.reader(&self.state.at(&backup.listed.snapshot));
@@ -394,15 +417,15 @@ impl RecoveryPlan {
         let losses = Box::pin(report_recent_losses(session, state, computer, &mut notes)).await;
         notes.extend(Box::pin(exclusion_notes(session, state, computer, &parts)).await);
         notes.extend(computer.skipped_backup.as_deref().map(skipped_backup_note));
-        let emptied = Box::pin(erased_folders(session, state, computer)).await?;
-        notes.extend(emptied.iter().map(|path| {
+        let erased_paths = Box::pin(erased_folders(session, state, computer)).await?;
+        notes.extend(erased_paths.iter().map(|path| {
             let name = human::name(path);
             Message::plain(format!("{name} was erased from the backups. It comes back empty, and is backed up here."))
         }));
 
         // Choose the local paths, also for the nightly backup's folders that no part restores.
         let mut unrestored_folders = chosen_folders(computer);
-        unrestored_folders.retain(|path| parts.iter().all(|part| relative_to(path, &part.path).is_none()));
+        unrestored_folders.retain(|path| !parts.iter().any(|part| is_at_or_below(path, &part.path)));
         let paths = parts.iter().map(|part| &part.path).chain(&unrestored_folders);
         let host = computer.host();
         let backup_ms = computer.last_backup().snapshot.time_ms;
@@ -422,7 +445,7 @@ impl RecoveryPlan {
             unasked_loss: None,
             recent_backup_times: computer.recent_backup_times.clone(),
             parts,
-            erased_folders: emptied,
+            erased_folders: erased_paths,
             expected_folders: absent_folders,
             surviving_paths: Vec::new(),
             superseded: Vec::new(),
@@ -464,7 +487,7 @@ impl RecoveryPlan {
 
     /// Returns whether a path of a snapshot lies in one of the parts.
     pub(super) fn covers(&self, path: &[u8]) -> bool {
-        self.parts.iter().any(|part| relative_to(path, &part.path).is_some())
+        self.parts.iter().any(|part| is_at_or_below(path, &part.path))
     }
 
     pub(super) fn restores_same_as(&self, other: &Self) -> bool {

@@ -3,7 +3,8 @@
 //!
 //! A repository's *members* are the files in its `.git` folder. All are *significant* except those that Git rewrites
 //! while it only reads, such as locks and the index. A difference in a significant member means that the repository has
-//! changed. The *ledger* is the recovery's record of the files that it has already restored.
+//! changed. The *ledger* is the recovery's record of the files that it has restored, and of the repositories that it
+//! has decided to put aside.
 //!
 //! A `PartSource` reads one backed-up path from one snapshot. Its `target` is the files' normal location, and its
 //! `aside` is the separate folder.
@@ -45,7 +46,7 @@ pub(super) enum MatchBy {
 pub(super) struct RepositoryPlan {
     pub(super) group: FileGroup,
     pub(super) action: RepositoryAction,
-    /// Whether the ledger lists all of its significant members as restored.
+    /// Whether nothing is left to restore: the ledger lists all significant members, or the repository is superseded.
     pub(super) was_restored: bool,
     /// Identifies the repository's key and the contents of its significant members.
     version: ShortHash,
@@ -60,8 +61,8 @@ impl RepositoryPlan {
         ledger: &mut RecoveryLedger,
         match_by: MatchBy,
     ) -> Result<Self, SessionError> {
-        let root = group.root().clone();
-        if source.has_newer_repository(&root).await? {
+        let git_folder = group.root().clone();
+        if source.has_newer_repository(&git_folder).await? {
             return Ok(Self {
                 group,
                 action: RepositoryAction::Superseded,
@@ -71,35 +72,31 @@ impl RepositoryPlan {
         }
 
         let members = significant_members(source, &group).await?;
-        let mut version = short_hash(&root);
-        for (key, entry) in &members {
-            version = short_hash(&[&version[..], &member_hash(source, key, entry)].concat());
-        }
-        let locations = Vec::from_iter(
-            members.iter().map(|(key, entry)| ledger.get(member_ledger_key(source, version, key, entry))),
-        );
-        let was_restored_in_place = locations.iter().all(|location| *location == Some(FileLocation::InPlace));
-        let was_restored_aside = locations.iter().all(|location| *location == Some(FileLocation::Aside));
+        let version = version_of(source, &git_folder, &members);
+        let are_all_members_at = |location| {
+            members
+                .iter()
+                .all(|(key, entry)| ledger.get(member_ledger_key(source, version, key, entry)) == Some(location))
+        };
+        let was_restored_in_place = are_all_members_at(FileLocation::InPlace);
+        let was_restored_aside = are_all_members_at(FileLocation::Aside);
 
-        // An earlier run has decided to put this version aside. Adding the conflict again makes `is_always_put_aside`
-        // true.
+        // The source remembers repositories only for one run, so repeat an earlier run's decision to put this one
+        // aside.
         if ledger.get(version) == Some(FileLocation::Aside) {
-            source.add_conflict(&root);
+            source.put_repository_aside(&git_folder);
         }
-        let action = if source.is_always_put_aside(&root) {
-            RepositoryAction::Aside
-        } else if !source.is_repository_changed(&group, &source.target, match_by).await? {
-            RepositoryAction::InPlace
-        } else if was_restored_in_place {
-            RepositoryAction::AlreadyRestored
-        } else if source.aside.is_some() {
-            // Record the decision, so that the rest is put aside too even if the local repository is deleted meanwhile.
-            ledger.set(version, Some(FileLocation::Aside));
-            source.add_conflict(&root);
+        let action = if source.is_always_put_aside(&git_folder) {
             RepositoryAction::Aside
         } else {
-            // A part has no `aside` if its target already lies in the separate folder.
-            RepositoryAction::InPlace
+            let action = action_by_comparison(source, &group, match_by, was_restored_in_place).await?;
+            if action == RepositoryAction::Aside {
+                // Record the decision, so that the rest is put aside too even if the local repository is deleted
+                // meanwhile.
+                ledger.set(version, Some(FileLocation::Aside));
+                source.put_repository_aside(&git_folder);
+            }
+            action
         };
         let was_restored = was_restored_aside || (was_restored_in_place && action != RepositoryAction::Aside);
         Ok(Self { group, action, was_restored, version })
@@ -111,6 +108,33 @@ impl RepositoryPlan {
     }
 }
 
+/// Chooses the action for a repository by comparing it with the local one at its own path.
+async fn action_by_comparison(
+    source: &PartSource<'_>,
+    group: &FileGroup,
+    match_by: MatchBy,
+    was_restored_in_place: bool,
+) -> Result<RepositoryAction, SessionError> {
+    Ok(if !source.is_repository_changed(group, &source.target, match_by).await? {
+        RepositoryAction::InPlace
+    } else if was_restored_in_place {
+        RepositoryAction::AlreadyRestored
+    } else if source.aside.is_some() {
+        RepositoryAction::Aside
+    } else {
+        // The target already lies in the separate folder, so there is nowhere else to go.
+        RepositoryAction::InPlace
+    })
+}
+
+/// Returns a hash of the key of a repository's `.git` folder, and of its significant `members`.
+fn version_of(source: &PartSource<'_>, git_folder: &[u8], members: &[(Bytes, Entry)]) -> ShortHash {
+    let mut version = short_hash(git_folder);
+    for (key, entry) in members {
+        version = short_hash(&[&version[..], &member_hash(source, key, entry)].concat());
+    }
+    version
+}
 /// Returns a member's ledger key. It depends on the repository's `version`, so that each version is restored in full.
 fn member_ledger_key(source: &PartSource<'_>, version: ShortHash, key: &[u8], entry: &Entry) -> ShortHash {
     short_hash(&[&member_hash(source, key, entry)[..], &version].concat())
@@ -124,7 +148,7 @@ fn member_hash(source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash 
 async fn significant_members(source: &PartSource<'_>, group: &FileGroup) -> Result<Vec<(Bytes, Entry)>, SessionError> {
     let mut members = Vec::new();
     let mut scan = source.reader.scan_whole(group.root().clone());
-    // The comparison's own scan reports what cannot be listed.
+    // Unreadable parts of the tree are ignored here, because `comparison` scans the same keys and reports them.
     while let Some((key, entry)) = UnreadableParts::default().next_entry(&mut scan).await? {
         let has_contents = matches!(entry.kind, EntryKind::File | EntryKind::Symlink);
         if has_contents && group.is_significant(&key, entry.size) && !source.skips(&key) {

@@ -15,7 +15,7 @@ use potluck_proto::sync::Mutex;
 use super::disks::resolve_links;
 use super::locations::RecoveryLocations;
 use super::plan::{PlanPart, RecoveryPlan};
-use crate::archive::ReplaceableFiles;
+use crate::archive::{FolderMapping, ReplaceableFiles};
 use crate::computers::coverage::Coverage;
 use crate::computers::facts::{read_setup, stable_backup_id};
 use crate::file_group::FileGroup;
@@ -28,6 +28,11 @@ use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::Gaps;
 use crate::vault::path;
 
+/// A snapshot that is open for reading.
+pub(super) struct OpenSnapshot {
+    pub(super) reader: Reader,
+    time_ms: u64,
+}
 /// The snapshots that are available to a recovery.
 pub(super) struct AvailableBackups<'a> {
     session: &'a Session,
@@ -56,29 +61,35 @@ impl<'a> AvailableBackups<'a> {
         Ok(Self { session, state, all, may_be_incomplete })
     }
 
-    /// Returns the part's snapshot, or else a retagged or partly erased version of the same backup.
+    /// Returns the part's snapshot. Changing a snapshot's tags or erasing a path from it gives it a new id, so this
+    /// falls back to such a rewritten version.
     fn snapshot_of(&self, part: &PlanPart) -> Option<&ListedSnapshot> {
         let exact = self.all.iter().find(|listed| listed.id == part.snapshot);
         exact.or_else(|| self.all.iter().rfind(|listed| stable_backup_id(listed) == part.stable_backup_id))
     }
 
-    /// Returns a reader of the part's snapshot, and that snapshot's time.
-    pub(super) fn open(&self, part: &PlanPart) -> Option<(Reader, u64)> {
+    /// Opens the part's snapshot.
+    pub(super) fn open(&self, part: &PlanPart) -> Option<OpenSnapshot> {
         let snapshot = &self.snapshot_of(part)?.snapshot;
-        Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
+        let reader = self.session.reader(&self.state.at(snapshot)).with_catalog();
+        Some(OpenSnapshot { reader, time_ms: snapshot.time_ms })
     }
 
     /// Returns which paths the part's snapshot was asked to back up and did not exclude.
     pub(super) fn coverage_of(&self, part: &PlanPart) -> Option<Coverage> {
-        Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.0))
+        Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.reader))
     }
 
-    /// Checks whether a file that only the `older` part's backup has can be taken as deleted. If so, it returns the
-    /// gaps of the `newer` backup, which are the exceptions.
+    /// Returns the gaps of the `newer` part's snapshot, which are the files that it should have but lacks. Any other
+    /// file that only the `older` part's snapshot has was deleted.
     ///
-    /// It returns `None` unless the newer backup is a complete nightly one with the same exclusion settings. Otherwise
-    /// the file may just have been excluded, which backups from before version 0.7 do not record.
-    pub(super) async fn gaps_since(&self, older: &PlanPart, newer: &PlanPart) -> Result<Option<Gaps>, SessionError> {
+    /// That conclusion needs a complete nightly backup with the same exclusion settings, so this returns `None` for any
+    /// other. The file may then just have been excluded, which backups from before version 0.7 do not record.
+    pub(super) async fn gaps_if_comparable(
+        &self,
+        older: &PlanPart,
+        newer: &PlanPart,
+    ) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;
         let is_later_and_complete = newer.snapshot.complete && newer.snapshot.time_ms > older.snapshot.time_ms;
@@ -116,7 +127,7 @@ impl<'a> AvailableBackups<'a> {
     fn readers<'p>(&self, parts: impl Iterator<Item = &'p PlanPart>) -> Vec<Reader> {
         let mut parts = Vec::from_iter(parts);
         parts.dedup_by_key(|part| &part.snapshot);
-        parts.into_iter().filter_map(|part| Some(self.open(part)?.0)).collect()
+        parts.into_iter().filter_map(|part| Some(self.open(part)?.reader)).collect()
     }
 }
 
@@ -142,8 +153,8 @@ impl Destination {
     }
 
     /// Returns the mapping in the form that `RecoveryWave` takes.
-    pub(super) fn for_wave(&self) -> (Bytes, &Path) {
-        (self.root_key.clone(), &self.folder)
+    pub(super) fn for_wave(&self) -> FolderMapping<'_> {
+        FolderMapping { snapshot_key: self.root_key.clone(), local_folder: &self.folder }
     }
 
     /// Returns the local path of a key at or below `root_key`.
@@ -180,7 +191,7 @@ pub(super) struct PartSource<'a> {
     /// The local files from those snapshots, which a wave may replace with their newer versions.
     pub(super) replaceable_files: ReplaceableFiles,
     /// The keys of the repositories that are put aside, because this computer has another state of them.
-    conflicts: Mutex<HashSet<Bytes>>,
+    repositories_put_aside: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
     newer_part_readers: Vec<Reader>,
     /// Keys that only other parts restore, with everything below them.
@@ -203,29 +214,36 @@ impl<'a> PartSource<'a> {
         home: &Home,
     ) -> Result<Option<Self>, SessionError> {
         let part = &plan.parts[index];
-        let Some((reader, time_ms)) = backups.open(part) else { return Ok(None) };
+        let Some(OpenSnapshot { reader, time_ms }) = backups.open(part) else { return Ok(None) };
         let Some((key, entry)) = reader.lookup(&part.path).await? else { return Ok(None) };
         let local_path = plan.locations.local_path(&part.path);
-        let target = match local_path.parent().filter(|_| entry.kind != EntryKind::Dir) {
-            Some(folder) => Destination::new(key.slice(..path::parent(&key).len()), folder),
-            None => Destination::new(key.clone(), &local_path),
+        // A folder is its own target, and a single file is restored into its parent.
+        let target = if entry.kind != EntryKind::Dir
+            && let Some(folder) = local_path.parent()
+        {
+            Destination::new(key.slice(..path::parent(&key).len()), folder)
+        } else {
+            Destination::new(key.clone(), &local_path)
         };
-        let is_newer =
-            |other: &&PlanPart| other.snapshot != part.snapshot && part.overriding_paths.contains(&other.path);
+        let aside = plan
+            .locations
+            .fallback_if_occupied(&part.path)
+            .map(|mapping| Destination::new(mapping.snapshot_key, mapping.local_folder));
+        // The plan lists the parts of newer snapshots first.
+        let overrides_part =
+            |earlier: &&PlanPart| earlier.snapshot != part.snapshot && part.overriding_paths.contains(&earlier.path);
+        let newer_parts = plan.parts[..index].iter().filter(overrides_part);
         Ok(Some(Self {
             locations: &plan.locations,
             reader,
             time_ms,
             root: (key, entry),
             target,
-            aside: plan
-                .locations
-                .aside_mapping(&part.path)
-                .map(|(root_key, folder)| Destination::new(root_key, folder)),
+            aside,
             superseded_backups: backups.readers(plan.superseded.iter()),
             replaceable_files: ReplaceableFiles::default(),
-            conflicts: Mutex::default(),
-            newer_part_readers: backups.readers(plan.parts[..index].iter().filter(is_newer)),
+            repositories_put_aside: Mutex::default(),
+            newer_part_readers: backups.readers(newer_parts),
             keys_of_other_parts: part
                 .subpaths_of_other_parts
                 .iter()
@@ -243,7 +261,7 @@ impl<'a> PartSource<'a> {
         let belongs_to_other_part = self.keys_of_other_parts.iter().any(contains_key);
         let resolved_path = self.target.resolved_folder.join(names::to_safe_name(&key[self.target.root_key.len()..]));
         // Never restore into Potluck's own folder: the agent would take a new folder there for a vault, and run its
-        // profile.
+        // profile. Nor restore the file that starts the agent, which each computer creates for itself.
         belongs_to_other_part
             || lowercase_path(&resolved_path).starts_with(&self.potluck_folder)
             || is_agent_launcher(key)
@@ -277,22 +295,24 @@ impl<'a> PartSource<'a> {
     /// Returns the repository that contains a key, if this part restores all of it.
     pub(super) fn repository_of(&self, key: &Bytes) -> Option<FileGroup> {
         let group = FileGroup::of(key)?;
-        (matches!(group, FileGroup::Repository(_)) && group.root().starts_with(&self.root.0)).then_some(group)
+        let (root_key, _) = &self.root;
+        (matches!(group, FileGroup::Repository(_)) && group.root().starts_with(root_key)).then_some(group)
     }
 
     /// Marks the `.git` folder with this key to be put aside as a whole.
-    pub(super) fn add_conflict(&self, root: &Bytes) {
-        self.conflicts.lock().insert(root.clone());
+    pub(super) fn put_repository_aside(&self, root: &Bytes) {
+        self.repositories_put_aside.lock().insert(root.clone());
     }
 
     /// Returns whether a file is put aside even if its own path is free.
     pub(super) fn is_always_put_aside(&self, key: &[u8]) -> bool {
-        let is_in_conflict = || {
-            let conflicts = self.conflicts.lock();
-            !conflicts.is_empty()
-                && FileGroup::of(&Bytes::copy_from_slice(key)).is_some_and(|group| conflicts.contains(group.root()))
+        let is_in_such_repository = || {
+            let repositories_put_aside = self.repositories_put_aside.lock();
+            !repositories_put_aside.is_empty()
+                && FileGroup::of(&Bytes::copy_from_slice(key))
+                    .is_some_and(|group| repositories_put_aside.contains(group.root()))
         };
-        self.aside.is_some() && (self.locations.is_always_put_aside(key) || is_in_conflict())
+        self.aside.is_some() && (self.locations.is_always_put_aside(key) || is_in_such_repository())
     }
 
     /// Records that a key was restored under another name.

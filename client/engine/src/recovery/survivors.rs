@@ -7,10 +7,11 @@
 //! it.
 
 use std::io;
+use std::path::Path;
 
 use super::absent_disks::AbsentFolder;
 use super::computers::LostComputer;
-use super::locations::relative_to;
+use super::locations::is_at_or_below;
 use super::plan::RecoveryPlan;
 use crate::disks::MountedDisks;
 use crate::human;
@@ -19,8 +20,12 @@ use crate::local::home::VaultFolder;
 use crate::message::Message;
 use crate::os::names;
 
+/// Returns whether a path lies on a mounted disk other than that of the `home` folder.
+fn is_on_separate_disk(path: &Path, home: &Path) -> bool {
+    MountedDisks::now().mount_point_unless_shared(path, home).is_some()
+}
 impl RecoveryPlan {
-    /// Returns the folders about which the user should be asked.
+    /// Returns the folders whose disks are absent and expected. The user should be asked about these.
     #[must_use]
     pub fn absent_folders(&self) -> Vec<AbsentFolder> {
         self.expected_folders.clone()
@@ -37,7 +42,7 @@ impl RecoveryPlan {
 
     /// Removes a folder from the files to download. Its disk stays expected.
     fn skip_surviving_disk(&mut self, folder: &AbsentFolder) {
-        self.parts.retain(|part| relative_to(&part.path, &folder.snapshot_path).is_none());
+        self.parts.retain(|part| !is_at_or_below(&part.path, &folder.snapshot_path));
         self.total_bytes = self.total_bytes.saturating_sub(folder.bytes);
         self.surviving_paths.push(folder.snapshot_path.clone());
         let name = human::path(&folder.local_path);
@@ -52,13 +57,14 @@ impl RecoveryPlan {
     fn restore_disk_of_unknown_fate(&mut self, folder: &AbsentFolder) {
         // Do not restore into an empty mount point, since files there would hide that the disk is absent. Restore them
         // into a separate folder instead.
-        let is_empty_mount_point =
-            MountedDisks::now().mount_point_unless_shared(&folder.local_path, &self.locations.home).is_none();
-        if folder.is_external() && is_empty_mount_point {
+        let was_on_usb_disk_or_share = folder.is_external();
+        if was_on_usb_disk_or_share && !is_on_separate_disk(&folder.local_path, &self.locations.home) {
             self.locations.put_aside(&folder.snapshot_path);
         }
 
         let name = human::path(&folder.local_path);
+        // The disk can be expected only if it can return to its old path, which restored files would occupy. And a
+        // thief's backup must not decide which disks this computer backs up.
         let old_path_stays_free = self.locations.local_path(&folder.snapshot_path) != folder.local_path;
         if old_path_stays_free && !self.locations.is_untrusted {
             self.add_note(Message::plain(format!(
@@ -75,7 +81,7 @@ impl RecoveryPlan {
     /// Returns whether a path of a snapshot lies on a disk that has survived.
     #[must_use]
     pub fn is_on_surviving_disk(&self, path: &[u8]) -> bool {
-        self.surviving_paths.iter().any(|folder| relative_to(path, folder).is_some())
+        self.surviving_paths.iter().any(|folder| is_at_or_below(path, folder))
     }
 
     /// Returns whether any disk has survived.
@@ -92,12 +98,18 @@ impl RecoveryPlan {
 
     /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
     pub fn save_known_disks(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
-        let trusted_setup = if self.locations.is_untrusted { None } else { lost.setup.as_ref() };
-        let recorded_disks =
-            trusted_setup.into_iter().flat_map(|(setup, _)| &setup.disks).filter_map(|(path, disk)| {
-                let local_path = names::local(path.strip_prefix('/')?.as_bytes())?;
-                Some((local_path, disk.clone()))
-            });
+        let mut recorded_disks = Vec::new();
+        if !self.locations.is_untrusted
+            && let Some((setup, _backed_up_paths)) = &lost.setup
+        {
+            for (stored_path, disk) in &setup.disks {
+                if let Some(key) = stored_path.strip_prefix('/')
+                    && let Some(local_path) = names::local(key.as_bytes())
+                {
+                    recorded_disks.push((local_path, disk.clone()));
+                }
+            }
+        }
         let expected_disks =
             self.expected_folders.iter().map(|folder| (folder.local_path.clone(), folder.disk.clone()));
         disks::change_known_disks(vault, |known_disks| {

@@ -30,7 +30,7 @@ use crate::session::{EntryScan, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, EntryKind};
 
-/// A set of paths, each of which stands for everything below it too. The parent's entries at these paths are kept.
+/// A set of paths, each of which stands for everything below it too.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PathSet(BTreeSet<Bytes>);
 
@@ -56,7 +56,7 @@ impl PathSet {
     }
 }
 
-/// Returns whether a stored folder was a mount point. A backup marks one with a `device` of 1.
+/// Returns whether a stored folder was a mount point. A backup sets the attribute `device` only for those.
 pub(super) fn was_mount_point(entry: &Entry) -> bool {
     entry.kind == EntryKind::Dir && Attributes::of(entry).is_ok_and(|attributes| attributes.device != 0)
 }
@@ -73,9 +73,11 @@ pub(super) fn is_older(local: &Metadata, stored: &Entry) -> bool {
     local.mtime_ns().saturating_add(2_000_000_000) < stored.mtime_ns
 }
 
-/// Returns whether a former mount point no longer exists. An unresponsive one still exists.
+/// Returns whether a former mount point no longer exists. One that would hang when accessed, such as a dead network
+/// share, still exists.
 pub(super) fn is_removed(local_path: &Path) -> bool {
-    MountedDisks::now().hung_target(local_path).is_none() && local_path.symlink_metadata().is_err()
+    let would_hang = MountedDisks::now().hung_target(local_path).is_some();
+    !would_hang && local_path.symlink_metadata().is_err()
 }
 
 /// Returns the local path for a key of a snapshot.
@@ -83,6 +85,31 @@ pub(super) fn local_path_of(key: &[u8]) -> PathBuf {
     names::local(key).unwrap_or_else(|| Path::new("/").join(names::to_safe_name(key.strip_suffix(b"/").unwrap_or(key))))
 }
 
+/// Lists the mount points that had files, within one folder of a snapshot.
+pub(super) struct MountPointScan<'r> {
+    scan: EntryScan<'r>,
+    /// The key that was scanned last, if it is that of a mount point.
+    last_mount_point: Option<Bytes>,
+}
+
+impl<'r> MountPointScan<'r> {
+    pub(super) fn new(reader: &'r Reader, folder: Bytes) -> Self {
+        Self { scan: reader.scan(folder), last_mount_point: None }
+    }
+
+    /// Returns the key of the next mount point that had files.
+    pub(super) async fn next_nonempty(&mut self) -> Result<Option<Bytes>, SessionError> {
+        while let Some((key, entry)) = self.scan.next().await? {
+            // A folder's contents sort right after it.
+            let nonempty_mount_point = self.last_mount_point.take().filter(|folder| key.starts_with(folder));
+            self.last_mount_point = was_mount_point(&entry).then_some(key);
+            if nonempty_mount_point.is_some() {
+                return Ok(nonempty_mount_point);
+            }
+        }
+        Ok(None)
+    }
+}
 /// What the scan has found on its way to a key.
 pub(super) struct ScanStep {
     /// The parent's entry at that key.
@@ -90,15 +117,17 @@ pub(super) struct ScanStep {
     /// The keys before it whose paths were deleted.
     pub(super) deleted_keys: Vec<Bytes>,
 }
+
 /// Scans the parent's entries in step with the walk.
 pub(super) struct ParentScan<'r> {
     pub(super) reader: &'r Reader,
     scan: EntryScan<'r>,
     /// The parent's next key and entry, which the walk has not reached yet.
     upcoming: Option<(Bytes, Entry)>,
-    /// Unreadable paths found since the last key.
+    /// Unreadable paths found since the last key. The parent's entries there are kept.
     pub(super) unreadable: PathSet,
-    /// The backed-up paths that do not exist, and the mount points of absent disks.
+    /// The backed-up paths that do not exist, and the mount points of absent disks. The parent's entries there are
+    /// kept.
     pub(super) absent_paths: PathSet,
     /// The mount points of disks that may be outdated clones. The entries that such a disk lacks are kept.
     pub(super) possible_clones: PathSet,
@@ -126,11 +155,11 @@ impl<'r> ParentScan<'r> {
         })
     }
 
-    /// Detects an absent disk at the path `local`, whose entry in the parent is `old_entry`, and adds it to
-    /// `new_absent_disks`.
+    /// Records an absent disk if there is one at the path `local`. `old_entry` is the parent's entry for that path.
     ///
-    /// Returns whether the path is the mount point of an absent disk, or lies inside one. The parent's entries are then
-    /// kept, because a program may have created an empty file under the name of a real one.
+    /// Returns whether the backup must skip the path, because it is at or inside the mount point of an absent disk.
+    /// While the disk is missing, a program may write into the bare mount point. Its new, empty file must not replace
+    /// the stored one of the same name.
     pub(super) async fn detect_absent_disk(
         &mut self,
         local: &WalkEntry,
@@ -139,9 +168,11 @@ impl<'r> ParentScan<'r> {
         if !local.metadata.is_dir() && self.detect_disks_under_file(&local.key).await? {
             return Ok(true);
         }
-        if old_entry.is_some_and(|old_entry| {
-            self.was_nonempty_mount_point(&local.key, old_entry) && self.is_now_unmounted(local, old_entry)
-        }) {
+        if let Some(old_entry) = old_entry
+            && was_mount_point(old_entry)
+            && self.is_upcoming_inside(&local.key)
+            && self.is_now_unmounted(local, old_entry)
+        {
             self.mark_disk_absent(local.path.clone());
         }
         Ok(self.absent_paths.covers(&local.key))
@@ -166,36 +197,39 @@ impl<'r> ParentScan<'r> {
     /// Checks whether the file or link at `key` has replaced a folder in which disks were mounted, and marks those
     /// disks as absent. Returns whether there is an absent disk at or below that folder.
     async fn detect_disks_under_file(&mut self, key: &[u8]) -> Result<bool, SessionError> {
-        // Keys sort as `a`, `a.txt`, `a/`, `ab`. So once the scan is at `ab` or beyond, the parent has no folder `a/`.
-        let upcoming_suffix = self.upcoming.as_ref().and_then(|(upcoming_key, _)| upcoming_key.strip_prefix(key));
-        let may_have_folder = upcoming_suffix.is_some_and(|suffix| suffix.first().is_none_or(|byte| *byte <= b'/'));
-        if !may_have_folder {
+        if !self.parent_may_have_folder(key) {
             return Ok(false);
         }
-        let reader = self.reader;
         let folder = Bytes::from([key, b"/"].concat());
-        let mut scan = reader.scan(folder.clone());
-        let mut preceding_mount_point = None::<Bytes>;
-        while let Some((inner_key, entry)) = scan.next().await? {
-            // A mount point had files if the entry after it lies inside it.
-            if let Some(mount_point) = preceding_mount_point
-                && inner_key.starts_with(&mount_point)
-            {
-                self.mark_disk_absent(local_path_of(&mount_point));
-            }
-            preceding_mount_point = was_mount_point(&entry).then_some(inner_key);
+        let mut mount_points = MountPointScan::new(self.reader, folder.clone());
+        while let Some(mount_point) = mount_points.next_nonempty().await? {
+            self.mark_disk_absent(local_path_of(&mount_point));
         }
         Ok(self.absent_paths.covers(&folder) || self.absent_paths.has_path_below(&folder))
     }
 
-    /// Returns whether `entry`, which must be the one that was scanned last, is a mount point with files.
-    fn was_nonempty_mount_point(&self, key: &[u8], entry: &Entry) -> bool {
-        was_mount_point(entry) && self.upcoming.as_ref().is_some_and(|(upcoming_key, _)| upcoming_key.starts_with(key))
+    /// Returns whether the parent may have a folder with the name of the file at `file_key`. This saves a look-up for
+    /// most files.
+    ///
+    /// Keys sort as `a`, `a.txt`, `a/`, `ab`. So if the upcoming key after the file `a` is `ab` or later, the parent
+    /// has no folder `a/`.
+    fn parent_may_have_folder(&self, file_key: &[u8]) -> bool {
+        let Some((upcoming_key, _)) = &self.upcoming else { return false };
+        let Some(suffix) = upcoming_key.strip_prefix(file_key) else { return false };
+        suffix.first().is_none_or(|byte| *byte <= b'/')
+    }
+
+    /// Returns whether the parent's upcoming entry lies inside `folder`. Right after the scan has passed that folder,
+    /// this means that the folder had contents.
+    fn is_upcoming_inside(&self, folder: &[u8]) -> bool {
+        self.upcoming.as_ref().is_some_and(|(upcoming_key, _)| upcoming_key.starts_with(folder))
     }
 
     /// Records that the disk at this mount point is absent, unless the user has declared it gone for good.
     pub(super) fn mark_disk_absent(&mut self, local_path: PathBuf) {
-        if self.source.disk_may_return(&local_path) && !self.absent_paths.covers(&names::stored(&local_path)[1..]) {
+        let absolute_path = names::stored(&local_path);
+        let key = &absolute_path[1..]; // without the leading slash
+        if self.source.disk_may_return(&local_path) && !self.absent_paths.covers(key) {
             self.absent_paths.add(&local_path);
             self.new_absent_disks.push(local_path);
         }
@@ -223,7 +257,7 @@ impl<'r> ParentScan<'r> {
         self.possible_clones.covers(key) && !is_transient(key) && is_absent()
     }
 
-    /// Returns whether a file on a possible clone is older than its `old_entry`.
+    /// Returns whether a file on a possible clone is older than its stored version.
     pub(super) fn is_stale_on_clone(&self, local: &WalkEntry, old_entry: &Entry) -> bool {
         local.metadata.is_file()
             && is_older(&local.metadata, old_entry)
@@ -247,7 +281,9 @@ impl<'r> ParentScan<'r> {
             if unreadable.covers(&key) {
                 continue;
             }
-            if self.was_nonempty_mount_point(&key, &entry) && !self.absent_paths.has_path_below(&key) {
+            let was_disk_with_files = was_mount_point(&entry) && self.is_upcoming_inside(&key);
+            // A folder above an absent path is kept anyway, and that absence has been recorded already.
+            if was_disk_with_files && !self.absent_paths.has_path_below(&key) {
                 self.check_removed_mount_point(&key, &deleted_keys);
             }
             if !self.absent_paths.covers(&key) && !self.is_lacking_on_clone(&key) {

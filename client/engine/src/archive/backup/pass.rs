@@ -1,4 +1,5 @@
-//! One pass of a backup over its source: the state of the pass, and its main loop.
+//! One pass of a backup over its source: the state of the pass, and its main loop. A backup needs a second pass only if
+//! the first one finds that the cluster has lost a part of the previous snapshot.
 //!
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. The walk
 //! of the local folders and the parent are traversed together, in the order of their *keys* (paths as the tree stores
@@ -74,20 +75,20 @@ impl<R: Read> Read for StoppableReader<R> {
 }
 
 impl SparseRead for StoppableReader<BoundedReader> {
-    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
-        if self.stop.load(Ordering::Relaxed) { Ok(0) } else { self.file.skip_zeros(block, most) }
+    fn skip_zeros(&mut self, block_len: usize, max_blocks: usize) -> io::Result<usize> {
+        if self.stop.load(Ordering::Relaxed) { Ok(0) } else { self.file.skip_zeros(block_len, max_blocks) }
     }
 }
 
 /// A file that is being read and chunked in the background.
 type FileSource = PendingSource<StoppableReader<BoundedReader>>;
 
-/// Returns the id under which a job's local `log` records this version of the file at `key`. Any change to the file
-/// gives it another id.
-fn file_version_id(log: &JobJournal, key: &[u8], metadata: &Stat) -> i64 {
+/// Returns the id under which a job's local `progress_log` records this version of the file at `key`. Any change to the
+/// file gives it another id.
+fn file_version_id(progress_log: &JobJournal, key: &[u8], metadata: &Stat) -> i64 {
     let (ctime_ns, inode) = ctime_and_inode(metadata);
     let numbers = [metadata.len(), inode, metadata.mtime_ns().cast_unsigned(), ctime_ns.cast_unsigned()];
-    log.note_key(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
+    progress_log.note_key(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
 }
 
 /// A queued change to the draft.
@@ -118,29 +119,33 @@ struct UploadedFile {
 /// What happens to the draft's entry of a SQLite journal that was handled together with its database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JournalEntry {
-    /// The entry stays, even if the walk does not find the file.
+    /// The journal belongs to the stored state of its database. It stays, even if the file has vanished since.
     Keep,
-    /// The journal has no entry that needs protection.
-    Unprotected,
+    /// The journal was not stored, so nothing prevents the removal of its key from the draft.
+    AllowRemoval,
 }
 
 /// The state of one pass.
 pub(super) struct BackupPass<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
+
+    // What earlier snapshots contribute.
     /// This computer's recent snapshots of other, overlapping paths. They may have a file that the parent lacks.
     pub(super) related: RelatedSnapshots,
     /// The parent's files have been searched for secrets, so unchanged files need no search.
     pub(super) was_parent_searched_for_secrets: bool,
+    /// The last scheduled backup, if this backup is scheduled too and has a different parent. It shows which cache
+    /// folders are usually excluded.
+    pub(super) last_scheduled: Option<LastScheduledBackup>,
+
+    // Paths that need special handling.
     /// Decides whether a file that cannot be opened was simply deleted after the walk found it.
     deletion_check: DeletionCheck,
     /// The backed-up paths that do not exist, and the mount points of absent disks.
     absent_paths: PathSet,
     /// Finds the symbolic links that lead out of the backed-up folders.
     links: OutwardLinkFinder<'a>,
-    /// The last scheduled backup, if this backup is scheduled too and has a different parent. It shows which cache
-    /// folders are usually excluded.
-    pub(super) last_scheduled: Option<LastScheduledBackup>,
     /// This computer's encoded settings, which a scheduled backup stores. They are here until they have been attached
     /// to the first folder's entry.
     pub(super) setup_record: Option<Bytes>,
@@ -149,21 +154,29 @@ pub(super) struct BackupPass<'a> {
     /// The keys of the SQLite journals that were handled with their database, and that the walk must therefore skip.
     handled_journals: BTreeMap<Bytes, JournalEntry>,
     /// The time spent on copying files that never stopped changing.
-    unstable_copy_time: Duration,
+    failed_copy_time: Duration,
+
+    // Free space.
     /// Whether the backup fits into the vault's quota and onto the nodes.
     space: SpaceCheck,
-    /// Device numbers in order of first appearance.
-    seen_devices: Vec<u64>,
+    /// The total size of the files that were opened without a check of the free space. That check needs a second walk,
+    /// so it waits until this sum is large.
+    unchecked_bytes: u64,
+
+    // Changes on their way into the draft.
+    /// The ids (`st_dev`) of the file systems with hard links. Entries store an id's position in this list, because the
+    /// id itself may change at a reboot.
+    seen_file_systems: Vec<u64>,
     /// The changes that have not been applied to the draft yet, in the order of their keys.
     queue: VecDeque<QueuedChange>,
     /// The number of queued changes that are files being read.
     reading_count: usize,
-    /// The total size of the files that were opened before the free space was checked.
-    unchecked_bytes: u64,
     /// The number of unchanged files whose data the cluster has lost.
     lost_file_count: u64,
     /// The source is a stream, and has been opened. It cannot be read twice, so the pass must not be repeated.
     pub(super) has_opened_stream: bool,
+
+    // Records that outlast the pass.
     /// Collects the gaps and the statistics.
     pub(super) recorder: GapRecorder<'a>,
     /// Records how far large files were uploaded, so that an interrupted backup can resume within them.
@@ -204,9 +217,9 @@ impl<'a> BackupPass<'a> {
             setup_record: None,
             withheld: Vec::new(),
             handled_journals: BTreeMap::new(),
-            unstable_copy_time: Duration::ZERO,
+            failed_copy_time: Duration::ZERO,
             space: SpaceCheck::Enough,
-            seen_devices: Vec::new(),
+            seen_file_systems: Vec::new(),
             queue: VecDeque::new(),
             reading_count: 0,
             unchecked_bytes: 0,
@@ -216,7 +229,7 @@ impl<'a> BackupPass<'a> {
         };
         for UnreadablePath { path, error } in &backup.source.unreadable {
             pass.absent_paths.add(path);
-            let is_named = true;
+            let is_named = true; // The user has asked for exactly this path.
             pass.recorder.record_unlistable(path, io::Error::new(error.kind(), error.to_string()), is_named);
         }
         pass
@@ -229,19 +242,23 @@ impl<'a> BackupPass<'a> {
         snapshot: &mut SnapshotInProgress,
         parent_reader: &Reader,
     ) -> Result<(), StoreError> {
-        if let Some(open) = self.backup.source.stream {
-            return self.store_stream(open, writer, snapshot, parent_reader).await;
+        if let Some(open_stream) = self.backup.source.stream {
+            return self.store_stream(open_stream, writer, snapshot, parent_reader).await;
         }
-        self.keep_unmounted_roots(parent_reader).await?;
+        self.detect_absent_roots(parent_reader).await?;
         Ok(self.store_folders(writer, snapshot, parent_reader).await?)
     }
 
     /// Returns whether the parent's entry can be kept as it is. An entry that lacks extended attributes is always
     /// rebuilt, so that every run warns about it.
     fn is_entry_current(&self, old_entry: &Entry, local: &WalkEntry) -> bool {
-        !self.backup.options.reread
-            && attributes_if_unchanged(old_entry, local)
-                .is_some_and(|attributes| !attributes.lacks_xattrs && attributes.is_ancestor_only == local.is_ancestor)
+        if self.backup.options.reread {
+            return false;
+        }
+        let Some(attributes) = attributes_if_unchanged(old_entry, local) else { return false };
+        // A folder that merely lies above the backed-up paths is marked as such in its entry.
+        let has_same_role = attributes.is_ancestor_only == local.is_ancestor;
+        has_same_role && !attributes.lacks_xattrs
     }
 
     /// Returns an entry of the parent or of a related snapshot that already has the file's content.
@@ -262,21 +279,25 @@ impl<'a> BackupPass<'a> {
         self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
     }
 
-    /// Keeps the parent's files in each backed-up folder that has become empty, because its disk is probably unmounted.
-    async fn keep_unmounted_roots(&mut self, parent_reader: &Reader) -> Result<(), SessionError> {
+    /// Finds the roots whose disks are probably not mounted, and adds them to `absent_paths`, so that their stored
+    /// files do not count as deleted.
+    async fn detect_absent_roots(&mut self, parent_reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
             let Ok(mut listing) = parent_reader.list(names::stored(root)) else { continue };
             let is_folder = true;
             let key = key_of(root, is_folder);
             let is_in_parent = parent_reader.get(&key).await?.is_some();
             if !is_in_parent {
-                self.keep_removed_mount_points(&key).await;
+                self.detect_removed_mount_points(&key).await;
             }
+
+            // A root that had files and is now empty is probably a bare mount point, unless the user has declared its
+            // disk gone for good.
             if !is_empty_folder(root) || !self.backup.source.disk_may_return(root) {
                 continue;
             }
-            let had_files = listing.next().await?.is_some() || self.related.had_files(&key, is_in_parent).await;
-            if had_files {
+            let had_files_in_parent = listing.next().await?.is_some();
+            if had_files_in_parent || self.related.had_files(&key, is_in_parent).await {
                 self.absent_paths.add(root);
                 self.recorder.record_absent_disk(root);
             }
@@ -286,7 +307,7 @@ impl<'a> BackupPass<'a> {
 
     /// Records an absent disk for each former mount point below `folder` that no longer exists. Desktops remove a mount
     /// point when its disk is unplugged. The parent lacks this folder, so the related snapshots are consulted.
-    async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
+    async fn detect_removed_mount_points(&mut self, folder: &[u8]) {
         for key in self.related.mount_points(folder).await {
             let mount_point = local_path_of(&key);
             let source = self.backup.source;
@@ -333,7 +354,7 @@ impl<'a> BackupPass<'a> {
         snapshot: &mut SnapshotInProgress,
         parent_reader: &Reader,
     ) -> Result<(), SessionError> {
-        let mut parent = ParentScan::new(parent_reader, self.backup.source, self.absent_paths.clone()).await?;
+        let mut parent_scan = ParentScan::new(parent_reader, self.backup.source, self.absent_paths.clone()).await?;
         let mut walk = self.backup.source.walk();
         self.partial_uploads = PartialUploads::load(parent_reader).await?;
         self.space = SpaceCheck::initial(self.backup.session).await;
@@ -344,14 +365,15 @@ impl<'a> BackupPass<'a> {
                 break;
             }
             match walked {
-                Ok(local) => decision::process_path(self, writer, snapshot, &mut parent, local).await?,
+                Ok(local) => decision::process_path(self, writer, snapshot, &mut parent_scan, local).await?,
                 Err(UnreadablePath { path, error }) => {
-                    parent.unreadable.add(&path);
+                    parent_scan.unreadable.add(&path);
                     let is_named = roots.contains(&path);
                     self.recorder.record_unlistable(&path, error, is_named);
                 }
             }
-            self.report_absent_disks(&mut parent);
+            self.report_absent_disks(&mut parent_scan);
+            // Apply queued changes until no more files are being read than are allowed at once.
             self.drain_queue(writer, snapshot, self.backup.options.read_concurrency).await?;
             self.resolve_stand_ins(writer, snapshot, parent_reader).await?;
             self.checkpoint_if_due(writer, snapshot).await?;
@@ -359,9 +381,11 @@ impl<'a> BackupPass<'a> {
 
         if !self.is_stopped() {
             // The walk is complete, so the rest of the parent was deleted.
-            self.remove_deleted(parent.advance_to(None).await?.deleted_keys);
-            self.report_absent_disks(&mut parent);
+            let end_of_parent = None;
+            self.remove_deleted(parent_scan.advance_to(end_of_parent).await?.deleted_keys);
+            self.report_absent_disks(&mut parent_scan);
             self.report_walk(&walk);
+            // Record what the exclusions have left out, as the user may not intend all of it.
             self.save_omissions(&walk);
             self.record_recreated_erased_paths();
         }
@@ -412,9 +436,11 @@ impl<'a> BackupPass<'a> {
         complete: bool,
     ) -> Result<ListedSnapshot, SessionError> {
         if complete {
+            // Files that a recovery from another computer has not brought back yet count as gaps.
             self.recorder.record_unrecovered();
             self.partial_uploads.clear(writer, &mut snapshot.draft).await?;
         }
+        // Only the gaps that the user has not accepted count as left out.
         let metadata = Snapshot {
             complete,
             left_out: self.recorder.stats.gaps.open().map(|gap| gap.count).sum(),

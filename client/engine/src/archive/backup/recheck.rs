@@ -9,7 +9,8 @@
 //! metadata, after a move, and with `--reread`.
 //!
 //! A comparison hashes the local chunks, and downloads only a chunk that differs. A *suspect* is a file that has
-//! differed before. The *parent* is the last snapshot of the same paths, and `old_entry` is a file's entry in it.
+//! differed before. `old_entry` is a file's stored version, usually from the *parent*, the last snapshot of the same
+//! paths. A file's `key` is its path as a snapshot stores it.
 
 mod compare;
 mod damage;
@@ -69,7 +70,7 @@ const HOLES_LIMIT: u64 = 1 << 30;
 /// The result of comparing a file with its stored version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecheckResult {
-    /// No comparison was made, or it changes nothing. The metadata decides, as usual.
+    /// No comparison was made, or it found no reason to replace the stored entry. The metadata decides, as usual.
     Inconclusive,
     /// The content is the same, and only the metadata has changed.
     Same,
@@ -113,10 +114,10 @@ impl RecheckRound {
         Some(if next.key == key { next.offset } else { 0 })
     }
 
-    /// Ends the slice. If the walk reached its end with time to spare, that also ends the round.
-    fn end_slice(&mut self, is_complete: bool) {
+    /// Ends the slice. If the backup has walked all files with time to spare, that also ends the round.
+    fn end_slice(&mut self, has_walk_finished: bool) {
         let has_time = !std::mem::take(&mut self.time_left).is_zero();
-        if is_complete && has_time {
+        if has_walk_finished && has_time {
             self.next = None;
         }
     }
@@ -160,6 +161,15 @@ enum RoundKind {
     Monthly,
 }
 
+/// How much of a file is compared with its stored version.
+enum ComparisonPlan {
+    Nothing,
+    /// The chunk at this offset, where the file has differed before.
+    SuspectChunk(u64),
+    /// As much as the current slice has time for, if the round has reached the file.
+    IfRoundIsDue,
+    WholeFile,
+}
 /// The comparisons of one backup pass.
 pub(super) struct Rechecker<'a> {
     backup: &'a Backup<'a>,
@@ -196,9 +206,11 @@ impl<'a> Rechecker<'a> {
 
     /// Takes over the parent's damaged files, and records the period whose files were not settled for that backup.
     pub(super) fn set_parent(&mut self, parent: &Snapshot, parent_gaps: &Gaps) {
+        // A damaged file that the user has accepted has no open gap, and counts as intact from then on.
         let damaged = parent_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
-        if parent.files.is_some() {
+        let has_parent = parent.files.is_some();
+        if has_parent {
             let periods = &mut self.record.unsettled_ms;
             periods.drain(..periods.len().saturating_sub(MAX_UNSETTLED_PERIODS));
             periods.push(parent.time_ms.saturating_sub(SETTLE_TIME_MS)..parent.time_ms.saturating_add(parent.took_ms));
@@ -206,8 +218,8 @@ impl<'a> Rechecker<'a> {
     }
 
     /// Ends the slice and saves the state. `gaps` are those of the new snapshot. A failure is only logged.
-    pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
-        if is_complete && self.backup.is_scheduled() {
+    pub(super) fn save(&mut self, has_walk_finished: bool, gaps: &Gaps) {
+        if has_walk_finished && self.backup.is_scheduled() {
             self.record.unsettled_ms.clear();
             // A damaged file within these folders that no longer has a gap was deleted.
             let folders = Vec::from_iter(self.backup.source.recorded_paths.iter().flat_map(path::dir));
@@ -216,22 +228,18 @@ impl<'a> Rechecker<'a> {
                 !is_inside || gaps.all().iter().any(|gap| gap.touches(&format!("/{key}")))
             });
         }
-        self.record.frequent_round.end_slice(is_complete);
-        self.record.monthly_round.end_slice(is_complete);
-        let write = || {
-            self.backup
-                .session
-                .folder()
-                .change_state(|loaded_record: &mut RecheckRecord| loaded_record.clone_from(&self.record))
-        };
-        if self.record != self.loaded_record
-            && let Err(error) = write()
-        {
+        self.record.frequent_round.end_slice(has_walk_finished);
+        self.record.monthly_round.end_slice(has_walk_finished);
+        if self.record == self.loaded_record {
+            return;
+        }
+        let folder = self.backup.session.folder();
+        if let Err(error) = folder.change_state(|on_disk: &mut RecheckRecord| on_disk.clone_from(&self.record)) {
             tracing::warn!(%error, "cannot note which files were compared: the next backup repeats that");
         }
     }
 
-    /// Compares a file with its `old_entry` in the `parent`, if that is due.
+    /// Compares a file with its stored version, if that is due. `parent` reads the snapshot that has that version.
     pub(super) async fn recheck(&mut self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
         if old_entry.kind != EntryKind::File
             || old_entry.size == 0
@@ -247,21 +255,16 @@ impl<'a> Rechecker<'a> {
         if !has_same_size_and_mtime(old_entry, file) {
             return RecheckResult::Inconclusive;
         }
-        let is_skipped = self.is_skipped_as_unchanged(file, old_entry);
-        // Only a scheduled backup spends time on the files that it would otherwise not open.
-        if is_skipped && !self.backup.is_scheduled() && suspect_offset.is_none() {
-            return RecheckResult::Inconclusive;
-        }
-
-        let compared = if is_skipped && let Some(offset) = suspect_offset {
-            Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::ChunkAt(offset))).await
-        } else if is_skipped && self.was_settled(old_entry) {
-            self.compare_if_due(parent, file, old_entry).await
-        } else if self.is_costly_to_compare(file) {
-            return RecheckResult::Inconclusive;
-        } else {
-            // A `chmod` must not let corrupt bytes in, and a memory-mapped write must not later be taken for damage.
-            Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::WholeFile)).await
+        let looks_unchanged = self.would_skip_as_unchanged(file, old_entry);
+        let compared = match self.plan_comparison(file, old_entry, looks_unchanged, suspect_offset) {
+            ComparisonPlan::Nothing => return RecheckResult::Inconclusive,
+            ComparisonPlan::SuspectChunk(offset) => {
+                Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::ChunkAt(offset))).await
+            }
+            ComparisonPlan::IfRoundIsDue => self.compare_if_due(parent, file, old_entry).await,
+            ComparisonPlan::WholeFile => {
+                Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::WholeFile)).await
+            }
         };
         let Some(compared) = compared else {
             // A suspect that could not be compared stays a suspect.
@@ -270,25 +273,54 @@ impl<'a> Rechecker<'a> {
             }
             return RecheckResult::Inconclusive;
         };
-        self.interpret(parent, file, old_entry, &compared, is_skipped).await
+        self.interpret(parent, file, old_entry, &compared, looks_unchanged).await
     }
 
-    /// Turns a comparison into a result, and remembers a file that differs. `is_skipped` means that the backup keeps
-    /// the `old_entry` unless there is a difference.
+    /// Decides how much to compare of a file that has its stored size and modification time. `looks_unchanged` means
+    /// that all its other metadata is unchanged too, so that the backup would not open it.
+    fn plan_comparison(
+        &self,
+        file: &WalkEntry,
+        old_entry: &Entry,
+        looks_unchanged: bool,
+        suspect_offset: Option<u64>,
+    ) -> ComparisonPlan {
+        if looks_unchanged {
+            if let Some(offset) = suspect_offset {
+                return ComparisonPlan::SuspectChunk(offset);
+            }
+            // Only a scheduled backup spends time on the files that it would otherwise not open.
+            if !self.backup.is_scheduled() {
+                return ComparisonPlan::Nothing;
+            }
+            if self.was_settled(old_entry) {
+                return ComparisonPlan::IfRoundIsDue;
+            }
+        }
+        // Two cases remain. If the file would be stored again, say after a `chmod`, corrupt bytes must not replace the
+        // stored ones. If it was not settled when it was read, a late write must be found now, or it would later be
+        // taken for damage.
+        if self.is_costly_to_compare(file) { ComparisonPlan::Nothing } else { ComparisonPlan::WholeFile }
+    }
+
+    /// Turns a comparison into a result, and remembers a file that differs. `looks_unchanged` means that the backup
+    /// keeps the stored version unless there is a difference.
     async fn interpret(
         &mut self,
         parent: &Reader,
         file: &WalkEntry,
         old_entry: &Entry,
         compared: &ChunkComparison,
-        is_skipped: bool,
+        looks_unchanged: bool,
     ) -> RecheckResult {
         if !is_unmodified(file.read_path(), &file.metadata) {
             // The file was written during the comparison.
             return RecheckResult::Inconclusive;
         }
         let (offset, result) = match compared {
-            ChunkComparison::SameUntil(end) if *end == old_entry.size && !is_skipped => return RecheckResult::Same,
+            ChunkComparison::SameUntil(end) if *end == old_entry.size && !looks_unchanged => {
+                return RecheckResult::Same;
+            }
             ChunkComparison::SameUntil(_) => return RecheckResult::Inconclusive,
             ChunkComparison::BadSector(offset) => (*offset, RecheckResult::Damaged),
             ChunkComparison::Differs { offset, local } => {
@@ -310,7 +342,7 @@ impl<'a> Rechecker<'a> {
         }
     }
 
-    /// Compares a file that is about to be stored again because the cluster has lost its `old_entry` version. A copy of
+    /// Compares a file that is about to be stored again because the cluster has lost its stored version. A copy of
     /// the vault may still have that version, so a difference is reported as `Altered`, which makes retention keep
     /// both.
     pub(super) async fn recheck_lost(&self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
@@ -323,12 +355,12 @@ impl<'a> Rechecker<'a> {
         }
     }
 
-    /// Returns whether the backup would keep the `old_entry`, unless a comparison finds a difference.
-    fn is_skipped_as_unchanged(&self, file: &WalkEntry, old_entry: &Entry) -> bool {
+    /// Returns whether the backup would keep the stored version, unless a comparison finds a difference.
+    fn would_skip_as_unchanged(&self, file: &WalkEntry, old_entry: &Entry) -> bool {
         !self.backup.options.reread && attributes_if_unchanged(old_entry, file).is_some()
     }
 
-    /// Returns whether the file was settled when its `old_entry` version was read.
+    /// Returns whether the file was settled (see `SETTLE_TIME_MS`) when its stored version was read.
     fn was_settled(&self, old_entry: &Entry) -> bool {
         let Ok(mtime_ms) = u64::try_from(old_entry.mtime_ns / 1_000_000) else { return true };
         !self.record.unsettled_ms.iter().any(|period| period.contains(&mtime_ms))
@@ -343,7 +375,7 @@ impl<'a> Rechecker<'a> {
         self.is_in_cloud(file) || file.size().saturating_sub(allocated_len(&file.metadata)) > HOLES_LIMIT
     }
 
-    /// Returns what the metadata reveals about writes since the `old_entry` version was stored.
+    /// Returns what the metadata reveals about writes since the file was stored.
     fn write_evidence(&self, file: &WalkEntry, old_entry: &Entry) -> WriteEvidence {
         // A program that preserves the modification time may have written since the walk examined the file.
         let is_untouched = attributes_if_unchanged(old_entry, file).is_some()
@@ -377,14 +409,14 @@ impl<'a> Rechecker<'a> {
         match StoredChunk::read(parent, old_entry, offset, local.len()).await {
             Ok(stored) => Self::classify_chunk(self.write_evidence(file, old_entry), file, old_entry, &stored, local),
             // The stored chunk may only be on offline nodes. The file remains a suspect.
-            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(file, old_entry) => {
+            Err(error) if !is_loss(&error) && self.would_skip_as_unchanged(file, old_entry) => {
                 RecheckResult::Inconclusive
             }
             Err(_) => RecheckResult::Altered,
         }
     }
 
-    /// Classifies the difference between a `stored` chunk of the `old_entry` version and the `local` bytes.
+    /// Classifies the difference between a `stored` chunk and the `local` bytes at the same offset.
     fn classify_chunk(
         evidence: WriteEvidence,
         file: &WalkEntry,
@@ -447,10 +479,10 @@ mod tests {
         round.time_left = Duration::ZERO;
         assert_eq!(round.due_offset(b"c"), None);
         round.end_slice(true);
-        for is_complete in [false, true] {
+        for has_walk_finished in [false, true] {
             round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS + SLICE_INTERVAL_MS);
             assert_eq!([b"a", b"b", b"c"].map(|key| round.due_offset(key)), [None, Some(7), Some(0)]);
-            round.end_slice(is_complete);
+            round.end_slice(has_walk_finished);
         }
         for (early_ms, due_offset) in [(1, None), (0, Some(0))] {
             round.begin_slice(ROUND_INTERVAL_MS, 2 * ROUND_INTERVAL_MS - early_ms);

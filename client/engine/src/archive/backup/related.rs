@@ -1,8 +1,11 @@
 //! Looks files up in *related* snapshots: this computer's snapshots of other, overlapping sets of paths.
 //!
-//! A backup starts from its *parent*, the last snapshot of the same paths. It reuses the contents of unchanged files
-//! from the related snapshots too. For a file that it cannot read, it takes the last version from a related snapshot if
-//! that is newer than the parent. A *key* is a path as a snapshot's tree stores it.
+//! For example, `/home` is backed up nightly, and `/home/ann/Photos` was backed up by hand this afternoon. Tonight's
+//! backup starts from its *parent*, the last snapshot of `/home`. But it need not read the photos that the afternoon's
+//! snapshot already has. And if it cannot read a photo, it keeps that snapshot's version, which is the newer one.
+//!
+//! This file also finds the former entries of moved files, and the folders that were mount points. After a recovery,
+//! the snapshots of the replaced computer count as related too. A *key* is a path as a snapshot's tree stores it.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +13,7 @@ use bytes::Bytes;
 
 use super::moves::MoveSource;
 use super::parent::has_same_source;
-use super::parent_scan::was_mount_point;
+use super::parent_scan::{MountPointScan, was_mount_point};
 use super::stat::attributes_if_unchanged;
 use crate::archive::walk::{WalkEntry, key_of};
 use crate::local::disks;
@@ -38,14 +41,14 @@ pub(super) struct RelatedSnapshots {
 struct RelatedSnapshot {
     tree: Root,
     reader: Reader,
-    /// It is complete, and newer than the parent.
+    /// It is complete, and newer than the parent. A parent that is an interrupted run may be the newer of the two.
     outranks_parent: bool,
     /// Set for a snapshot of the computer that this one has replaced. It is used only for the folder with this key.
-    only_for: Option<Vec<u8>>,
+    inherited_for_folder: Option<Vec<u8>>,
 }
 
 /// Returns the related snapshots, newest first: the newest complete and the newest incomplete one of each set of paths
-/// that overlaps the new snapshot's. Only those count that were made since this backup last completed.
+/// that overlaps the new snapshot's. The search goes back only to the last complete snapshot of the same paths.
 fn find_overlapping<'s>(
     session: &Session,
     snapshots: &'s [ListedSnapshot],
@@ -56,17 +59,20 @@ fn find_overlapping<'s>(
         |path: &Bytes| new_snapshot.paths.iter().any(|new_path| is_within(new_path, path) || is_within(path, new_path));
     let mut seen_path_sets = BTreeSet::new();
     let mut overlapping = Vec::new();
+    // A guest's snapshots are not trusted by the owner's devices, and the other way round.
     for listed in snapshots.iter().rev().filter(|listed| session.snapshot_list().trusts(listed)) {
         let snapshot = &listed.snapshot;
-        let is_run_of_this_backup = has_same_source(snapshot, new_snapshot);
+        let has_same_paths_and_computer = has_same_source(snapshot, new_snapshot);
         // A snapshot that is dated in the future was made with a wrong clock, and may not be the last.
-        let is_last_complete_run = is_run_of_this_backup && snapshot.complete && !snapshot.is_dated_in_future(now_ms);
+        let is_last_complete_run =
+            has_same_paths_and_computer && snapshot.complete && !snapshot.is_dated_in_future(now_ms);
         if is_last_complete_run || overlapping.len() == MAX_RELATED_SNAPSHOTS {
             break;
         }
+        // A snapshot that was made under an overridden host name has no device, so its name decides.
         let is_of_this_device =
             snapshot.device.map_or(snapshot.host == new_snapshot.host, |device| device == session.device());
-        if is_run_of_this_backup || !is_of_this_device {
+        if has_same_paths_and_computer || !is_of_this_device {
             continue;
         }
         let is_newest_of_its_paths = seen_path_sets.insert((&snapshot.paths, snapshot.complete));
@@ -92,7 +98,7 @@ fn find_inherited(session: &Session, state: &State, snapshots: &[ListedSnapshot]
             tree: listed.snapshot.files.clone(),
             reader: open_reader(session, state, &listed.snapshot),
             outranks_parent: false,
-            only_for: Some(key_of(&folder, is_folder)),
+            inherited_for_folder: Some(key_of(&folder, is_folder)),
         });
     }
     inherited
@@ -138,7 +144,7 @@ impl RelatedSnapshots {
                 tree: snapshot.files.clone(),
                 reader: open_reader(session, state, snapshot),
                 outranks_parent: snapshot.complete && snapshot.made_ms(now_ms) > parent.made_ms(now_ms),
-                only_for: None,
+                inherited_for_folder: None,
             });
         }
         related.extend(find_inherited(session, state, snapshots));
@@ -177,7 +183,7 @@ impl RelatedSnapshots {
     /// dropped from the list.
     pub(super) async fn find_unchanged(&mut self, file: &WalkEntry) -> Option<Entry> {
         for (index, RelatedSnapshot { reader, .. }) in
-            self.related.iter().enumerate().filter(|(_, snapshot)| snapshot.only_for.is_none())
+            self.related.iter().enumerate().filter(|(_, snapshot)| snapshot.inherited_for_folder.is_none())
         {
             match reader.get(&file.key).await {
                 Ok(Some(entry)) if attributes_if_unchanged(&entry, file).is_some() => return Some(entry),
@@ -192,11 +198,13 @@ impl RelatedSnapshots {
         None
     }
 
-    /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first. Unless the
-    /// path `is_in_parent`, older and incomplete snapshots count too.
+    /// Returns the snapshots whose version of a path is to be used instead of the parent's, the newest first. If the
+    /// parent has the path, these are the complete snapshots that are newer than the parent. Otherwise any will do.
     pub(super) fn preferred_readers(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
-        let usable =
-            self.related.iter().filter(|snapshot| snapshot.only_for.as_ref().is_none_or(|folder| folder == key));
+        let usable = self
+            .related
+            .iter()
+            .filter(|snapshot| snapshot.inherited_for_folder.as_ref().is_none_or(|folder| folder == key));
         usable.filter(|snapshot| snapshot.outranks_parent || !is_in_parent).map(|snapshot| &snapshot.reader).collect()
     }
 
@@ -219,17 +227,10 @@ impl RelatedSnapshots {
     /// Returns the non-empty mount points below a folder, in the newest related snapshot that has the folder.
     pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
         let Some((reader, _)) = self.newest_version(folder).await else { return Vec::new() };
-        let mut scan = reader.scan(Bytes::copy_from_slice(folder));
-        let mut preceding_mount_point = None::<Bytes>;
+        let mut scan = MountPointScan::new(reader, Bytes::copy_from_slice(folder));
         let mut mount_points = Vec::new();
-        while let Ok(Some((key, entry))) = scan.next().await {
-            // A mount point is not empty if the entry after it lies inside it.
-            if let Some(mount_point) = preceding_mount_point
-                && key.starts_with(&mount_point)
-            {
-                mount_points.push(mount_point);
-            }
-            preceding_mount_point = was_mount_point(&entry).then_some(key);
+        while let Ok(Some(mount_point)) = scan.next_nonempty().await {
+            mount_points.push(mount_point);
         }
         mount_points
     }

@@ -32,7 +32,7 @@ fn since_ms(session: &Session) -> Option<u64> {
 ///
 /// A file that the user names explicitly is not searched. If it lies inside a backed-up folder, the next backup of that
 /// folder may not name it and must then search it. So such a backup clears the record.
-pub(super) fn record_search_start(session: &Session, source: &Source<'_>) {
+pub(super) fn record_secret_search_start(session: &Session, source: &Source<'_>) {
     let contents = if source.filter.nested_named_paths.iter().any(|path| path.is_file()) {
         String::new()
     } else if since_ms(session).is_some() {

@@ -30,7 +30,7 @@ const MAX_ROUNDS: u32 = 4;
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A file above this size that is not a database, such as the disk of a running virtual machine, takes too long to
-/// copy. It is only cloned, on file systems that support reflinks.
+/// copy. It gets only a reflink (a copy-on-write clone), on file systems that support those.
 const COPY_LIMIT: u64 = 4 << 30;
 
 /// The length of a write-ahead log's header.
@@ -42,7 +42,7 @@ pub(super) enum CopyKind {
     /// A SQLite database, its write-ahead log and its journal, in this order. Any single moment is consistent.
     Database,
     /// A file that is being appended to. Further growth does not invalidate the copy.
-    Log,
+    AppendOnly,
     /// Any other file. It must stay unchanged for a whole round.
     Ordinary,
 }
@@ -52,7 +52,7 @@ pub(super) enum CopyKind {
 enum FileChange {
     Nothing,
     Growth,
-    Other,
+    Modified,
 }
 
 /// The temporary copy of one file.
@@ -62,8 +62,8 @@ pub(super) struct FileCopy {
     length: u64,
     /// The original's metadata from before the last round, or `None` if the original did not exist.
     pub(super) metadata: Option<Stat>,
-    /// The file is too large to compare, so only its size and modification time can reveal a change.
-    is_clone_only: bool,
+    /// The file is too large to copy or compare, so only its size and modification time can reveal a change.
+    is_reflink_only: bool,
 }
 
 /// The copies of files that belong together.
@@ -74,62 +74,81 @@ pub(super) struct StableCopies {
 }
 
 impl FileCopy {
-    /// Creates a clone or an empty copy in the `scratch` folder. Fails if the disk has too little space for a copy.
+    /// Creates a reflink or an empty copy in the `scratch` folder. Fails if the disk has too little space for a copy.
     fn new(path: PathBuf, scratch: &Path, kind: CopyKind) -> io::Result<Self> {
         let size = lstat(&path).map_or(0, |metadata| metadata.len());
-        let is_clone_only = kind != CopyKind::Database && size > COPY_LIMIT;
+        let is_reflink_only = kind != CopyKind::Database && size > COPY_LIMIT;
         let file = match clone(&path, scratch) {
-            Err(_) if !is_clone_only => tempfile::tempfile_in(scratch)?,
-            clone => clone?,
+            Ok(reflink) => reflink,
+            Err(error) if is_reflink_only => return Err(error),
+            Err(_) => tempfile::tempfile_in(scratch)?,
         };
         let length = file.metadata()?.len();
-        // Unless the clone has worked, a copy may take at most half of the free space.
-        if length == 0 && potluck_sys::os::disk_space(scratch)?.free / 2 < size {
+        let needs_full_copy = length == 0;
+        // A full copy may take at most half of the free space.
+        if needs_full_copy && potluck_sys::os::disk_space(scratch)?.free / 2 < size {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(Self { path, file, length, metadata: None, is_clone_only })
+        Ok(Self { path, file, length, metadata: None, is_reflink_only })
     }
 
     /// Brings the copy up to date, and returns how the original differed from it.
     fn update(&mut self, scratch: &Path, stop: &AtomicBool) -> io::Result<FileChange> {
         let opened = lstat(&self.path).and_then(|metadata| Ok((open(&self.path)?, metadata)));
-        let (mut source, now) = match opened {
+        let (source, metadata) = match opened {
+            Ok(opened) => opened,
             Err(error) if error.kind() == io::ErrorKind::NotFound || is_missing_or_empty(&self.path) => {
-                return Ok(self.metadata.take().map_or(FileChange::Nothing, |_| FileChange::Other));
+                let has_vanished = self.metadata.take().is_some();
+                return Ok(if has_vanished { FileChange::Modified } else { FileChange::Nothing });
             }
-            opened => opened?,
+            Err(error) => return Err(error),
         };
-        let size_and_mtime = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
-        let current_size_and_mtime = size_and_mtime(&now);
-        let before = self.metadata.replace(now);
-        if self.is_clone_only {
-            if before.is_some_and(|before| size_and_mtime(&before) == current_size_and_mtime) {
-                return Ok(FileChange::Nothing);
-            }
-            self.file = clone(&self.path, scratch)?;
-            return Ok(FileChange::Other);
-        }
+        let is_first_update = self.metadata.is_none();
+        let has_same_size_and_mtime = self
+            .metadata
+            .as_ref()
+            .is_some_and(|previous| previous.len() == metadata.len() && previous.mtime_ns() == metadata.mtime_ns());
+        self.metadata = Some(metadata);
 
-        let mut change = if before.is_some() { FileChange::Nothing } else { FileChange::Other };
-        let mut new = Vec::new();
-        let mut old = Vec::new();
+        if !self.is_reflink_only {
+            let change = self.copy_changed_blocks(source, stop)?;
+            return Ok(if is_first_update { FileChange::Modified } else { change });
+        }
+        if has_same_size_and_mtime {
+            return Ok(FileChange::Nothing);
+        }
+        self.file = clone(&self.path, scratch)?;
+        Ok(FileChange::Modified)
+    }
+
+    /// Compares the copy with `source` block by block, and rewrites the blocks that differ.
+    fn copy_changed_blocks(&mut self, mut source: BoundedReader, stop: &AtomicBool) -> io::Result<FileChange> {
+        let mut change = FileChange::Nothing;
+        let mut source_block = Vec::new();
+        let mut copied_block = Vec::new();
         let mut offset = 0;
-        while (&mut source).take(COMPARE_BLOCK_LEN as u64).read_to_end(&mut new)? > 0 {
+        while (&mut source).take(COMPARE_BLOCK_LEN as u64).read_to_end(&mut source_block)? > 0 {
             if stop.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            old.resize(self.length.saturating_sub(offset).min(new.len() as u64) as usize, 0);
-            self.file.read_exact_at(&mut old, offset)?;
-            if new != old {
-                change = change.max(if new.starts_with(&old) { FileChange::Growth } else { FileChange::Other });
-                self.file.write_all_at(&new, offset)?;
+            copied_block.resize(self.length.saturating_sub(offset).min(source_block.len() as u64) as usize, 0);
+            self.file.read_exact_at(&mut copied_block, offset)?;
+            if source_block != copied_block {
+                change = change.max(if source_block.starts_with(&copied_block) {
+                    FileChange::Growth
+                } else {
+                    FileChange::Modified
+                });
+                self.file.write_all_at(&source_block, offset)?;
             }
-            offset += new.len() as u64;
-            new.clear();
+            offset += source_block.len() as u64;
+            source_block.clear();
         }
-        if offset < std::mem::replace(&mut self.length, offset) {
+        let has_shrunk = offset < self.length;
+        self.length = offset;
+        if has_shrunk {
             self.file.set_len(offset)?;
-            change = FileChange::Other;
+            change = FileChange::Modified;
         }
         Ok(change)
     }
@@ -146,25 +165,27 @@ pub(super) fn is_missing_or_empty(path: &Path) -> bool {
     lstat(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |metadata| metadata.len() == 0)
 }
 
-fn wal_header(path: &Path) -> Option<Vec<u8>> {
+/// Reads the current header of a database's write-ahead log. Returns `None` if there is no such log, or if `copies` are
+/// not those of a database.
+fn wal_header(copies: &[FileCopy]) -> Option<Vec<u8>> {
+    let [_database, wal, ..] = copies else { return None };
     let mut header = Vec::new();
-    open(path).ok()?.take(WAL_HEADER_LEN).read_to_end(&mut header).ok()?;
+    open(&wal.path).ok()?.take(WAL_HEADER_LEN).read_to_end(&mut header).ok()?;
     Some(header).filter(|header| header.len() as u64 == WAL_HEADER_LEN)
 }
 
 /// Updates all copies, and returns whether they are now consistent.
 fn update_all(copies: &mut [FileCopy], kind: CopyKind, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
-    // For a database, the second file is its write-ahead log.
-    let header = |copies: &[FileCopy]| wal_header(&copies.get(1)?.path);
-    let before = header(copies);
+    let header_before = wal_header(copies);
     let mut change = FileChange::Nothing;
     for copy in &mut *copies {
         change = change.max(copy.update(scratch, stop)?);
     }
     // Until SQLite restarts its write-ahead log, which changes the header, that log has every page that was written to
     // the database meanwhile. The copies are then consistent despite any change.
-    let is_covered_by_log = before.is_some() && before == header(copies);
-    Ok(is_covered_by_log || change == FileChange::Nothing || (change, kind) == (FileChange::Growth, CopyKind::Log))
+    let is_covered_by_wal = header_before.is_some() && header_before == wal_header(copies);
+    let is_mere_append = kind == CopyKind::AppendOnly && change == FileChange::Growth;
+    Ok(is_covered_by_wal || is_mere_append || change == FileChange::Nothing)
 }
 
 /// Copies the files, in as many rounds as needed. Returns `None` if no copy can be made, for example on a full disk.
@@ -177,14 +198,22 @@ pub(super) async fn make_stable_copies(
     let started_at = Instant::now();
     let scratch = session.folder().path();
     let folder = scratch.to_owned();
-    let new = move || paths.into_iter().map(|path| FileCopy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
-    let mut result = session.blocking(new).await?.map(|copies| StableCopies { copies, is_consistent: false });
-    for round in 0.. {
-        let may_retry = round < MAX_ROUNDS || (kind == CopyKind::Database && started_at.elapsed() < DATABASE_TIMEOUT);
-        let mut copies = match result {
-            Ok(StableCopies { copies, is_consistent: false }) if may_retry => copies,
-            ended => return Ok(ended.inspect_err(|error| tracing::debug!(%error, "no copy is made")).ok()),
+    let create_copies =
+        move || paths.into_iter().map(|path| FileCopy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
+    let mut result = session.blocking(create_copies).await?.map(|copies| StableCopies { copies, is_consistent: false });
+    let mut round = 0;
+    loop {
+        let StableCopies { mut copies, is_consistent } = match result {
+            Ok(latest) => latest,
+            Err(error) => {
+                tracing::debug!(%error, "no copy is made");
+                return Ok(None);
+            }
         };
+        let may_retry = round < MAX_ROUNDS || (kind == CopyKind::Database && started_at.elapsed() < DATABASE_TIMEOUT);
+        if is_consistent || !may_retry {
+            return Ok(Some(StableCopies { copies, is_consistent }));
+        }
         if round > 0 && kind != CopyKind::Database {
             tokio::time::sleep(QUIET_PERIOD).await;
         }
@@ -194,8 +223,8 @@ pub(super) async fn make_stable_copies(
             update_all(&mut copies, kind, &folder, &stop).map(|is_consistent| StableCopies { copies, is_consistent })
         };
         result = session.blocking(work).await?;
+        round += 1;
     }
-    Ok(None)
 }
 
 #[cfg(test)]
@@ -210,10 +239,10 @@ mod tests {
         let stop = AtomicBool::new(false);
         let path = folder.path().join("file");
         let long = vec![7; 2 * COMPARE_BLOCK_LEN + 5];
-        let mut copy = FileCopy::new(path.clone(), folder.path(), CopyKind::Log).unwrap();
+        let mut copy = FileCopy::new(path.clone(), folder.path(), CopyKind::AppendOnly).unwrap();
         let nothing = FileChange::Nothing;
         let growth = FileChange::Growth;
-        let other = FileChange::Other;
+        let other = FileChange::Modified;
         let steps = [
             (&long[..9], other),
             (&long[..9], nothing),

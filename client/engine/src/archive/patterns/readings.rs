@@ -7,6 +7,12 @@
 //!
 //! For example, `"[old] x"` may be that name with its quotes, the name `[old] x`, or one of the letters `o`, `l` and
 //! `d` followed by ` x`.
+//!
+//! The expansion has three steps:
+//!
+//! 1. `spellings` lists the texts that may be meant, with and without blanks, quotes and so on.
+//! 2. `readings` takes the brackets and braces of each text first literally, and then as glob syntax.
+//! 3. `expand_to_globs` resolves `~`, `./` and links, which gives the globs of each reading.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -45,25 +51,22 @@ pub(super) fn readings(
     let ignores_case = any_case || names::IGNORES_CASE;
     let mut valid_readings = Vec::new();
     let mut last_error = None;
-    for text in spellings(pattern) {
-        // First take brackets and braces literally, and then as glob syntax. As in a shell, braces without a comma are
-        // always literal.
-        let as_literal = escaped(&text, "[]{}");
-        let as_syntax = escaped(&text, if text.contains(',') { "" } else { "{}" });
-        let mut variants = vec![&as_literal, &as_syntax];
-        variants.dedup();
-        for variant in variants {
-            let path = variant.strip_prefix('!');
+    for spelling in spellings(pattern) {
+        let as_literal = escaped(&spelling, "[]{}");
+        // As in a shell, braces without a comma are always literal.
+        let always_literal = if spelling.contains(',') { "" } else { "{}" };
+        let as_syntax = escaped(&spelling, always_literal);
+        let mut escaped_texts = vec![&as_literal, &as_syntax];
+        escaped_texts.dedup();
+        for escaped_text in escaped_texts {
             let reading = PatternReading {
-                is_exception: path.is_some(),
-                only_folders: variant.ends_with('/'),
-                is_unlikely: *variant != as_literal && has_word_in_brackets(&text),
+                is_exception: escaped_text.starts_with('!'),
+                only_folders: escaped_text.ends_with('/'),
+                is_unlikely: *escaped_text != as_literal && has_word_in_brackets(&spelling),
             };
-            match expand_to_globs(path.unwrap_or(variant), folders)
-                .iter()
-                .map(|glob| compile(glob, ignores_case))
-                .collect()
-            {
+            let without_negation = escaped_text.strip_prefix('!').unwrap_or(escaped_text);
+            let globs = expand_to_globs(without_negation, folders);
+            match globs.iter().map(|glob| compile(glob, ignores_case)).collect() {
                 Ok(globs) => valid_readings.push((reading, globs)),
                 Err(error) => last_error = Some(error),
             }
@@ -81,13 +84,15 @@ fn spellings(pattern: &Pattern) -> Vec<String> {
     let normalized = text::composed(&pattern.text); // Unicode's NFC
     // Only a line of a pattern file can have a comment.
     let without_comment = if pattern.line.is_some() { uncommented(&normalized) } else { &normalized };
-    let mut texts = vec![&normalized[..], text::trimmed(&normalized), text::bare(without_comment)];
+    let without_blanks = text::trimmed(&normalized);
+    let without_quotes = text::bare(without_comment);
+    let mut texts = vec![&normalized[..], without_blanks, without_quotes];
     texts.dedup();
     if pattern.is_path {
         // Potluck has made this pattern from a path, and has escaped its backslashes already.
         return texts.into_iter().map(String::from).collect();
     }
-    texts.into_iter().flat_map(|text| backslash_readings(&as_stored(text))).collect()
+    texts.into_iter().flat_map(|spelling| backslash_spellings(&to_snapshot_syntax(spelling))).collect()
 }
 
 fn compile(glob: &str, ignores_case: bool) -> Result<Glob, Error> {
@@ -114,14 +119,14 @@ fn in_both_cases(glob: &str) -> String {
 }
 
 /// Converts a pattern to the path syntax of snapshots. On Windows it may begin with a drive, and backslashes separate.
-fn as_stored(text: &str) -> String {
-    let (mark, path) = text.split_at(text.starts_with('!').into());
-    format!("{mark}{}", paths::as_stored(path.as_ref()).display())
+fn to_snapshot_syntax(pattern: &str) -> String {
+    let (negation, path) = pattern.split_at(pattern.starts_with('!').into());
+    format!("{negation}{}", paths::as_stored(path.as_ref()).display())
 }
 
 /// Returns the interpretations of a text's backslashes: literal, as in `mnt-my\x2ddisk`; separators, as in a list from
 /// Windows; or escapes. They are not separators if the text has a slash, or if one precedes a special character.
-fn backslash_readings(text: &str) -> Vec<String> {
+fn backslash_spellings(text: &str) -> Vec<String> {
     let begins_name = |part: &str| part.starts_with(|first: char| first.is_alphanumeric() || first == '_');
     let may_separate = !text.contains('/') && text.trim_end_matches('\\').split('\\').skip(1).all(begins_name);
     let mut all = vec![text.replace('\\', r"\\")];
@@ -162,7 +167,9 @@ pub(super) fn literal(text: &str) -> String {
 /// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
+    // Consecutive characters, such as `abc` or `123`.
     let is_sequence = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
+    // Each range has two ends, so `a-z0-9` has no character outside its ranges, and `2021-22` has four.
     let range_end_count = 2 * inside.matches('-').count();
     let count_outside_ranges =
         letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(range_end_count);
@@ -231,13 +238,7 @@ fn absolute_prefixes(parts: &[&str], prefix_len: usize, folders: &[Bytes]) -> Ve
     let anchor = parts[0];
     let prefix = PathBuf::from(format!("{anchor}/{}", parts[1..prefix_len].join("/")));
 
-    let mut followed = follow_links(to_absolute(Path::new(&format!("{anchor}/"))));
-    for (index, part) in parts.iter().enumerate().take(prefix_len).skip(1) {
-        let path = paths::without_dots(&followed.join(part));
-        // A backup follows no link inside its folders, and a pattern that ends in a link means the link itself.
-        let is_last_part = join_parts(&parts[index + 1..]).is_empty();
-        followed = if is_backed_up(&followed) || is_last_part { path } else { follow_links(path) };
-    }
+    let followed = follow_links_outside_backup(parts, prefix_len, is_backed_up);
 
     // A `./` pattern that points outside the backup is also tried relative to each backed-up folder.
     let points_outside = anchor == "." && !is_backed_up(&followed);
@@ -250,17 +251,33 @@ fn absolute_prefixes(parts: &[&str], prefix_len: usize, folders: &[Bytes]) -> Ve
     prefixes
 }
 
+/// Makes the first `prefix_len` parts of a pattern absolute, and follows links as a backup would.
+///
+/// For example, `/srv` is a link to the backed-up folder `/mnt/data`. Then `/srv/link/x` gives `/mnt/data/link/x`,
+/// because a backup follows no link inside its folders. A pattern that ends in a link means the link itself.
+fn follow_links_outside_backup(parts: &[&str], prefix_len: usize, is_backed_up: impl Fn(&Path) -> bool) -> PathBuf {
+    let anchor = parts[0];
+    let mut resolved = follow_links(to_absolute(Path::new(&format!("{anchor}/"))));
+    for (index, part) in parts.iter().enumerate().take(prefix_len).skip(1) {
+        let child = paths::without_dots(&resolved.join(part));
+        let is_last_part = join_parts(&parts[index + 1..]).is_empty();
+        resolved = if is_backed_up(&resolved) || is_last_part { child } else { follow_links(child) };
+    }
+    resolved
+}
 /// Makes a path absolute, in the syntax of snapshots, without following links.
 fn to_absolute(path: &Path) -> PathBuf {
     if path.has_root() {
         return paths::without_dots(path);
     }
-    let [as_written, _] = paths::absolute(path);
+    let [as_written, _with_links_followed] = paths::absolute(path);
     paths::as_stored(&as_written)
 }
 
 /// Resolves the links in a path, if it exists.
 fn follow_links(path: PathBuf) -> PathBuf {
-    let resolved = names::local(&names::stored(&path)).and_then(|local| canonical(&local).ok());
+    // The path is in the syntax of snapshots, which differs from the local one on Windows.
+    let local_path = names::local(&names::stored(&path));
+    let resolved = local_path.and_then(|local| canonical(&local).ok());
     resolved.map_or(path, |resolved| paths::as_stored(&resolved))
 }

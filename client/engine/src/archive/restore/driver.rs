@@ -1,8 +1,8 @@
 //! Drives a restore: scans the selected part of the tree, and creates its entries in a safe order.
 //!
-//! The first *round* scans the selection, and restores everything that can be read. Files that need offline nodes are
-//! *waiting*, and are retried as those nodes come back. Then follow the Git repositories that replace local ones, the
-//! symbolic links, and the metadata of folders.
+//! One scan of the selection restores everything that can be read. Files that need offline nodes are *waiting*, and are
+//! retried as those nodes come back, if need be with another scan. Then follow the Git repositories that replace local
+//! ones, the symbolic links, and the metadata of folders.
 //!
 //! A *key* is a path as the snapshot's tree stores it. A local file whose contents the vault lacks is *displaced*: it
 //! is moved into a dated folder instead of being overwritten. A SQLite database's *companions* are its `-wal`, `-shm`
@@ -57,16 +57,18 @@ pub(super) enum Wanted {
 /// Whether a restore may take long enough to need resuming.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobLength {
-    /// It records its finished files in a journal.
+    /// It records its finished files in a `RestoreJournal`, so that a later restore can skip them.
     Long,
-    /// It keeps no journal.
+    /// It records nothing.
     Short,
 }
 
 /// Decides for each key and entry of the scan whether it is restored.
 type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 
-/// Work left over from a round.
+/// The local path for a key, or the reason why it has none.
+type ResolvedPath = Result<PathBuf, FileError>;
+/// Work left over from a scan.
 #[derive(Default)]
 struct DeferredWork {
     /// The symbolic links. They are created last, so that nothing is written through them.
@@ -82,7 +84,7 @@ struct DeferredWork {
 }
 
 impl DeferredWork {
-    /// Returns the number of waiting files that only another full scan can find.
+    /// Returns the number of waiting files that are not in the list, and that only another full scan can find.
     fn unremembered_count(&self) -> u64 {
         let may_be_listed_later = self.unreadable_parts.last_error.as_ref().is_some_and(needs_offline_nodes);
         self.overflow_count + if may_be_listed_later { self.unreadable_parts.files } else { 0 }
@@ -100,29 +102,38 @@ pub(super) struct RestoreDriver<'a> {
     home: &'a Home,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
-    /// Must be dropped before `target`, which makes folders read-only again.
+    /// Creates the files, and keeps the statistics. Must be dropped before `target`, which makes folders read-only
+    /// again.
     files: FileRestorer<'a>,
     target: TargetTree,
     /// Must be dropped after `files`, which may move more files aside.
     displaced_guard: DisplacedReportGuard<'a>,
+
+    // Entries that are created later.
     queue: FetchQueue,
-    /// The hard-linked files whose first name may not have been created yet.
+    /// The hard-linked files whose first name may not have been created yet, by their file system and inode.
     link_groups: HashSet<(u64, u64)>,
     /// The further names of those files, which are linked after the queue is drained.
     further_hard_links: Vec<RestoreItem>,
     deferred: DeferredWork,
+
+    // The keys that the caller asked for.
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
     /// The first of the `named` keys that has failed, with its error.
     failure: Option<(Bytes, FileError)>,
+
+    // File groups: SQLite databases and Git repositories.
     /// The keys of SQLite journals that were restored with their database, and that the scan must skip.
-    companions: HashSet<Bytes>,
+    keys_restored_with_database: HashSet<Bytes>,
     /// The Git repository that the last key was in.
     repository: Option<CurrentRepository>,
     /// The `NAME.git` folders above the last key that are not repositories.
     ordinary_folders: Vec<Bytes>,
     /// While a repository is restored under a temporary name: the local one that it will replace, to copy files from.
     replaced_repository: Option<&'a LocalRepository>,
+
+    // The recovery of a lost computer.
     /// The restore is part of a lost computer's recovery, which decides about databases and repositories itself.
     is_recovery: bool,
     /// If set, this collects the keys whose local paths are occupied. They then do not count as failures.
@@ -158,7 +169,7 @@ impl<'a> RestoreDriver<'a> {
             deferred: DeferredWork::default(),
             named: HashSet::new(),
             failure: None,
-            companions: HashSet::new(),
+            keys_restored_with_database: HashSet::new(),
             repository: None,
             ordinary_folders: Vec::new(),
             replaced_repository: None,
@@ -203,6 +214,7 @@ impl<'a> RestoreDriver<'a> {
             return Ok(PrepareOutcome::Done);
         }
         self.check_lone_journal(item).await?;
+        // On a full disk, this deletes the local version first if the options allow that.
         self.create_freeing_space(item).await
     }
 
@@ -286,12 +298,12 @@ impl<'a> RestoreDriver<'a> {
 
     /// Scans the whole selection once, and restores all that can be read.
     async fn scan_once(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
-        // Keep the counts of what earlier rounds have created. This round counts the rest again.
-        let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
-        self.files.stats = RestoreStats { files, bytes, replaced, ..RestoreStats::default() };
+        // Keep the counts of what earlier scans have created. This scan counts the rest again.
+        let RestoreStats { files: created_earlier, bytes, replaced, .. } = self.files.stats;
+        self.files.stats = RestoreStats { files: created_earlier, bytes, replaced, ..RestoreStats::default() };
         self.deferred = DeferredWork::default();
         self.failure = None;
-        self.companions.clear();
+        self.keys_restored_with_database.clear();
         self.repository = None;
         self.reporter.report(Event::PassStarted);
 
@@ -311,8 +323,8 @@ impl<'a> RestoreDriver<'a> {
             }
         }
         self.flush_queue().await?;
-        // Files created by an earlier round do not count as already in place.
-        self.files.stats.same = self.files.stats.same.saturating_sub(files);
+        // This scan has found the files of earlier scans in place, but those are counted as created.
+        self.files.stats.same = self.files.stats.same.saturating_sub(created_earlier);
         Ok(())
     }
 
@@ -344,7 +356,7 @@ impl<'a> RestoreDriver<'a> {
             self.target.record_folder_entry(&key, entry.clone(), role);
         }
         self.files.stats.any_wanted |= wanted == Wanted::Yes;
-        if self.companions.remove(&key) {
+        if self.keys_restored_with_database.remove(&key) {
             return Ok(());
         }
         match self.handle_repository_entry(&key, &entry, wanted).await {
@@ -379,6 +391,7 @@ impl<'a> RestoreDriver<'a> {
         {
             let accepted = self.files.accept_existing(&item).await;
             self.record_outcome(item, accepted)?;
+            // Count the files that have become durable meanwhile. This waits only if the batch being synced is full.
             return self.collect_renamed(WaitFor::SpaceInBatch).await;
         }
         // A SQLite journal must not be restored without its database.
@@ -433,24 +446,45 @@ impl<'a> RestoreDriver<'a> {
     /// Returns the local path for a key, and creates the folders above it. A file that blocks a folder is replaced.
     async fn prepare_local_path(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let mut local_path = self.target.resolve(key);
-        if let Some(FileInTheWay { key: folder, local_path: file }) = self.target.file_in_the_way.take() {
-            let existing = file.symlink_metadata().map_err(write_error(&file))?;
-            self.files.record_if_stored(&folder.slice(..folder.len() - 1), &file, &existing).await;
-            let moved_to = self.files.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
-            if moved_to.is_none() || self.options.dry_run {
-                self.target.allow_removing(file.clone());
-            }
-            local_path = self.target.resolve(key);
-            self.target.file_in_the_way = None;
-            if local_path.is_ok() || moved_to.is_some() {
-                self.files.count_replaced(&file, moved_to.as_deref());
-            }
+        if let Some(blocking_file) = self.target.file_in_the_way.take() {
+            local_path = self.replace_blocking_file(key, blocking_file).await?;
         }
+        self.report_renamed_keys();
+        local_path
+    }
+
+    /// Moves aside or deletes a file that is where a folder above `key` belongs, and resolves `key` again. The outer
+    /// error means that the file could not be examined or moved.
+    async fn replace_blocking_file(
+        &mut self,
+        key: &Bytes,
+        blocking_file: FileInTheWay,
+    ) -> Result<ResolvedPath, FileError> {
+        let FileInTheWay { key: folder_key, local_path: file } = blocking_file;
+        let existing = file.symlink_metadata().map_err(write_error(&file))?;
+        // The file is moved aside unless the vault has its contents.
+        let file_key = folder_key.slice(..folder_key.len() - 1);
+        self.files.record_if_stored(&file_key, &file, &existing).await;
+        let moved_to = self.files.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
+        // A dry run only pretends to move the file.
+        let is_still_there = moved_to.is_none() || self.options.dry_run;
+        if is_still_there {
+            self.target.allow_removing(file.clone());
+        }
+        let local_path = self.target.resolve(key);
+        self.target.file_in_the_way = None;
+        if local_path.is_ok() || moved_to.is_some() {
+            self.files.count_replaced(&file, moved_to.as_deref());
+        }
+        Ok(local_path)
+    }
+
+    /// Counts and reports the keys that got another name, because the target does not allow theirs.
+    fn report_renamed_keys(&mut self) {
         for RenamedKey { key, local_path } in std::mem::take(&mut self.target.renamed) {
             self.files.stats.renamed += 1;
             self.reporter.report(Event::Renamed { key: &key, path: &local_path, nth: self.files.stats.renamed });
         }
-        local_path
     }
 }
 

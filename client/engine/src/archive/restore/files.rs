@@ -1,8 +1,14 @@
 //! Restores one file, link or device into an existing folder, and keeps the restore's statistics.
 //!
-//! The `RestoreDriver` first calls `prepare`, which compares the entry with what is on the disk. If content is needed,
-//! `download_and_queue` writes it into a temporary file and hands that to the `Renamer`, a thread that syncs and
-//! renames files in batches. `collect` then counts the finished files.
+//! The `RestoreDriver` calls these methods in turn:
+//!
+//! 1. `prepare` compares the entry with what is on the disk, and creates it if that needs no download.
+//! 2. `download_and_queue` writes a file's content under a temporary name, and hands it to the `Renamer`, a thread that
+//!    syncs and renames files in batches.
+//! 3. `collect` counts the files that the `Renamer` has finished.
+//!
+//! The `ReplacePolicy` decides what happens to a different local file. By default it is overwritten if the vault has
+//! its contents, and is otherwise *moved aside* into a dated folder.
 //!
 //! A *gift* is a file or folder that another member has shared. A *placeholder* is a local file whose content is only
 //! in a cloud service.
@@ -55,6 +61,12 @@ enum LocalContent {
     Present,
     Missing,
 }
+
+/// The file system's number and the inode, which all hard links to one file share.
+type HardLinkId = (u64, u64);
+
+/// A file that the `Renamer` could not give its final name, with the error or with `PrepareOutcome::Kept`.
+type UnfinishedFile = (RestoreItem, Result<PrepareOutcome, FileError>);
 /// Creates the non-folder entries of one restore.
 pub(super) struct FileRestorer<'a> {
     reader: &'a Reader,
@@ -62,7 +74,7 @@ pub(super) struct FileRestorer<'a> {
     options: RestoreOptions,
     pub(super) stats: RestoreStats,
     /// The first path created for each group of hard links, with its entry.
-    linked: HashMap<(u64, u64), (PathBuf, Entry)>,
+    first_link_paths: HashMap<HardLinkId, (PathBuf, Entry)>,
     /// The downloaded beginnings of large files whose remainder this restore could not read, by target path. A retry
     /// reuses them.
     partial_downloads: HashMap<PathBuf, fs::File>,
@@ -93,7 +105,7 @@ impl<'a> FileRestorer<'a> {
             reporter,
             options,
             stats: RestoreStats::default(),
-            linked: HashMap::new(),
+            first_link_paths: HashMap::new(),
             partial_downloads: HashMap::new(),
             overcounted_bytes: 0,
             leftovers: StaleTempFiles::default(),
@@ -123,7 +135,7 @@ impl<'a> FileRestorer<'a> {
     /// replace policy. The file may then be overwritten, unless it changes again. `existing` is the file's metadata
     /// from before the check.
     ///
-    /// Returns false if the file must be moved aside.
+    /// Returns whether the file may be overwritten. If not, it must be moved aside.
     pub(super) async fn record_if_stored(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
         // The other policies never move a file aside, and only a regular file has contents to lose.
         let ReplacePolicy::Safely { stored, .. } = &self.renamer.policy else { return true };
@@ -182,7 +194,7 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Returns the file system number and the inode that all hard links to a file share, if it has any.
-    pub(super) fn link_group(&self, entry: &Entry) -> Option<(u64, u64)> {
+    pub(super) fn link_group(&self, entry: &Entry) -> Option<HardLinkId> {
         let attributes = self.attributes(entry).ok()?;
         Some((attributes.hard_link_file_system?, attributes.inode))
     }
@@ -202,10 +214,7 @@ impl<'a> FileRestorer<'a> {
 
     /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
     /// Call it after each file.
-    pub(super) async fn collect(
-        &mut self,
-        wait_for: WaitFor,
-    ) -> Result<Vec<(RestoreItem, Result<PrepareOutcome, FileError>)>, FileError> {
+    pub(super) async fn collect(&mut self, wait_for: WaitFor) -> Result<Vec<UnfinishedFile>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
         let mut unfinished = Vec::new();
         for (item, outcome) in self.renamer.collect(wait_for).await.ok_or_else(stopped)? {
@@ -236,7 +245,7 @@ impl<'a> FileRestorer<'a> {
             journal.add(&entry, &local_path);
         }
         if let Some(group) = self.link_group(&entry) {
-            self.linked.insert(group, (local_path, entry));
+            self.first_link_paths.insert(group, (local_path, entry));
         }
     }
 
@@ -263,10 +272,10 @@ impl<'a> FileRestorer<'a> {
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<PrepareOutcome, FileError> {
         let Some(existing) = self.clear_path(local_path)? else {
-            return self.place_entry(item, LocalContent::Missing).await;
+            return self.link_or_create(item, LocalContent::Missing).await;
         };
         if self.matches_entry(entry, local_path).await? {
-            return self.place_entry(item, LocalContent::Present).await;
+            return self.link_or_create(item, LocalContent::Present).await;
         }
         if !self.replace_policy().allows(local_path) {
             self.count_kept(entry);
@@ -280,7 +289,7 @@ impl<'a> FileRestorer<'a> {
         if self.is_created_directly(entry) {
             moved_to = self.replace_policy().displace_if_needed(local_path).map_err(write_error(local_path))?;
         }
-        let prepared = self.place_entry(item, LocalContent::Missing).await?;
+        let prepared = self.link_or_create(item, LocalContent::Missing).await?;
         if prepared == PrepareOutcome::Done || moved_to.is_some() {
             self.count_replaced(local_path, moved_to.as_deref());
         }
@@ -308,12 +317,13 @@ impl<'a> FileRestorer<'a> {
         }
         Ok(Some(existing))
     }
+
     /// Finishes an entry whose content the caller has already found on the disk.
     pub(super) async fn accept_existing(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        self.place_entry(item, LocalContent::Present).await
+        self.link_or_create(item, LocalContent::Present).await
     }
 
-    /// Returns whether `place_entry` creates this entry immediately, without a temporary file.
+    /// Returns whether `link_or_create` creates this entry immediately, without a temporary file.
     fn is_created_directly(&self, entry: &Entry) -> bool {
         match entry.kind {
             EntryKind::File => self.options.dry_run || self.restored_hard_link(entry).is_some(),
@@ -327,12 +337,13 @@ impl<'a> FileRestorer<'a> {
 
     /// Returns the path at which another hard link to this file has been restored.
     fn restored_hard_link(&self, entry: &Entry) -> Option<&Path> {
-        let (link_path, first_entry) = self.linked.get(&self.link_group(entry)?)?;
+        let (link_path, first_entry) = self.first_link_paths.get(&self.link_group(entry)?)?;
         (first_entry.identity() == entry.identity()).then_some(link_path)
     }
 
-    /// Creates an entry that needs no download, as a hard link if another of its names exists.
-    async fn place_entry(
+    /// Creates an entry, as a hard link if another of its names exists. For a regular file that must be downloaded, it
+    /// only returns `NeedsContent`.
+    async fn link_or_create(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
         content: LocalContent,
@@ -368,22 +379,22 @@ impl<'a> FileRestorer<'a> {
         if entry.kind == EntryKind::File && !has_content {
             return Ok(PrepareOutcome::NeedsContent);
         }
-        self.place_without_hard_link(item, content).await?;
+        self.create_without_hard_link(item, content).await?;
         if let Some(group) = group {
-            self.linked.insert(group, (local_path.clone(), entry.clone()));
+            self.first_link_paths.insert(group, (local_path.clone(), entry.clone()));
         }
         Ok(PrepareOutcome::Done)
     }
 
     /// Creates a symbolic link or a special file. If the entry's `content` is already there, this only sets its
     /// metadata.
-    async fn place_without_hard_link(
+    async fn create_without_hard_link(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
         content: LocalContent,
     ) -> Result<(), FileError> {
         match entry.kind {
-            EntryKind::File => self.confirm_existing(item),
+            EntryKind::File => self.sync_existing_file(item),
             _ if content == LocalContent::Present => {
                 self.stats.same += 1;
                 if self.options.preserve_all {
@@ -405,7 +416,7 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Finishes a file whose content is already there. It is synced, because whoever wrote it may not have done that.
-    fn confirm_existing(
+    fn sync_existing_file(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<(), FileError> {
@@ -418,7 +429,9 @@ impl<'a> FileRestorer<'a> {
             self.set_metadata(local_path, entry);
             // A file that cannot be opened is not recorded as finished, so the next run compares it again.
             if let Some(Ok(file)) = file {
-                return self.renamer.add(item.clone(), file, None).map_err(write_error(local_path));
+                // Without a temporary name, the renaming thread only syncs the file.
+                let temporary_name = None;
+                return self.renamer.add(item.clone(), file, temporary_name).map_err(write_error(local_path));
             }
         }
         self.stats.same += 1;

@@ -44,17 +44,26 @@ pub(super) struct RestoreItem {
 /// The files that are waiting to be downloaded.
 #[derive(Default)]
 pub(super) struct FetchQueue {
-    items: Vec<(StoredAt, RestoreItem)>,
+    items: Vec<QueuedFile>,
     bytes: u64,
     memory: usize,
 }
 
-/// The rank of the stripe in which a file begins, and the offset there. `None` if that is not known yet, or if the
-/// file's chunk list cannot be read.
-type StoredAt = Option<(usize, u32)>;
+struct QueuedFile {
+    item: RestoreItem,
+    /// Where the file begins. `None` before the queue is sorted, or if the file's chunk list cannot be read.
+    position: Option<DownloadPosition>,
+}
+
+/// A position in the download order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DownloadPosition {
+    stripe_rank: usize,
+    offset: u32,
+}
 
 impl FetchQueue {
-    /// Accounts for the memory of a file that waits until the queue is drained, in this queue or elsewhere.
+    /// Accounts for the memory of a file that waits until the queue is drained: a queued one, or a hard link to one.
     pub(super) fn count_memory(&mut self, item: &RestoreItem) {
         let attributes: usize = item.entry.other_attributes.iter().map(|(_, value)| value.len()).sum();
         self.memory += ITEM_OVERHEAD + item.key.len() + item.local_path.as_os_str().len() + attributes;
@@ -63,7 +72,7 @@ impl FetchQueue {
     pub(super) fn push(&mut self, item: RestoreItem) {
         self.count_memory(&item);
         self.bytes = self.bytes.saturating_add(item.entry.size);
-        self.items.push((None, item));
+        self.items.push(QueuedFile { item, position: None });
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -72,25 +81,13 @@ impl FetchQueue {
 
     /// Sorts the files by stripe and offset.
     pub(super) async fn into_ordered(mut self, reader: &Reader) -> OrderedFiles {
-        let lists = self.items.iter().filter_map(|(_, item)| match &item.entry.content {
+        let lists = self.items.iter().filter_map(|file| match &file.item.entry.content {
             Content::List { list, .. } => Some(list.pointer),
             _ => None,
         });
         reader.prefetch(&Vec::from_iter(lists)).await;
-        let mut chains = StripeChains::default();
-        for (stored_at, item) in &mut self.items {
-            if let Some(first) = chunk_at(reader, &item.entry, 0).await
-                && let Some(last) = chunk_at(reader, &item.entry, item.entry.size - 1).await
-            {
-                *stored_at = Some((chains.add(first.stripe, last.stripe), first.offset));
-            }
-        }
-        // Replace the stripes' numbers with their ranks.
-        let ranks = chains.ranks();
-        for (stored_at, _) in &mut self.items {
-            *stored_at = stored_at.map(|(stripe, offset)| (ranks[stripe], offset));
-        }
-        self.items.sort_unstable_by_key(|(stored_at, _)| *stored_at);
+        self.assign_positions(reader).await;
+        self.items.sort_unstable_by_key(|file| file.position);
         let items = self.items.into();
         OrderedFiles {
             reader: reader.clone(),
@@ -100,6 +97,25 @@ impl FetchQueue {
             bytes_left: 0,
             stripe: None,
             failed_stripe: None,
+        }
+    }
+
+    /// Finds out where each file begins, and ranks the stripes.
+    async fn assign_positions(&mut self, reader: &Reader) {
+        let mut chains = StripeChains::default();
+        let mut first_chunks = Vec::new();
+        for (index, file) in self.items.iter().enumerate() {
+            let entry = &file.item.entry;
+            if let Some(first) = chunk_at(reader, entry, 0).await
+                && let Some(last) = chunk_at(reader, entry, entry.size - 1).await
+            {
+                let stripe_number = chains.add(first.stripe, last.stripe);
+                first_chunks.push((index, stripe_number, first.offset));
+            }
+        }
+        let ranks = chains.ranks();
+        for (index, stripe_number, offset) in first_chunks {
+            self.items[index].position = Some(DownloadPosition { stripe_rank: ranks[stripe_number], offset });
         }
     }
 }
@@ -157,7 +173,7 @@ impl StripeChains {
 /// Files in the order of their stripes, with one stream for all their bytes.
 pub(super) struct OrderedFiles {
     reader: Reader,
-    items: VecDeque<(StoredAt, RestoreItem)>,
+    items: VecDeque<QueuedFile>,
     stream: Option<FileStream>,
     /// How many of the `items` have been added to the stream.
     streamed_count: usize,
@@ -172,35 +188,46 @@ pub(super) struct OrderedFiles {
 impl OrderedFiles {
     /// Returns the next file. Its bytes come from `next_bytes`.
     pub(super) async fn next_file(&mut self) -> Option<RestoreItem> {
-        if self.bytes_left > MAX_SKIPPED_BYTES {
-            self.stream = None;
-        }
-        // Discard what the caller has not read of the previous file.
-        while self.next_bytes().await.is_some() {}
-        self.stripe = self.items.front()?.0.map(|(stripe, _)| stripe);
+        self.skip_rest_of_file().await;
+        self.stripe = self.items.front()?.position.map(|position| position.stripe_rank);
         // The other files of a failed stripe are fetched alone, so each gets its own error.
         if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed_stripe {
             self.stream = Some(self.reader.stream_all([]));
             self.streamed_count = 0;
         }
-        if let Some(stream) = &mut self.stream {
-            // Add files in batches, once an eighth of the read-ahead is used up. The stream fetches each file as soon
-            // as it can, so adding them one by one would cause tiny reads.
-            let end =
-                if self.streamed_count > MAX_STREAMED_FILES * 7 / 8 { self.streamed_count } else { MAX_STREAMED_FILES };
-            let end = end.min(self.items.len());
-            for (_, item) in self.items.range(self.streamed_count..end) {
-                stream.add(item.entry.clone());
-            }
-            // The first job is removed below.
-            self.streamed_count = end - 1;
+        self.refill_stream();
+        let QueuedFile { item, .. } = self.items.pop_front()?;
+        if self.stream.is_some() {
+            self.streamed_count -= 1;
         }
-        let (_, item) = self.items.pop_front()?;
         self.bytes_left = item.entry.size;
         Some(item)
     }
 
-    /// Returns more bytes of the current file. `None` means its end, or that the caller must fetch the rest separately.
+    /// Discards what the caller has not read of the current file. If that is much, it drops the stream instead.
+    async fn skip_rest_of_file(&mut self) {
+        if self.bytes_left > MAX_SKIPPED_BYTES {
+            self.stream = None;
+        }
+        while self.next_bytes().await.is_some() {}
+    }
+
+    /// Adds the next files to the stream, once an eighth of its read-ahead is used up. The stream fetches each file as
+    /// soon as it can, so adding them one by one would cause tiny reads.
+    fn refill_stream(&mut self) {
+        let Some(stream) = &mut self.stream else { return };
+        if self.streamed_count > MAX_STREAMED_FILES * 7 / 8 {
+            return;
+        }
+        let new_count = MAX_STREAMED_FILES.min(self.items.len());
+        for file in self.items.range(self.streamed_count..new_count) {
+            stream.add(file.item.entry.clone());
+        }
+        self.streamed_count = new_count;
+    }
+
+    /// Returns more bytes of the current file, or `None` at its end or after a failure. A caller that has received less
+    /// than the file's size must fetch the rest separately.
     pub(super) async fn next_bytes(&mut self) -> Option<Bytes> {
         let stream = self.stream.as_mut().filter(|_| self.bytes_left > 0)?;
         let bytes = stream.next_bytes_of_file(&mut self.bytes_left).await.ok();

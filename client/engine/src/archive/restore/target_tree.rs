@@ -41,8 +41,10 @@ const VAULT_MARKERS: [&str; 2] = ["device.key", "vault.cert"];
 /// The same for a node: one pair for a node that has joined a cluster, and one for a node that has run.
 const NODE_MARKERS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
-/// Returns whether creating this file may make its folder look like that of a vault or a node. A resumed restore would
-/// refuse to write into that folder, so all earlier files must be finished first.
+/// Returns whether creating this file may make its folder look like that of a vault or a node.
+///
+/// If the restore crashed after that, the next one would refuse to write the folder's remaining files. So the caller
+/// finishes all earlier files first.
 pub(super) fn completes_markers(local_path: &Path) -> bool {
     NODE_MARKERS.iter().chain([&VAULT_MARKERS]).any(|[_, last]| local_path.ends_with(last))
 }
@@ -55,6 +57,7 @@ pub(super) enum FolderRole {
     /// It only leads to selected paths. If it exists, it is left unchanged.
     Ancestor,
 }
+
 /// The local folder tree that a restore writes into.
 pub(super) struct TargetTree {
     options: RestoreOptions,
@@ -95,7 +98,7 @@ struct BranchFolder {
     /// The names assigned in it. Names that a file system may treat as equal are grouped under their `folded` form.
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
-    last: Option<(Bytes, PathBuf)>,
+    last_assigned: Option<(Bytes, PathBuf)>,
     /// This folder belongs to a node on this computer.
     has_node: bool,
 }
@@ -104,11 +107,11 @@ struct BranchFolder {
 #[derive(Default)]
 struct PendingFolder {
     entry: Option<Entry>,
-    /// The folder itself is selected. An existing folder that is only an ancestor of the selection is not changed.
-    is_wanted: bool,
+    /// `Selected` if the folder gets its stored metadata. It is `None` until the scan has reached the folder's entry.
+    role: Option<FolderRole>,
     /// This restore has created the folder.
     was_created: bool,
-    /// Set once the folder is entered.
+    /// Set once the restore writes into the folder.
     local_path: Option<PathBuf>,
     /// Set if the folder had to be made writable.
     original_mode: Option<u32>,
@@ -116,7 +119,7 @@ struct PendingFolder {
 
 impl BranchFolder {
     fn new(key: Bytes, local_path: PathBuf) -> Self {
-        Self { key, local_path, names: HashMap::new(), last: None, has_node: false }
+        Self { key, local_path, names: HashMap::new(), last_assigned: None, has_node: false }
     }
 }
 
@@ -142,7 +145,8 @@ impl TargetTree {
         }
     }
 
-    /// Creates the target, which may be a link, and rewinds to the first key.
+    /// Creates the target, which may be a link, and rewinds to the first key. Each scan of the snapshot begins with
+    /// this.
     pub(super) fn begin(&mut self) -> Result<(), FileError> {
         let key = self.root.key.clone();
         let local_path = self.root.local_path.clone();
@@ -155,16 +159,16 @@ impl TargetTree {
             let existing = fs::create_dir_all(&local_path)
                 .and_then(|()| local_path.metadata())
                 .map_err(write_error(&local_path))?;
-            self.folders.entry(key).or_default().enter(&local_path, &existing);
+            self.folders.entry(key).or_default().prepare_for_writing(&local_path, &existing);
         }
         Ok(())
     }
 
-    /// Records a folder's entry, in case the folder is entered later.
+    /// Records a folder's entry in the snapshot, in case the restore writes into that folder later.
     pub(super) fn record_folder_entry(&mut self, key: &Bytes, entry: Entry, role: FolderRole) {
         let folder = self.folders.entry(key.clone()).or_default();
         folder.entry = Some(entry);
-        folder.is_wanted = role == FolderRole::Selected;
+        folder.role = Some(role);
     }
 
     /// Returns the local path for a key. It creates the folders above it, and the key itself if that is a folder.
@@ -208,14 +212,12 @@ impl TargetTree {
     /// Assigns a key a unique name in the current folder. A name that is too long or collides is changed.
     fn assign_name(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let folder = self.branch.last_mut().unwrap_or(&mut self.root);
-        if let Some((_, local_path)) = folder.last.as_ref().filter(|(last, _)| last == key) {
+        if let Some((_, local_path)) = folder.last_assigned.as_ref().filter(|(assigned_key, _)| assigned_key == key) {
             return Ok(local_path.clone());
         }
         let mut name = names::to_safe_name(path::name(key)).into_owned();
         // A node's own files, such as its key, are never overwritten.
-        let is_node_file =
-            |&node_file: &&str| name == node_file || (names::IGNORES_CASE && name.eq_ignore_ascii_case(node_file));
-        if folder.has_node && NAMES.iter().chain([&CLUSTER_KEY]).any(is_node_file) {
+        if folder.has_node && is_node_file(&name) {
             return Err(FileError::InUse(folder.local_path.clone()));
         }
 
@@ -240,7 +242,7 @@ impl TargetTree {
         if name.as_bytes() != path::name(key) {
             self.renamed.push(RenamedKey { key: key.clone(), local_path: local_path.clone() });
         }
-        folder.last = Some((key.clone(), local_path.clone()));
+        folder.last_assigned = Some((key.clone(), local_path.clone()));
         Ok(local_path)
     }
 
@@ -268,7 +270,7 @@ impl TargetTree {
             Some(metadata) => metadata,
             None => folder.create(local_path, self.options.preserve_all).map_err(write_error(local_path))?,
         };
-        folder.enter(local_path, &metadata);
+        folder.prepare_for_writing(local_path, &metadata);
         Ok(())
     }
 
@@ -338,7 +340,8 @@ impl TargetTree {
             sync_result = sync_result.and_then(|()| syncer.add_path(&local_path).map_err(write_error(&local_path)));
             folder.restore_mode(&local_path);
             match &folder.entry {
-                Some(entry) if folder.is_wanted => {
+                Some(entry) if folder.role == Some(FolderRole::Selected) => {
+                    // Errors are reported under the second path, which differs only for a temporary file.
                     metadata_errors.set_metadata(&local_path, &local_path, entry, self.options.preserve_all)
                 }
                 _ => folder.set_metadata_if_created(&local_path, self.options.preserve_all),
@@ -348,7 +351,7 @@ impl TargetTree {
         syncer.sync_with_ancestors(&self.root.local_path).map_err(write_error(&self.root.local_path))
     }
 
-    /// Removes and returns the next entered folder, children before parents.
+    /// Removes and returns the next folder that the restore has written into, children before parents.
     fn pop_innermost(&mut self) -> Option<(PathBuf, PendingFolder)> {
         loop {
             let (_, mut folder) = self.folders.pop_last()?;
@@ -374,11 +377,11 @@ impl Drop for TargetTree {
 impl PendingFolder {
     /// Creates the folder, and returns its metadata.
     fn create(&mut self, local_path: &Path, preserve_all: bool) -> io::Result<Metadata> {
-        // Keep the folder private until it gets its final mode.
+        // Keep the folder private until it gets its final mode. An entry without a time has no mode either.
         let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
         files::make_folder(local_path, if gets_mode { OWNER_ALL } else { 0o777 })?;
         self.was_created = true;
-        if !self.is_wanted {
+        if self.role != Some(FolderRole::Selected) {
             // Do this now: a resumed restore would take this for the user's own folder and leave it unchanged.
             self.set_metadata_if_created(local_path, preserve_all);
         }
@@ -394,20 +397,19 @@ impl PendingFolder {
 
     /// Records that the restore writes into this folder, and makes it writable for now if it is read-only. If that
     /// fails, each file in it reports its own error.
-    fn enter(&mut self, local_path: &Path, existing: &Metadata) {
+    fn prepare_for_writing(&mut self, local_path: &Path, existing: &Metadata) {
         let mode = existing.mode() & 0o7777;
         let user = process::user();
-        let is_read_only = self.entry.is_some()
-            && mode & OWNER_ALL != OWNER_ALL
-            && user != process::ROOT
-            && existing.owner().is_some_and(|(owner, _)| owner == user);
-        if is_read_only && set_mode(local_path, mode | OWNER_ALL).is_ok() {
+        let is_read_only = mode & OWNER_ALL != OWNER_ALL && user != process::ROOT;
+        // Only a folder that the snapshot has, and that this user owns, may be changed.
+        let may_change = self.entry.is_some() && existing.owner().is_some_and(|(owner, _)| owner == user);
+        if is_read_only && may_change && set_mode(local_path, mode | OWNER_ALL).is_ok() {
             self.original_mode = Some(mode);
         }
         self.local_path = Some(local_path.into());
     }
 
-    /// Reverts the change that `enter` has made to the mode.
+    /// Reverts the change that `prepare_for_writing` has made to the mode.
     fn restore_mode(&self, local_path: &Path) {
         if let Some(Err(error)) = self.original_mode.map(|mode| set_mode(local_path, mode)) {
             tracing::warn!(folder = %local_path.display(), %error, "the folder cannot be made read-only again");
@@ -415,6 +417,11 @@ impl PendingFolder {
     }
 }
 
+/// Returns whether a node keeps one of its own files under this name.
+fn is_node_file(name: &OsStr) -> bool {
+    let mut node_files = NAMES.iter().chain([&CLUSTER_KEY]);
+    node_files.any(|node_file| name == *node_file || (names::IGNORES_CASE && name.eq_ignore_ascii_case(node_file)))
+}
 /// Returns whether a relative key stays below its starting folder.
 fn stays_below(rest: &[u8]) -> bool {
     // `path::file` rejects `..` and removes extra slashes. It must have removed nothing but a folder's final slash.

@@ -19,15 +19,23 @@ use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
 use crate::vault::entry::{Entry, EntryKind};
 
+/// A folder of the snapshot, and the local folder that it is restored to.
+pub(crate) struct FolderMapping<'a> {
+    pub(crate) snapshot_key: Bytes,
+    pub(crate) local_folder: &'a Path,
+}
+
 /// The description of one wave.
+///
+/// For example, `root` is `home/ann/Photos/`. `target` maps `home/ann/Photos/` to `/home/anna/Photos`, and `aside` maps
+/// `home/ann/` to `/home/anna/From laptop`.
 pub(crate) struct RecoveryWave<'a> {
-    /// The file or folder of the snapshot that is scanned.
+    /// The key and the entry of the file or folder that is scanned.
     pub(crate) root: &'a (Bytes, Entry),
-    /// A folder of the snapshot that is or contains `root`, and the local folder that it is restored to. With `None`,
-    /// all files are put aside.
-    pub(crate) target: Option<(Bytes, &'a Path)>,
-    /// The same mapping for the files that are put aside.
-    pub(crate) aside: Option<(Bytes, &'a Path)>,
+    /// Where the files normally go. Its snapshot folder is or contains `root`. With `None`, all files are put aside.
+    pub(crate) target: Option<FolderMapping<'a>>,
+    /// Where files are put aside. With `None`, a file whose path is occupied is not restored.
+    pub(crate) aside: Option<FolderMapping<'a>>,
     /// Returns whether the entry with this path key belongs to this wave.
     pub(crate) includes: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Returns whether a file is put aside even if its path is free.
@@ -36,7 +44,7 @@ pub(crate) struct RecoveryWave<'a> {
     pub(crate) replaceable: &'a ReplaceableFiles,
 }
 
-/// The reasons for missing files that no event has reported.
+/// Why some files were not restored. These reasons are not sent to the reporter.
 pub(crate) struct WaveOutcome {
     /// Some files need offline nodes.
     pub(crate) needs_offline_nodes: bool,
@@ -45,7 +53,8 @@ pub(crate) struct WaveOutcome {
 }
 
 impl Restore<'_> {
-    /// Restores one wave. The option `keep`, which forbids replacing local files, must be set.
+    /// Restores one wave. The option `keep` must be set. It forbids replacing local files, except for the wave's
+    /// `replaceable` ones.
     pub(crate) async fn restore_wave(self, wave: RecoveryWave<'_>) -> Result<WaveOutcome, RestoreError> {
         self.session.connection().retry_total_outages_for(self.options.wait);
         // The displacer, which moves local files out of the way, is required but never used: a wave keeps those files.
@@ -68,12 +77,13 @@ async fn restore_in_place(
     displacer: &Displacer,
     keys_to_put_aside: &Mutex<HashSet<Bytes>>,
 ) -> Result<bool, RestoreError> {
-    let Some((base_key, local_folder)) = &wave.target else { return Ok(false) };
+    let Some(FolderMapping { snapshot_key: base_key, local_folder }) = &wave.target else { return Ok(false) };
     let selector = |key: &[u8], entry: &Entry| {
         if !(wave.includes)(key) {
             Wanted::No
         } else if entry.kind == EntryKind::Dir && key == base_key {
-            // This may be the user's home folder, which keeps its owner and its mode.
+            // An ancestor is only created if it is missing. This may be the user's home folder, which must keep its
+            // owner and its mode.
             Wanted::Ancestor
         } else if (wave.is_always_put_aside)(key) {
             keys_to_put_aside.lock().insert(Bytes::copy_from_slice(key));
@@ -82,6 +92,7 @@ async fn restore_in_place(
             Wanted::Yes
         }
     };
+    // A long job records its progress, so that it can be resumed.
     let driver = RestoreDriver::new(Restore { ..*restore }, base_key.clone(), local_folder, JobLength::Long, displacer)
         .replacing_only(wave.replaceable)
         .collecting_occupied(keys_to_put_aside);
@@ -97,7 +108,7 @@ async fn put_aside(
     keys: &HashSet<Bytes>,
 ) -> Result<WaveOutcome, RestoreError> {
     let all_go_aside = wave.target.is_none();
-    let (base_key, local_folder) = match &wave.aside {
+    let FolderMapping { snapshot_key: base_key, local_folder } = match &wave.aside {
         Some(aside) if all_go_aside || !keys.is_empty() => aside,
         _ => return Ok(WaveOutcome { needs_offline_nodes: false, lacks_free_paths: !keys.is_empty() }),
     };

@@ -1,4 +1,5 @@
-//! Lists one folder for a walk, removes the excluded names, and queues the remaining children.
+//! Lists one folder for a walk, removes the excluded names, and queues the remaining children. A walk serves a backup
+//! or a *put*, which copies a folder into the vault's live files.
 //!
 //! A *named* path is one that the user gave explicitly, and it is *nested* if it lies inside another named one. An
 //! excluded folder is still visited if a nested path lies below it. A *marker* is a file, such as `CACHEDIR.TAG`, that
@@ -19,7 +20,8 @@ use crate::local::home::{CATALOG, MOUNT_DATA_FOLDERS, is_vault_folder};
 use crate::os::{NameBytes, files};
 use crate::vault::attributes::ExcludedNames;
 
-/// What a backup has excluded in a folder.
+/// What a backup has excluded in a folder. The snapshot stores this, so that an excluded file is not later taken for a
+/// deleted one.
 pub(super) struct FolderExclusions {
     pub(super) excluded: ExcludedNames,
     /// The folder's marker is a `CACHEDIR.TAG`.
@@ -43,13 +45,14 @@ impl Walk<'_> {
                 self.remove_internal_files(folder, &mut names);
                 marker = self.apply_marker(filter, folder, &mut names);
             }
-            WalkMode::Put(excluded_names) => self.remove_excluded_names(excluded_names, &mut names),
+            WalkMode::Put(names_to_skip) => self.remove_excluded_names(names_to_skip, &mut names),
         }
         // A file system snapshot of a running database server is consistent, so it needs no warning.
         if read_path == folder.path {
             self.record_database_servers(read_path, &names);
         }
 
+        // Each child remembers the file system on which it was listed, which later reveals mount points.
         let origin = Some(ListingOrigin::inside(folder.origin, device));
         let mut children = Vec::with_capacity(names.len());
         let mut excluded_names = Vec::new();
@@ -69,7 +72,16 @@ impl Walk<'_> {
         // The smallest key ends up on top of the stack.
         children.sort_by(|left, right| right.key.cmp(&left.key));
         self.stack.extend(children);
+        Ok(self.describe_exclusions(folder, &excluded_names, marker))
+    }
 
+    /// Summarises what was excluded in a folder: these names, or everything if it has a `marker`.
+    fn describe_exclusions(
+        &self,
+        folder: &PendingPath,
+        excluded_names: &[Vec<u8>],
+        marker: Option<OsString>,
+    ) -> FolderExclusions {
         let excludes_extension = |extension: &[u8]| match self.mode {
             // Test a made-up name, which only a pattern for the whole extension can match.
             WalkMode::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
@@ -78,9 +90,9 @@ impl Walk<'_> {
         let excluded = if marker.is_some() {
             ExcludedNames::all()
         } else {
-            ExcludedNames::new(&excluded_names, excludes_extension)
+            ExcludedNames::new(excluded_names, excludes_extension)
         };
-        Ok(FolderExclusions { excluded, is_tagged: marker.is_some_and(|marker| marker == CACHE_TAG_FILE) })
+        FolderExclusions { excluded, is_tagged: marker.is_some_and(|marker| marker == CACHE_TAG_FILE) }
     }
 
     /// Applies a backup's exclusions to the `child` with this `name` in the folder at `read_path`. Returns the child
@@ -98,29 +110,36 @@ impl Walk<'_> {
         }
         let leads_to_nested =
             |path: &Path| filter.nested_named_paths.iter().any(|nested| nested.starts_with(path) && nested != path);
-        if filter.patterns.matches(&child.key) {
-            if !leads_to_nested(&child.path) {
-                return None;
-            }
-            child.is_excluded_ancestor = true;
-        } else if !is_dir && (self.only_folders || filter.is_too_large(read_path, name)) {
+        let matches_pattern = filter.patterns.matches(&child.key);
+        if matches_pattern && !leads_to_nested(&child.path) {
+            return None;
+        }
+        if !matches_pattern && !is_dir && (self.only_folders || filter.is_too_large(read_path, name)) {
             return None;
         }
 
-        // A well-known path, such as the trash, is excluded too. So is everything in an excluded folder, unless it is
-        // named.
+        // A well-known path, such as the trash, is excluded too. So is everything in an excluded folder. Naming a path
+        // overrides these exclusions.
         let well_known_kind = filter.excluded_kind(&child.path, &child.key);
-        child.is_excluded_ancestor = (child.is_excluded_ancestor || well_known_kind.is_some())
-            && !filter.nested_named_paths.contains(&child.path);
-        if !child.is_excluded_ancestor {
+        let is_in_excluded_folder = child.is_excluded_ancestor;
+        let has_reason_to_exclude = matches_pattern || is_in_excluded_folder || well_known_kind.is_some();
+        let is_excluded = has_reason_to_exclude && !filter.nested_named_paths.contains(&child.path);
+        child.is_excluded_ancestor = is_excluded;
+        if !is_excluded {
             return Some(child);
         }
-        if let Some(kind) = well_known_kind
-            && (kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT)
-        {
-            self.omitted.push((kind, child.path.clone()));
+        if let Some(kind) = well_known_kind {
+            self.record_omitted(kind, &child.path);
         }
         leads_to_nested(&child.path).then_some(child)
+    }
+
+    /// Records that a well-known path was excluded. The list is limited, except for mounts, each of which becomes a gap
+    /// of the snapshot.
+    fn record_omitted(&mut self, kind: PathKind, path: &Path) {
+        if kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT {
+            self.omitted.push((kind, path.into()));
+        }
     }
 
     /// Adds the hidden `.snapshots` folder of a mounted vault to its listing, if the user has named that folder.
@@ -167,10 +186,10 @@ impl Walk<'_> {
         Some(marker)
     }
 
-    /// Removes the names that the user has excluded from a put, and records that they have matched.
-    fn remove_excluded_names(&mut self, excluded_names: &[OsString], names: &mut Vec<(OsString, bool)>) {
+    /// Removes the names that the user has excluded from a put. `self.unmatched` keeps those that no folder has had.
+    fn remove_excluded_names(&mut self, names_to_skip: &[OsString], names: &mut Vec<(OsString, bool)>) {
         self.unmatched.retain(|typed| !names.iter().any(|(name, _)| is_typed_name(name, typed)));
-        names.retain(|(name, _)| !excluded_names.iter().any(|typed| is_typed_name(name, typed)));
+        names.retain(|(name, _)| !names_to_skip.iter().any(|typed| is_typed_name(name, typed)));
     }
 
     /// Records a folder if its listing shows that it has the data of a database server.

@@ -1,7 +1,8 @@
 //! Separates *twins*: computers that back up with the same device key, because one was cloned from the other. The user
 //! can then choose which of them to recover.
 //!
-//! Each scheduled backup records a *trail*, the times of that computer's recent backups. The trails of twins diverge.
+//! Each scheduled backup records the times of its computer's recent backups. If one backup lists the times 1, 2 and 3,
+//! and another 1, 2 and 4, they have *diverged*, and come from twins. A list with 1, 2, 4 and 5 *continues* the second.
 
 use super::LostComputer;
 use crate::computers::facts::{DivergedBackup, diverged_backups};
@@ -10,35 +11,44 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 /// The maximum number of computers with one key.
 const MAX_TWINS: usize = 4;
 
-/// Splits a computer into its twins. The result is the computer itself if it has none.
-async fn split(session: &Session, state: &State, shared: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
-    // The last backup of each twin.
-    let mut last_backups =
-        vec![DivergedBackup { listed: shared.main_backup(), trail: shared.recent_backup_times.clone() }];
-    for diverged in
-        diverged_backups(session, state, &shared.backups, &shared.devices, &shared.recent_backup_times).await
-    {
-        if last_backups.len() < MAX_TWINS
-            && last_backups.iter().all(|last| last.trail.has_diverged_from(&diverged.trail))
-        {
-            last_backups.push(diverged);
+/// Returns the last backup of each twin within a `combined` computer, which has all backups under one set of keys.
+async fn last_backup_of_each_twin<'c>(
+    session: &Session,
+    state: &State,
+    combined: &'c LostComputer,
+) -> Vec<DivergedBackup<'c>> {
+    let backup_times = &combined.recent_backup_times;
+    // The backup that has the newest setup record stands for the first twin.
+    let mut last_backups = vec![DivergedBackup { listed: combined.main_backup(), trail: backup_times.clone() }];
+    for candidate in diverged_backups(session, state, &combined.backups, &combined.devices, backup_times).await {
+        let is_of_new_twin = last_backups.iter().all(|known| known.trail.has_diverged_from(&candidate.trail));
+        if is_of_new_twin && last_backups.len() < MAX_TWINS {
+            last_backups.push(candidate);
         }
     }
-    if last_backups.len() == 1 {
-        return Ok(vec![shared]);
-    }
+    last_backups
+}
 
+/// Returns whether the `twin` has made a `backup`. Each twin is given by its last backup.
+fn is_made_by(backup: &ListedSnapshot, twin: &DivergedBackup<'_>, all_twins: &[DivergedBackup<'_>]) -> bool {
+    let may_list_backup = |twin: &DivergedBackup<'_>| !twin.trail.lacks(backup.snapshot.time_ms);
+    // No twin lists a manual backup, so only its host name can assign it.
+    let is_manual = !all_twins.iter().any(may_list_backup);
+    let has_same_host = backup.snapshot.host == twin.listed.snapshot.host;
+    backup == twin.listed || may_list_backup(twin) || (is_manual && has_same_host)
+}
+
+/// Splits a computer into its twins. The result is the computer itself if it has none.
+async fn split(session: &Session, state: &State, combined: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
+    let last_backups = last_backup_of_each_twin(session, state, &combined).await;
+    if last_backups.len() == 1 {
+        return Ok(vec![combined]);
+    }
     let mut twins = Vec::new();
-    for DivergedBackup { listed: last, trail } in &last_backups {
-        let is_of_twin = |backup: &&ListedSnapshot| {
-            // A manual backup is in no trail, so only its host name can assign it to a twin.
-            let is_manual = last_backups.iter().all(|last| last.trail.lacks(backup.snapshot.time_ms));
-            let has_same_host = backup.snapshot.host == last.snapshot.host;
-            backup == last || !trail.lacks(backup.snapshot.time_ms) || (is_manual && has_same_host)
-        };
-        let backups = shared.backups.iter().filter(is_of_twin).collect();
-        let twin = shared.with_backups(session, state, backups).await?;
-        twins.push(LostComputer { recent_backup_times: trail.clone(), ..twin });
+    for last_backup in &last_backups {
+        let backups = combined.backups.iter().filter(|backup| is_made_by(backup, last_backup, &last_backups)).collect();
+        let twin = combined.with_backups(session, state, backups).await?;
+        twins.push(LostComputer { recent_backup_times: last_backup.trail.clone(), ..twin });
     }
     Ok(twins)
 }
@@ -49,33 +59,42 @@ pub(super) async fn separate_twins(
     state: &State,
     computers: Vec<LostComputer>,
 ) -> Result<Vec<LostComputer>, SessionError> {
-    let mut all = Vec::new();
+    let mut separated = Vec::new();
     for computer in computers {
         let twins = split(session, state, computer).await?;
         let has_twin = twins.len() > 1;
-        all.extend(twins.into_iter().map(|twin| LostComputer { has_twin, ..twin }));
+        separated.extend(twins.into_iter().map(|twin| LostComputer { has_twin, ..twin }));
     }
+    merge_rekeyed_twins(&mut separated);
+    clear_lone_twin_flags(&mut separated);
+    Ok(separated)
+}
 
-    // Move the backups of a twin with a new key to the computer that is listed under that key.
-    for index in (0..all.len()).rev() {
-        let is_continuation = |other: &LostComputer| {
-            other.belongs_to_owner
-                && !other.has_twin
-                && other.recent_backup_times.continues(&all[index].recent_backup_times)
-        };
-        if all[index].has_twin
-            && let Some(continuation_index) = all.iter().position(is_continuation)
-        {
-            let earlier = std::mem::take(&mut all[index].backups);
-            all[continuation_index].backups.splice(..0, earlier);
-            all.remove(index);
+/// Removes each twin that has since got its own key, and gives its backups to the computer that is listed under that
+/// key. A friend's computer cannot be that computer, whatever times it lists.
+fn merge_rekeyed_twins(computers: &mut Vec<LostComputer>) {
+    // Go backwards, so that a removal does not shift the indexes that are still to come.
+    for twin_index in (0..computers.len()).rev() {
+        let twin = &computers[twin_index];
+        if !twin.has_twin {
+            continue;
         }
+        let continues_twin = |computer: &LostComputer| {
+            computer.belongs_to_owner
+                && !computer.has_twin
+                && computer.recent_backup_times.continues(&twin.recent_backup_times)
+        };
+        let Some(rekeyed_index) = computers.iter().position(continues_twin) else { continue };
+        let earlier_backups = std::mem::take(&mut computers[twin_index].backups);
+        computers[rekeyed_index].backups.splice(..0, earlier_backups);
+        computers.remove(twin_index);
     }
+}
 
-    // A computer whose only twin was removed above no longer has one.
-    let keys = Vec::from_iter(all.iter().map(|computer| computer.devices.clone()));
-    for computer in &mut all {
-        computer.has_twin &= keys.iter().filter(|devices| **devices == computer.devices).count() > 1;
+/// Clears `has_twin` for each computer that no longer shares its keys with another one in the list.
+fn clear_lone_twin_flags(computers: &mut [LostComputer]) {
+    let device_sets = Vec::from_iter(computers.iter().map(|computer| computer.devices.clone()));
+    for computer in computers {
+        computer.has_twin &= device_sets.iter().filter(|devices| **devices == computer.devices).count() > 1;
     }
-    Ok(all)
 }

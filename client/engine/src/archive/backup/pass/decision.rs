@@ -2,7 +2,8 @@
 //!
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. So a path
 //! that is skipped keeps its `old_entry`, which is its entry in the parent. A *related* snapshot is one of other,
-//! overlapping paths. A *key* is a path as a snapshot's tree stores it.
+//! overlapping paths. A *key* is a path as a snapshot's tree stores it. An entry's *provenance* says which disk it came
+//! from, and whether the file may be damaged.
 
 use std::io;
 
@@ -57,6 +58,12 @@ struct PathPlan {
     has_same_metadata: bool,
 }
 
+/// Whether the backup goes on with a path after a check.
+#[derive(PartialEq, Eq)]
+enum Screening {
+    Proceed,
+    Skip,
+}
 /// Processes one path of the walk: keeps its entry, reuses stored content, or starts to read the file.
 pub(super) async fn process_path(
     pass: &mut BackupPass<'_>,
@@ -75,85 +82,98 @@ pub(super) async fn process_path(
 
     let ScanStep { old_entry, deleted_keys } = parent.advance_to(Some(&key)).await?;
     pass.remove_deleted(deleted_keys);
-    // Forget the SQLite journals that the walk has passed.
+    forget_journals_before(pass, &key);
+
+    let mut path = PathToStore { local, key, old_entry, setup_record: None };
+    if screen_location(pass, parent, &mut path).await? == Screening::Skip
+        || screen_file(pass, parent, &mut path) == Screening::Skip
+    {
+        return Ok(());
+    }
+    record_outward_link(pass, &path.local);
+    if path.local.metadata.is_dir() {
+        path.setup_record = pass.setup_record.take();
+    }
+    let Some(plan) = plan_entry(pass, writer, parent.reader, &mut path).await else {
+        // The file is damaged, so the draft keeps its intact version.
+        return Ok(());
+    };
+    store_path(pass, writer, snapshot, parent.reader, path, plan).await
+}
+
+/// A SQLite journal is stored together with its database, and listed in `handled_journals` until the walk reaches it.
+/// This drops those that the walk has passed on its way to `key`.
+fn forget_journals_before(pass: &mut BackupPass<'_>, key: &Bytes) {
     while let Some(journal) = pass.handled_journals.first_entry()
-        && *journal.key() < key
+        && journal.key() < key
     {
         journal.remove();
     }
+}
 
-    let mut path = PathToStore { local, key, old_entry, setup_record: None };
-    if skip_for_location(pass, parent, &mut path).await? || skip_file(pass, parent, &mut path) {
-        return Ok(());
-    }
-    let local = &path.local;
+/// Records a gap if a path is a symbolic link whose target the backup does not include.
+fn record_outward_link(pass: &mut BackupPass<'_>, local: &WalkEntry) {
     if local.metadata.is_symlink()
         && pass.links.target_outside(&local.path, local.read_path(), &pass.recorder.parent_gaps).is_some()
     {
         pass.recorder.record_path_gap(GapKind::Link, &local.path);
     }
-    if local.metadata.is_dir() {
-        path.setup_record = pass.setup_record.take();
-    }
-    match plan_entry(pass, writer, parent.reader, &mut path).await {
-        Some(plan) => carry_out(pass, writer, snapshot, parent.reader, path, plan).await,
-        None => Ok(()),
-    }
 }
 
-/// Returns whether a path is skipped because of where it is, and records the gap. The backup does not read an absent
+/// Decides whether a path is skipped because of where it is, and records the gap. The backup does not read an absent
 /// disk, a different disk at a known mount point, or a once backed-up folder that now has a `CACHEDIR.TAG`.
-async fn skip_for_location(
+async fn screen_location(
     pass: &mut BackupPass<'_>,
     parent: &mut ParentScan<'_>,
     path: &mut PathToStore,
-) -> Result<bool, SessionError> {
+) -> Result<Screening, SessionError> {
     let local = &mut path.local;
     let old_entry = path.old_entry.as_ref();
     let is_folder = local.metadata.is_dir();
     let is_in_parent = old_entry.is_some();
-    // The folder was a mount point with files in a related snapshot, but nothing is mounted there now.
-    if is_folder
-        && !local.is_mount_point
-        && pass.related.had_mounted_files(&path.key, is_in_parent).await
-        && !is_mount_point(&local.path)
-    {
+    let may_be_unmounted =
+        is_folder && !local.is_mount_point && pass.related.had_mounted_files(&path.key, is_in_parent).await;
+    // A related snapshot had a disk here, and the walk saw none. Confirm that with the system.
+    if may_be_unmounted && !is_mount_point(&local.path) {
         parent.mark_disk_absent(local.path.clone());
     }
     if parent.detect_absent_disk(local, old_entry).await? {
-        return Ok(true);
+        return Ok(Screening::Skip);
     }
     if is_folder && Box::pin(check_disk_identity(pass, parent, local, old_entry)).await? == DiskAction::Skip {
-        return Ok(true);
+        return Ok(Screening::Skip);
     }
-    Ok(local.is_tagged && Box::pin(pass.handle_tagged_folder(parent, local)).await? == TaggedFolder::KeepStoredVersion)
+    if local.is_tagged && Box::pin(pass.handle_tagged_folder(parent, local)).await? == TaggedFolder::KeepStoredVersion {
+        return Ok(Screening::Skip);
+    }
+    Ok(Screening::Proceed)
 }
 
-/// Returns whether a file is skipped, and records what is needed. That applies to an outdated file on a cloned disk, to
-/// the placeholder of a file that is only in a cloud service, and to a journal that was handled with its database.
-fn skip_file(pass: &mut BackupPass<'_>, parent: &ParentScan<'_>, path: &mut PathToStore) -> bool {
+/// Decides whether a file is skipped, and records what is needed. The backup skips an outdated file on a cloned disk,
+/// the placeholder of a file that is only in a cloud service, and a journal that was handled with its database.
+fn screen_file(pass: &mut BackupPass<'_>, parent: &ParentScan<'_>, path: &mut PathToStore) -> Screening {
     let local = &mut path.local;
     let old_entry = path.old_entry.as_ref();
     if old_entry.is_some_and(|entry| parent.is_stale_on_clone(local, entry)) {
         if !databases::has_sqlite_header(local.read_path()) {
-            return true;
+            return Screening::Skip;
         }
-        // A database must match the journals beside it, so it is stored. This mark makes retention keep its earlier
-        // version too.
+        // A database must match the journals beside it, so it is stored although it is outdated. Mark it as possibly
+        // damaged, which makes retention keep its earlier version too.
         local.provenance.altered_ns = Some(local.metadata.mtime_ns());
     }
     if local.metadata.is_placeholder() {
         pass.recorder.record_placeholder(local, old_entry);
-        return true;
+        return Screening::Skip;
     }
     if local.metadata.is_file() && pass.handled_journals.contains_key(&path.key) {
         if old_entry.is_some() {
-            // This spares a journal whose entry was written or kept together with its database.
+            // Remove the journal's old entry. `remove_deleted` does nothing if the stored database needs that entry.
             pass.remove_deleted(vec![path.key.clone()]);
         }
-        return true;
+        return Screening::Skip;
     }
-    false
+    Screening::Proceed
 }
 
 /// Finds out whether the vault already has a path's content. Returns `None` for a damaged file, whose intact version
@@ -164,34 +184,46 @@ async fn plan_entry(
     parent_reader: &Reader,
     path: &mut PathToStore,
 ) -> Option<PathPlan> {
-    let old_entry = path.old_entry.as_ref();
-    let content_source = pass.choose_content_source(writer, parent_reader, &mut path.local, old_entry).await;
-    let local = &path.local;
-
-    // Plan by the metadata first.
-    let has_same_metadata = old_entry.is_some_and(|entry| pass.is_entry_current(entry, local));
-    let has_same_records = |entry: &Entry| {
-        let has_same_setup =
-            path.setup_record.is_none() || ComputerSetup::record_in(entry) == path.setup_record.as_ref();
-        has_same_setup && Provenance::of(entry) == local.provenance
-    };
-    let can_keep_old = has_same_metadata && old_entry.is_some_and(has_same_records);
-    let by_metadata = if can_keep_old {
-        EntryPlan::KeepOld
-    } else {
-        pass.find_stored_content(old_entry, local).await.map_or(EntryPlan::FromDisk, EntryPlan::ReuseContent)
-    };
-    // A comparison of the file with its stored version overrides that plan.
-    let mut plan = match content_source {
+    // This may compare the file with its stored version. The result of a comparison overrides the metadata.
+    let content_source =
+        pass.choose_content_source(writer, parent_reader, &mut path.local, path.old_entry.as_ref()).await;
+    let has_same_metadata = path.old_entry.as_ref().is_some_and(|entry| pass.is_entry_current(entry, &path.local));
+    let can_keep_old = has_same_metadata && has_same_setup_and_provenance(path);
+    let by_metadata = if can_keep_old { EntryPlan::KeepOld } else { plan_new_entry(pass, path).await };
+    let plan = match content_source {
         ContentSource::Stored(entry) if !can_keep_old => EntryPlan::ReuseContent(entry),
         ContentSource::Stored(_) | ContentSource::ByMetadata => by_metadata,
         ContentSource::Disk => EntryPlan::FromDisk,
         ContentSource::IntactVersion => return None,
     };
+    Some(PathPlan { entry: reread_if_lost(pass, writer, path, plan).await, has_same_metadata })
+}
 
-    // Read the file again if the cluster has lost its stored data.
+/// Returns whether the old entry already has the setup record and the provenance that a new entry would get.
+fn has_same_setup_and_provenance(path: &PathToStore) -> bool {
+    let Some(old_entry) = &path.old_entry else { return false };
+    let has_same_setup =
+        path.setup_record.is_none() || ComputerSetup::record_in(old_entry) == path.setup_record.as_ref();
+    has_same_setup && Provenance::of(old_entry) == path.local.provenance
+}
+
+/// Plans a new entry, which reuses stored content if the metadata shows that some snapshot has it.
+async fn plan_new_entry(pass: &mut BackupPass<'_>, path: &PathToStore) -> EntryPlan {
+    match pass.find_stored_content(path.old_entry.as_ref(), &path.local).await {
+        Some(stored) => EntryPlan::ReuseContent(stored),
+        None => EntryPlan::FromDisk,
+    }
+}
+
+/// Returns the `plan`, unless it relies on data that the cluster has lost. The file is then read again.
+async fn reread_if_lost(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    path: &PathToStore,
+    plan: EntryPlan,
+) -> EntryPlan {
     let reused_entry = match &plan {
-        EntryPlan::KeepOld => old_entry,
+        EntryPlan::KeepOld => path.old_entry.as_ref(),
         EntryPlan::ReuseContent(entry) => Some(entry),
         EntryPlan::FromDisk => None,
     };
@@ -199,14 +231,14 @@ async fn plan_entry(
         && dedup::needs_lost_data(writer, entry).await
     {
         pass.lost_file_count += 1;
-        pass.reporter.report(Event::Lost { path: &local.path, nth: pass.lost_file_count });
-        plan = EntryPlan::FromDisk;
+        pass.reporter.report(Event::Lost { path: &path.local.path, nth: pass.lost_file_count });
+        return EntryPlan::FromDisk;
     }
-    Some(PathPlan { entry: plan, has_same_metadata })
+    plan
 }
 
 /// Carries out the plan, unless the path is a changed database, contains a secret, or does not fit into the vault.
-async fn carry_out(
+async fn store_path(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
     snapshot: &mut SnapshotInProgress,
@@ -268,6 +300,7 @@ fn queue_without_reading(pass: &mut BackupPass<'_>, path: PathToStore, plan: Pat
         Ok(entry) => entry,
         Err(error) => return record_read_error(pass, path, error),
     };
+    // A folder that gets a new entry merely to carry the setup record has not changed.
     let is_only_for_setup = plan.has_same_metadata && path.setup_record.is_some();
     if matches!(plan.entry, EntryPlan::ReuseContent(_)) || is_only_for_setup {
         pass.recorder.count_unchanged();

@@ -6,8 +6,8 @@
 //! - `Exchanged`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
 //! - `Cloned`: it has most of them, so it may be an outdated clone. It is read, and the files that it lacks are kept.
 //!
-//! The *parent* is the last snapshot of the same paths. An entry's *provenance* is the attribute that stores the
-//! identity.
+//! The *parent* is the last snapshot of the same paths. A mount point's entry stores the identity in
+//! `Provenance::disk`.
 
 use std::collections::HashSet;
 
@@ -33,8 +33,8 @@ use crate::vault::path;
 /// This many files with their old names and sizes prove that a disk without an identity is the same.
 const MATCHES_FOR_PROOF: u64 = 32;
 
-/// A disk without a recorded identity is a different one if it has fewer than one in this many of the stored files.
-const MIN_MATCH_RATIO: u64 = 4;
+/// A disk without a recorded identity is a different one if it has fewer than the stored files divided by this.
+const MIN_MATCH_DIVISOR: u64 = 4;
 
 /// What the backup does with the disk at a mount point.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) enum DiskAction {
     Read,
     Skip,
 }
-/// The maximum number of paths on such a disk that are searched for moved files.
+/// The maximum number of paths on a disk that are searched for moved files.
 const MAX_SAMPLED_PATHS: usize = 10_000;
 
 /// The number of bytes of an identity's hash that are stored.
@@ -73,6 +73,7 @@ impl FileCensus {
             && let Some((key, entry)) = scan.next().await?
         {
             tokio::task::consume_budget().await;
+            // Locks, journals, caches and the like come and go, so they say nothing about the disk.
             if entry.kind != EntryKind::File || is_transient(&key) || is_expendable(&key, folder) {
                 continue;
             }
@@ -85,19 +86,20 @@ impl FileCensus {
         Ok(census)
     }
 
-    /// Returns the gap that the disk causes, or `None` if it can be accepted without asking the user.
-    /// `has_other_identity` means that the backup has recorded an identity, and this disk does not have it.
-    fn gap(&self, has_other_identity: bool) -> Option<GapKind> {
-        if has_other_identity {
-            let has_half_of_files = 2 * self.with_same_size >= self.stored;
-            if !has_half_of_files {
-                return Some(GapKind::Exchanged);
-            }
-            let is_outdated = self.with_same_name < self.stored || self.older > 0;
-            return is_outdated.then_some(GapKind::Cloned);
+    /// Returns the gap for a disk that lacks the recorded identity, or `None` if it is a complete and current clone.
+    fn gap_for_other_identity(&self) -> Option<GapKind> {
+        let has_half_of_files = 2 * self.with_same_size >= self.stored;
+        if !has_half_of_files {
+            return Some(GapKind::Exchanged);
         }
+        let is_outdated = self.with_same_name < self.stored || self.older > 0;
+        is_outdated.then_some(GapKind::Cloned)
+    }
+
+    /// Returns the gap for a disk if no identity was recorded, or `None` if its files suggest that it is the same one.
+    fn gap_without_identity(&self) -> Option<GapKind> {
         let is_proven_same = self.with_same_size >= MATCHES_FOR_PROOF;
-        let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_RATIO * self.with_same_name < self.stored;
+        let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_DIVISOR * self.with_same_name < self.stored;
         (!is_proven_same && lacks_most_files).then_some(GapKind::Exchanged)
     }
 }
@@ -110,7 +112,8 @@ async fn has_files_elsewhere(
     mut needed_matches: u64,
 ) -> Result<bool, SessionError> {
     let mut sample = HashSet::new();
-    for file in Walk::for_put(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten() {
+    let unfiltered_walk = Walk::for_put(&mount_point.path, &[]);
+    for file in unfiltered_walk.take(MAX_SAMPLED_PATHS).flatten() {
         if file.size() > 0 {
             sample.insert((file.size(), file.metadata.mtime_ns(), path::name(&file.key).to_vec()));
         }
@@ -139,7 +142,6 @@ fn recorded_identity(backup: &Backup<'_>, mount_point: &WalkEntry, stored_entry:
     // Version 0.5.0 recorded the identity only on the computer, for each backed-up folder.
     let disks_by_folder = disks::known_disks(backup.session.folder()).0;
     for (folder, disk) in &disks_by_folder {
-        // `inside` is the folder's path relative to its disk's mount point.
         let is_on_this_mount = mount_point.path.join(&disk.path_on_disk) == *folder;
         if was_mount_point(stored_entry) && backup.source.roots.contains(folder) && is_on_this_mount {
             return disk.ids.first().map(|identity| hash_identity(identity));
@@ -157,11 +159,13 @@ pub(super) async fn check_disk_identity(
     old_entry: Option<&Entry>,
 ) -> Result<DiskAction, SessionError> {
     let source = pass.backup.source;
+    // Only the mount point of a real disk or a network share is checked, not that of a file system in memory.
     if !source.filter.disks.is_persistent_at(&folder.path) {
         return Ok(DiskAction::Read);
     }
     folder.provenance.disk = source.filter.disks.identity_at(&folder.path).map(|identity| hash_identity(&identity));
     // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
+    // Nor is there anything to compare if the user has declared the old disk gone for good.
     if !pass.backup.is_scheduled() || !source.disk_may_return(&folder.path) {
         return Ok(DiskAction::Read);
     }
@@ -173,23 +177,21 @@ pub(super) async fn check_disk_identity(
     };
     let Some((reader, stored_entry)) = last_version else { return Ok(DiskAction::Read) };
     let old_identity = recorded_identity(pass.backup, folder, &stored_entry);
-    let Some(gap_kind) = judge_disk(&pass.recorder, reader, folder, old_identity.as_ref()).await? else {
-        return Ok(DiskAction::Read);
+    let gap_kind = match &old_identity {
+        Some(identity) => judge_by_identity(&pass.recorder, reader, folder, identity).await?,
+        None => judge_by_files(&pass.recorder, reader, folder).await?,
     };
+    let Some(gap_kind) = gap_kind else { return Ok(DiskAction::Read) };
 
     // A clone is read only if the parent has this folder, because only the parent's files can be kept beside it.
-    // Otherwise this backup takes over the old disk's files, and the next one reads the clone.
+    // Otherwise this backup copies the old disk's entries from the other snapshot, and the next one reads the clone.
     let action = if gap_kind == GapKind::Cloned && old_entry.is_some() {
         // Keep the old identity, so that the next backup detects the clone again.
         folder.provenance.disk = old_identity;
-        parent.possible_clones.add(&folder.path);
-        let missing_bytes = 0;
-        pass.recorder.record_gap(gap_kind, &folder.path, missing_bytes, StandIn::Kept);
+        record_clone(pass, parent, folder);
         DiskAction::Read
     } else {
-        parent.absent_paths.add(&folder.path);
-        pass.recorder.stats.lacks_named_path_or_disk = true;
-        pass.recorder.queue_gap(gap_kind, &folder.path, None);
+        record_skipped_disk(pass, parent, folder, gap_kind);
         DiskAction::Skip
     };
     let reason = "another disk is mounted there, so the earlier disk's files stay: see 'potluck gaps'";
@@ -197,26 +199,59 @@ pub(super) async fn check_disk_identity(
     Ok(action)
 }
 
-/// Compares the disk at `mount_point` with the one in the snapshot that `reader` reads. Returns the gap that it causes,
-/// or `None` if it counts as the same disk or the user has confirmed it.
-async fn judge_disk(
+/// Records the gap for a clone that is read, and keeps the stored files that the clone lacks.
+fn record_clone(pass: &mut BackupPass<'_>, parent: &mut ParentScan<'_>, mount_point: &WalkEntry) {
+    parent.possible_clones.add(&mount_point.path);
+    let missing_bytes = 0;
+    pass.recorder.record_gap(GapKind::Cloned, &mount_point.path, missing_bytes, StandIn::Kept);
+}
+
+/// Keeps all stored files of a disk that is not read. The gap is only queued, because its size is that of those
+/// files, which are looked up later.
+fn record_skipped_disk(
+    pass: &mut BackupPass<'_>,
+    parent: &mut ParentScan<'_>,
+    mount_point: &WalkEntry,
+    gap_kind: GapKind,
+) {
+    parent.absent_paths.add(&mount_point.path);
+    pass.recorder.stats.lacks_named_path_or_disk = true;
+    let file_size = None;
+    pass.recorder.queue_gap(gap_kind, &mount_point.path, file_size);
+}
+
+/// Returns whether the user has confirmed the disk that is now at `mount_point`.
+fn is_confirmed(recorder: &GapRecorder<'_>, mount_point: &WalkEntry) -> bool {
+    UNCONFIRMED_DISK_GAPS.into_iter().any(|kind| recorder.is_accepted(kind, &mount_point.path))
+}
+
+/// Returns the gap that the disk at `mount_point` causes, if any. The snapshot that `reader` reads has recorded
+/// `old_identity` there.
+async fn judge_by_identity(
     recorder: &GapRecorder<'_>,
     reader: &Reader,
     mount_point: &WalkEntry,
-    old_identity: Option<&Bytes>,
+    old_identity: &Bytes,
 ) -> Result<Option<GapKind>, SessionError> {
-    if old_identity.is_some() && old_identity == mount_point.provenance.disk.as_ref() {
+    if mount_point.provenance.disk.as_ref() == Some(old_identity) {
         return Ok(None);
     }
-    let has_other_identity = old_identity.is_some();
-    let enough_matches = if has_other_identity { u64::MAX } else { MATCHES_FOR_PROOF };
-    let census = FileCensus::count(reader, &mount_point.key, enough_matches).await?;
-    let Some(gap_kind) = census.gap(has_other_identity) else { return Ok(None) };
-    if UNCONFIRMED_DISK_GAPS.into_iter().any(|kind| recorder.is_accepted(kind, &mount_point.path)) {
-        return Ok(None);
-    }
-    let needed_matches = census.stored.div_ceil(MIN_MATCH_RATIO).min(MATCHES_FOR_PROOF);
-    if !has_other_identity && has_files_elsewhere(reader, mount_point, needed_matches).await? {
+    let all_files = u64::MAX;
+    let census = FileCensus::count(reader, &mount_point.key, all_files).await?;
+    if is_confirmed(recorder, mount_point) { Ok(None) } else { Ok(census.gap_for_other_identity()) }
+}
+
+/// Returns the gap that the disk at `mount_point` causes, if any. The snapshot that `reader` reads has recorded no
+/// identity there.
+async fn judge_by_files(
+    recorder: &GapRecorder<'_>,
+    reader: &Reader,
+    mount_point: &WalkEntry,
+) -> Result<Option<GapKind>, SessionError> {
+    let census = FileCensus::count(reader, &mount_point.key, MATCHES_FOR_PROOF).await?;
+    let Some(gap_kind) = census.gap_without_identity() else { return Ok(None) };
+    let needed_matches = census.stored.div_ceil(MIN_MATCH_DIVISOR).min(MATCHES_FOR_PROOF);
+    if is_confirmed(recorder, mount_point) || has_files_elsewhere(reader, mount_point, needed_matches).await? {
         return Ok(None);
     }
     Ok(Some(gap_kind))
@@ -236,6 +271,7 @@ impl BackupPass<'_> {
                 let stored_path = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 let has_disk_gap = gaps.iter().any(|gap| is_disk_gap(gap) && gap.touches(&stored_path));
                 if known_disks.0.contains_key(folder) && !has_disk_gap {
+                    // Only the user can declare that several disks are used in rotation for one folder.
                     let disks_take_turns = false;
                     known_disks.record(folder, &potluck_dir, disks_take_turns, &source.filter.disks);
                 }
@@ -252,9 +288,15 @@ mod tests {
     fn a_disk_without_an_identity_is_different_only_if_it_lacks_nearly_all_files() {
         let census = |stored, found| FileCensus { stored, with_same_name: found, with_same_size: found, older: 0 };
         let [exchanged, cloned] = UNCONFIRMED_DISK_GAPS.map(Some);
-        assert_eq!([0, 10, 29, 30].map(|found| census(30, found).gap(true)), [exchanged, exchanged, cloned, None]);
-        assert_eq!([0, 10, 29, 30].map(|found| census(30, found).gap(false)), [exchanged, None, None, None]);
-        assert_eq!(census(1, 0).gap(false), None, "a dump has a new name each day");
-        assert_eq!(census(5000, MATCHES_FOR_PROOF).gap(false), None, "the first folder was deleted");
+        assert_eq!(
+            [0, 10, 29, 30].map(|found| census(30, found).gap_for_other_identity()),
+            [exchanged, exchanged, cloned, None]
+        );
+        assert_eq!(
+            [0, 10, 29, 30].map(|found| census(30, found).gap_without_identity()),
+            [exchanged, None, None, None]
+        );
+        assert_eq!(census(1, 0).gap_without_identity(), None, "a dump has a new name each day");
+        assert_eq!(census(5000, MATCHES_FOR_PROOF).gap_without_identity(), None, "the first folder was deleted");
     }
 }

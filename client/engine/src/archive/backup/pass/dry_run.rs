@@ -1,6 +1,7 @@
 //! The dry run of a backup: counts the files and bytes that a backup would read, and stores nothing.
 //!
 //! Like a real pass, it walks the local folders in step with the *parent*, the last snapshot of the same paths.
+//! A disk is *absent* if it was backed up but is not mounted now. Its files do not count as deleted.
 
 use super::BackupPass;
 use super::omissions::TaggedFolder;
@@ -17,7 +18,7 @@ pub(in crate::archive::backup) async fn count_changes(
     pass: &mut BackupPass<'_>,
     parent_reader: &Reader,
 ) -> Result<(), SessionError> {
-    pass.keep_unmounted_roots(parent_reader).await?;
+    pass.detect_absent_roots(parent_reader).await?;
     let mut parent = ParentScan::new(parent_reader, pass.backup.source, pass.absent_paths.clone()).await?;
     let mut walk = pass.backup.source.walk();
     for walked in &mut walk {
@@ -25,9 +26,10 @@ pub(in crate::archive::backup) async fn count_changes(
             Ok(local) => count_path(pass, &mut parent, local).await?,
             Err(unreadable) => {
                 parent.unreadable.add(&unreadable.path);
-                let is_named = false;
-                pass.recorder.record_unlistable(&unreadable.path, unreadable.error, is_named);
-                // A dry run makes no snapshot, so it does not look up earlier versions of this path.
+                // The walk has found this path, as opposed to one that the user has asked for by name.
+                let is_named_by_user = false;
+                pass.recorder.record_unlistable(&unreadable.path, unreadable.error, is_named_by_user);
+                // That has also queued a gap, for which a real pass would look up an earlier version. Drop it.
                 pass.recorder.pending_gaps.clear();
             }
         }
@@ -35,6 +37,7 @@ pub(in crate::archive::backup) async fn count_changes(
     pass.recorder.stats.gone += parent.advance_to(None).await?.deleted_keys.len() as u64;
     pass.report_absent_disks(&mut parent);
     pass.report_walk(&walk);
+    // Gaps are part of a snapshot, and a dry run makes none.
     pass.recorder.stats.gaps = Gaps::default();
     Ok(())
 }
@@ -57,12 +60,14 @@ async fn count_path(
     if local.is_tagged && pass.handle_tagged_folder(parent, &local).await? == TaggedFolder::KeepStoredVersion {
         return Ok(());
     }
-    let is_unchanged = old_entry.is_some_and(|entry| pass.is_entry_current(entry, &local));
-    if let Some(secret) = pass.find_secret(&local, is_unchanged) {
+    let matches_parent = old_entry.is_some_and(|entry| pass.is_entry_current(entry, &local));
+    // A file that contains one of the vault's secrets, such as the recovery phrase, is left out.
+    if let Some(secret) = pass.find_secret(&local, matches_parent) {
         pass.report_withheld(&WithheldFile { file: local, secret }, parent.reader).await?;
         return Ok(());
     }
 
+    // A file need not be read if the parent has its content, or if a snapshot of other, overlapping paths has.
     if pass.find_stored_content(old_entry, &local).await.is_some() {
         pass.recorder.count_unchanged();
     } else {

@@ -59,7 +59,7 @@ fn read_attributes(pass: &mut BackupPass<'_>, local: &WalkEntry) -> io::Result<A
     let metadata = &local.metadata;
     // A restore recognises hard links to one file by their file system's number and their inode.
     let is_hard_linked = metadata.nlink() > 1 && !metadata.is_dir();
-    let file_system = is_hard_linked.then(|| file_system_number(&mut pass.seen_devices, metadata.dev()));
+    let file_system = is_hard_linked.then(|| file_system_number(&mut pass.seen_file_systems, metadata.dev()));
 
     let xattrs = read_xattrs(pass.backup, local)?;
     // The user did not ask for the ancestors, so those get no warning.
@@ -108,12 +108,12 @@ fn read_xattrs(backup: &Backup<'_>, local: &WalkEntry) -> io::Result<XattrsRead>
     }
 }
 
-/// Returns a file system's number within this backup, which is the position of its `device` in `seen_devices`, counted
+/// Returns a file system's number within this backup, which is the position of its `device` in `seen_file_systems`, counted
 /// from 1. Device numbers are not stored, as they may change at reboot.
-fn file_system_number(seen_devices: &mut Vec<u64>, device: u64) -> u64 {
-    if let Some(index) = seen_devices.iter().position(|seen| *seen == device) {
+fn file_system_number(seen_file_systems: &mut Vec<u64>, device: u64) -> u64 {
+    if let Some(index) = seen_file_systems.iter().position(|seen| *seen == device) {
         return index as u64 + 1;
     }
-    seen_devices.push(device);
-    seen_devices.len() as u64
+    seen_file_systems.push(device);
+    seen_file_systems.len() as u64
 }

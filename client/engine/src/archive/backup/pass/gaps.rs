@@ -5,6 +5,13 @@
 //!
 //! The snapshot keeps the last stored version of such a path, its *stand-in*. That version is usually in the *parent*,
 //! the last snapshot of the same paths. `stand_ins` looks it up.
+//!
+//! | method | use it for |
+//! |---|---|
+//! | `queue_gap` | a path whose stand-in must still be looked up |
+//! | `record_gap` | a path whose size and stand-in are known |
+//! | `record_path_gap` | a problem that involves neither, such as a link that leads out of the backup |
+//! | `record_remark` | a remark |
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -81,7 +88,7 @@ pub(in crate::archive::backup) struct GapRecorder<'a> {
     pub(super) choices: UserChoices,
     /// The parent's gaps.
     pub(in crate::archive::backup) parent_gaps: Gaps,
-    /// Counts the locked files and cloud placeholders, which are not named in every run.
+    /// Counts the locked files and cloud placeholders. Repeated ones are reported only as a number.
     pub(in crate::archive::backup) skipped: SkippedFiles,
     /// Paths that were not read, and still need a stand-in.
     pub(super) pending_gaps: Vec<PendingGap>,
@@ -142,7 +149,8 @@ impl<'a> GapRecorder<'a> {
         self.record_gap(kind, path, 0, StandIn::Missing)
     }
 
-    /// Records a remark, unless the user has already accepted this gap. The result is the user's decision.
+    /// Records a remark, unless the user has already accepted this gap. Returns the status from before the call, so
+    /// `Accepted` means that nothing was recorded.
     pub(super) fn record_remark(&mut self, kind: GapKind, path: &Path) -> GapStatus {
         let gap = self.gap_at(kind, path);
         if gap.accepted {
@@ -174,15 +182,16 @@ impl<'a> GapRecorder<'a> {
         self.backup.source.recorded_paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)))
     }
 
-    /// Records gaps for the running database servers and the skipped mounts that the walk found. Call this after all
-    /// files have been read.
+    /// Records the gaps that are known only after all files have been read: running database servers, erased paths, and
+    /// skipped mounts.
     pub(super) fn record_walk_gaps(&mut self, walk: &Walk<'_>) {
         let now_ms = self.backup.session.now_ms();
+        // The files of a server that ran during the backup may be inconsistent.
         for server in walk.database_servers.iter().filter(|server| server.has_run(now_ms)) {
             self.record_path_gap(GapKind::Database, &server.path);
         }
-        // `--erase` on another computer has left these gaps in the parent, and this backup closes them. Keep them as
-        // remarks, as the user may not have seen them yet.
+        // `--erase` on another computer has removed files from the parent, and has recorded that as gaps. They need no
+        // decision any more, but the user may not have seen them yet. So keep them as remarks.
         for erased in self.parent_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
@@ -222,6 +231,7 @@ impl<'a> GapRecorder<'a> {
             return self.record_cloud_only(path, None);
         }
         let is_absent = error.kind() == ErrorKind::TimedOut || (is_named && error.kind() == ErrorKind::NotFound);
+        // `GapKind::Disk` is the gap for an absent disk.
         let kind = if is_absent { GapKind::Disk } else { GapKind::Unreadable };
         if self.queue_gap(kind, path, None).is_open() {
             self.stats.lacks_named_path_or_disk |= is_named || is_absent;
@@ -237,8 +247,8 @@ impl<'a> GapRecorder<'a> {
         }
     }
 
-    /// Records a file that cannot be read, unless it is empty or a locked scratch file. A locked file that has an
-    /// `old_entry` in the parent is reported only the first time.
+    /// Records a file that cannot be read, unless it is empty or a locked scratch file. `old_entry` is its stored
+    /// version. A locked file that has one is reported only the first time.
     pub(super) fn record_unreadable(&mut self, file: &WalkEntry, error: io::Error, old_entry: Option<&Entry>) {
         let is_locked = potluck_sys::os::is_in_use(&error);
         let is_empty_file = file.metadata.is_file() && file.size() == 0;
@@ -249,25 +259,18 @@ impl<'a> GapRecorder<'a> {
         if !self.queue_gap(kind, &file.path, Some(file.size())).is_open() {
             return;
         }
-        let was_reported_before = is_locked && old_entry.is_some() && self.skipped.record_locked(&file.path);
-        if !was_reported_before {
+        let was_locked_in_last_backup = is_locked && old_entry.is_some() && self.skipped.record_locked(&file.path);
+        if !was_locked_in_last_backup {
             self.report_left_out(&file.path, FileError::Read(error));
         }
     }
 
     /// Records and reports a gap for a file that looks damaged, unless the user has accepted the file as it is.
     pub(super) fn record_damaged(&mut self, file: &WalkEntry) -> GapStatus {
-        let has_stand_in = true;
-        let gap = self.choices.apply_to_gap(Gap::new(
-            GapKind::Damaged,
-            &names::stored(&file.path),
-            file.size(),
-            has_stand_in,
-        ));
-        if gap.accepted {
+        if self.is_accepted(GapKind::Damaged, &file.path) {
             return GapStatus::Accepted;
         }
-        self.stats.gaps.add(gap);
+        self.record_gap(GapKind::Damaged, &file.path, file.size(), StandIn::Kept);
         self.report_left_out(
             &file.path,
             FileError::Unsupported("it looks damaged, so its stored version stays".into()),

@@ -29,11 +29,11 @@ use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::GapKind;
 
 /// The total time that one backup may spend on copying files that never stop changing.
-const UNSTABLE_COPY_TIME_LIMIT: Duration = Duration::from_secs(600);
+const FAILED_COPY_TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// One file of a group. The first member is the main file, and any others are its journals.
 struct GroupMember {
-    /// A journal need not exist, in which case this has the database's metadata.
+    /// For a journal that does not exist, only the path is meaningful.
     file: WalkEntry,
     /// The file's entry in the parent.
     old_entry: Option<Entry>,
@@ -46,6 +46,21 @@ struct DatabaseGroup {
     has_journals: bool,
     /// The parent has all journals exactly as they are on the disk.
     are_journals_stored: bool,
+}
+
+impl DatabaseGroup {
+    /// Returns the members other than the database itself.
+    fn journals(&self) -> &[GroupMember] {
+        &self.members[1..]
+    }
+}
+
+/// The result of uploading a group.
+enum GroupUpload {
+    /// There is one element for each member, which is `None` if the member does not exist.
+    Complete(Vec<Option<UploadedFile>>),
+    /// A member could not be uploaded, and the reason has been recorded.
+    Failed,
 }
 
 /// What `store_database` has done with a file.
@@ -83,8 +98,8 @@ fn bare_entry(WalkEntry { metadata, .. }: &WalkEntry) -> Entry {
     }
 }
 
-/// Stores a file together with its journals, if it is a database that has changed. `must_read` means that the vault
-/// lacks the main file's content. The journals are recorded in `handled_journals`, so that the walk skips them.
+/// Stores a file together with its journals, if it is a database that has changed. `is_content_new` means that the
+/// vault lacks the file's current content.
 pub(super) async fn store_database(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
@@ -92,21 +107,14 @@ pub(super) async fn store_database(
     parent: &Reader,
     file: &WalkEntry,
     old_entry: Option<&Entry>,
-    must_read: bool,
+    is_content_new: bool,
 ) -> Result<DatabaseOutcome, SessionError> {
     let Some(group) = find_journals(pass, writer, parent, file, old_entry).await? else {
         return Ok(DatabaseOutcome::Ordinary);
     };
-    let has_changed = must_read || !group.are_journals_stored;
+    let has_changed = is_content_new || !group.are_journals_stored;
     let must_store_group = has_changed && (group.has_journals || databases::has_sqlite_header(file.read_path()));
-    for journal in &group.members[1..] {
-        let has_entry = must_store_group || journal.old_entry.is_some();
-        let handling = if has_entry { JournalEntry::Keep } else { JournalEntry::Unprotected };
-        pass.handled_journals.insert(journal.file.key.clone().into(), handling);
-        if has_entry && !must_store_group {
-            pass.recorder.count_unchanged();
-        }
-    }
+    mark_journals_handled(pass, &group, must_store_group);
     if !must_store_group {
         return Ok(DatabaseOutcome::Ordinary);
     }
@@ -117,12 +125,25 @@ pub(super) async fn store_database(
             return Ok(DatabaseOutcome::Handled);
         }
     }
+    // Changes reach the draft in the order of their keys, so apply the queued ones first.
     pass.flush_queue(writer, snapshot).await?;
     let copies = copy_group(pass, &group.members, CopyKind::Database).await?;
     store_group(pass, writer, snapshot, group.members, copies).await?;
     Ok(DatabaseOutcome::Handled)
 }
 
+/// Makes the walk skip the group's journals. If the group will be stored, or a journal's stored version is still
+/// current, this also keeps the journal from counting as deleted.
+fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_store_group: bool) {
+    for journal in group.journals() {
+        let is_in_snapshot = will_store_group || journal.old_entry.is_some();
+        let handling = if is_in_snapshot { JournalEntry::Keep } else { JournalEntry::AllowRemoval };
+        pass.handled_journals.insert(journal.file.key.clone().into(), handling);
+        if is_in_snapshot && !will_store_group {
+            pass.recorder.count_unchanged();
+        }
+    }
+}
 /// Looks up the journals of a possible `database`, on the disk and in the parent. Returns `None` if the user has
 /// excluded a file that has a journal's name but is no journal. A real journal is never excluded, because its database
 /// would be invalid without it.
@@ -160,7 +181,7 @@ async fn find_journals(
 }
 
 /// Stores a file that changed while it was being uploaded. It is uploaded again from a consistent copy. Once
-/// `UNSTABLE_COPY_TIME_LIMIT` is used up, the `first_upload` is stored instead, and marked as possibly inconsistent.
+/// `FAILED_COPY_TIME_LIMIT` is used up, the `first_upload` is stored instead, and marked as possibly inconsistent.
 pub(super) async fn store_changing_file(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
@@ -170,17 +191,17 @@ pub(super) async fn store_changing_file(
     mut first_upload: UploadedFile,
 ) -> Result<(), SessionError> {
     let member = GroupMember { file, old_entry };
-    if pass.unstable_copy_time >= UNSTABLE_COPY_TIME_LIMIT {
+    if pass.failed_copy_time >= FAILED_COPY_TIME_LIMIT {
         mark_changed_while_read(pass, &member, &mut first_upload.entry);
         return pass.add_file(writer, snapshot, member.file.key.into(), member.old_entry.as_ref(), first_upload).await;
     }
     let started_at = Instant::now();
     // A text log never stops growing, but a copy of its beginning is consistent.
-    let copy_kind = if is_being_appended_to(&member) { CopyKind::Log } else { CopyKind::Ordinary };
+    let copy_kind = if is_being_appended_to(&member) { CopyKind::AppendOnly } else { CopyKind::Ordinary };
     let members = vec![member];
     let copies = copy_group(pass, &members, copy_kind).await?;
     if copies.as_ref().is_some_and(|copies| !copies.is_consistent) {
-        pass.unstable_copy_time += started_at.elapsed();
+        pass.failed_copy_time += started_at.elapsed();
     }
     store_group(pass, writer, snapshot, members, copies).await
 }
@@ -216,11 +237,15 @@ async fn store_group(
         Some(stable) => stable.copies.into_iter().map(open_copy).collect(),
         None => members.iter().map(open_original).collect(),
     };
-    let Some(mut uploads) = upload_group(pass, writer, snapshot, &mut members, opened).await? else { return Ok(()) };
+    let GroupUpload::Complete(mut uploads) = upload_group(pass, writer, snapshot, &mut members, opened).await? else {
+        return Ok(());
+    };
 
     let is_consistent = if has_copies { are_copies_consistent } else { are_originals_unchanged(&members, &uploads) };
-    if !is_consistent && let Some(Some(main_upload)) = uploads.first_mut() {
-        mark_changed_while_read(pass, &members[0], &mut main_upload.entry);
+    let main_upload = uploads.first_mut().and_then(Option::as_mut);
+    if !is_consistent && let Some(main_upload) = main_upload {
+        let main_file = &members[0];
+        mark_changed_while_read(pass, main_file, &mut main_upload.entry);
     }
 
     for (GroupMember { file, old_entry }, upload) in members.into_iter().zip(uploads) {
@@ -247,15 +272,14 @@ fn open_original(member: &GroupMember) -> Option<OpenedMember> {
     Some(OpenedMember { metadata, reader: open(member.file.read_path()) })
 }
 
-/// Uploads the members, and returns one element for each, which is `None` for a member that does not exist. If one of
-/// them cannot be uploaded, this records the reason and returns no list.
+/// Uploads the members, and stops at the first one that fails. `opened` has one element for each member.
 async fn upload_group(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
     snapshot: &mut SnapshotInProgress,
     members: &mut [GroupMember],
     opened: Vec<Option<OpenedMember>>,
-) -> Result<Option<Vec<Option<UploadedFile>>>, SessionError> {
+) -> Result<GroupUpload, SessionError> {
     let mut uploads = Vec::new();
     for (index, opened) in opened.into_iter().enumerate() {
         let Some(OpenedMember { metadata, reader }) = opened else {
@@ -275,16 +299,18 @@ async fn upload_group(
                 continue;
             }
             Err(error) => {
-                pass.recorder.record_unreadable(&members[0].file, error, members[0].old_entry.as_ref());
-                return Ok(None);
+                // The gap is the main file's, whichever member has failed.
+                let main_file = &members[0];
+                pass.recorder.record_unreadable(&main_file.file, error, main_file.old_entry.as_ref());
+                return Ok(GroupUpload::Failed);
             }
         };
         let Some(content) = pass.upload_or_record_gap(writer, snapshot, file, old_entry.as_ref(), source).await? else {
-            return Ok(None);
+            return Ok(GroupUpload::Failed);
         };
         uploads.push(Some(UploadedFile { entry, content }));
     }
-    Ok(Some(uploads))
+    Ok(GroupUpload::Complete(uploads))
 }
 
 /// Returns whether none of the original files has changed, or has come into being, during the upload.
@@ -295,20 +321,20 @@ fn are_originals_unchanged(members: &[GroupMember], uploads: &[Option<UploadedFi
     })
 }
 
+/// Returns whether a stored version is consistent, or an earlier snapshot has a version that is.
+fn is_or_follows_consistent_version(stored: &Entry) -> bool {
+    // Only an inconsistent version has this mark.
+    let Some(has_earlier_consistent_version) = Attributes::changed_while_read(stored) else { return true };
+    has_earlier_consistent_version
+}
 /// Marks a member's new `entry` as possibly inconsistent, and records the gap.
 fn mark_changed_while_read(pass: &mut BackupPass<'_>, member: &GroupMember, entry: &mut Entry) {
-    let has_consistent_version = match member.old_entry.as_ref() {
-        None => false,
-        // An old entry without the mark is itself consistent. One with the mark says whether an earlier version was.
-        Some(old_entry) => Attributes::changed_while_read(old_entry).unwrap_or(true),
-    };
+    let has_consistent_version = member.old_entry.as_ref().is_some_and(is_or_follows_consistent_version);
     Attributes::mark_changed_while_read(entry, has_consistent_version);
     let file = &member.file;
-    if pass
-        .recorder
-        .record_gap(GapKind::Changed, &file.path, file.size(), StandIn::kept_if(has_consistent_version))
-        .is_open()
-    {
+    let stand_in = StandIn::kept_if(has_consistent_version);
+    let status = pass.recorder.record_gap(GapKind::Changed, &file.path, file.size(), stand_in);
+    if status.is_open() {
         pass.recorder.stats.left_out += 1;
         pass.reporter.report(Event::ChangedWhileRead(&file.path));
     }

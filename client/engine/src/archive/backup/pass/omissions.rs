@@ -19,7 +19,7 @@ use crate::local::omissions::Omissions;
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
-use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
+use crate::vault::gaps::{GapKind, Gaps, is_within};
 use crate::vault::snapshot::Snapshot;
 
 /// How deep a tagged folder is searched for documents. A user's are near the top, and those of packages lie deeper.
@@ -28,7 +28,8 @@ const SEARCH_DEPTH: usize = 2;
 /// The maximum number of entries that are examined in one folder.
 const MAX_EXAMINED_NAMES: usize = 256;
 
-/// One of these at the top of a tagged folder shows that a tool has tagged a project, as `virtualenv .` does.
+/// Names that mark a user's project. Running `virtualenv .` in a project puts a `CACHEDIR.TAG` into the project's own
+/// folder, which would exclude all of it.
 const PROJECT_MARKERS: [&str; 2] = [".git", "pyvenv.cfg"];
 
 /// The other names at the top of a plain virtual environment, in lower case.
@@ -69,9 +70,9 @@ fn looks_like_project(folder: &Path) -> bool {
 }
 
 /// Returns whether there is a photo, video or document within `levels` levels of a folder.
-fn has_precious_file(folder: &Path, levels: usize) -> bool {
+fn has_photo_or_document(folder: &Path, levels: usize) -> bool {
     folder.read_dir().into_iter().flatten().flatten().take(MAX_EXAMINED_NAMES).any(|entry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => levels > 1 && has_precious_file(&entry.path(), levels - 1),
+        Ok(kind) if kind.is_dir() => levels > 1 && has_photo_or_document(&entry.path(), levels - 1),
         _ => is_precious(entry.file_name().as_bytes()),
     })
 }
@@ -87,6 +88,14 @@ pub(super) enum TaggedFolder {
     KeepStoredVersion,
     /// The folder's contents are left out.
     Exclude,
+}
+
+/// What earlier backups have recorded about a tagged folder.
+struct EarlierGaps {
+    /// A gap was accepted, which is how a remark is stored.
+    had_remark: bool,
+    /// A snapshot has kept the folder's files from before it got the tag.
+    had_stored_version: bool,
 }
 /// The last scheduled backup, if a manual backup has been made since. The manual one may have stored tagged folders,
 /// so the parent alone does not show what is usually excluded.
@@ -104,10 +113,10 @@ impl LastScheduledBackup {
         snapshots: &[ListedSnapshot],
         parent: &Snapshot,
     ) -> Option<Self> {
-        // The trail lists the times of this computer's recent scheduled backups.
-        let trail = ComputerLineage::of(session.folder()).own_backup_times;
+        let scheduled_backup_times = ComputerLineage::of(session.folder()).own_backup_times;
         let is_scheduled = |listed: &&ListedSnapshot| {
-            listed.snapshot.complete && session.snapshot_list().trusts(listed) && trail.has(listed.snapshot.time_ms)
+            let may_build_on = listed.snapshot.complete && session.snapshot_list().trusts(listed);
+            may_build_on && scheduled_backup_times.has(listed.snapshot.time_ms)
         };
         let last = &snapshots.iter().rfind(is_scheduled)?.snapshot;
         if last == parent {
@@ -127,33 +136,43 @@ impl BackupPass<'_> {
         folder: &WalkEntry,
     ) -> Result<TaggedFolder, SessionError> {
         let gap = self.recorder.gap_at(GapKind::Cache, &folder.path);
-        // A tag is no surprise in a well-known cache or trash folder, anywhere below the file system's root.
-        let root_key = b"";
-        if gap.accepted || is_expendable(&folder.key, root_key) {
+        let file_system_root = b"";
+        let is_well_known_cache = is_expendable(&folder.key, file_system_root);
+        if gap.accepted || is_well_known_cache {
             return Ok(TaggedFolder::Exclude);
         }
-        let is_same_gap = |earlier: &&Gap| earlier.kind == GapKind::Cache && earlier.path == gap.path;
-        let scheduled_gaps = self.last_scheduled.iter().flat_map(|backup| backup.gaps.all());
-        let earlier_gaps =
-            Vec::from_iter(self.recorder.parent_gaps.all().iter().chain(scheduled_gaps).filter(is_same_gap));
-        let had_remark = earlier_gaps.iter().any(|earlier| earlier.accepted);
-        let had_stored_version = earlier_gaps.iter().any(|earlier| earlier.earlier_versions > 0);
+        let EarlierGaps { had_remark, had_stored_version } = self.earlier_cache_gaps(&gap.path);
 
         if had_stored_version || self.was_stored_untagged(parent.reader, &folder.key).await? {
             // The folder was backed up before it got the tag. Treat it like an absent disk, so that its stored files do
             // not count as deleted.
             parent.absent_paths.add(&folder.path);
-            self.recorder.queue_gap(GapKind::Cache, &folder.path, None);
+            // The gap is queued, because its size is that of the stored files, which are looked up later.
+            let file_size = None;
+            self.recorder.queue_gap(GapKind::Cache, &folder.path, file_size);
             return Ok(TaggedFolder::KeepStoredVersion);
         }
         if looks_like_project(folder.read_path()) {
             self.recorder.record_path_gap(GapKind::Cache, &folder.path);
-        } else if self.backup.is_scheduled() && (had_remark || has_precious_file(folder.read_path(), SEARCH_DEPTH)) {
+        } else if self.backup.is_scheduled() && (had_remark || has_photo_or_document(folder.read_path(), SEARCH_DEPTH))
+        {
             self.recorder.record_remark(GapKind::Cache, &folder.path);
         }
         Ok(TaggedFolder::Exclude)
     }
 
+    /// Returns what the parent and the last scheduled backup have recorded about the tagged folder at `stored_path`.
+    fn earlier_cache_gaps(&self, stored_path: &str) -> EarlierGaps {
+        let mut earlier = EarlierGaps { had_remark: false, had_stored_version: false };
+        let scheduled_gaps = self.last_scheduled.iter().flat_map(|backup| backup.gaps.all());
+        for gap in self.recorder.parent_gaps.all().iter().chain(scheduled_gaps) {
+            if gap.kind == GapKind::Cache && gap.path == stored_path {
+                earlier.had_remark |= gap.accepted;
+                earlier.had_stored_version |= gap.earlier_versions > 0;
+            }
+        }
+        earlier
+    }
     /// Returns whether the last backup of the folder at `key`, or the last scheduled one, has files in it and no tag.
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
         // A backup of other, overlapping paths may have stored the folder more recently than the parent.
@@ -178,11 +197,13 @@ impl BackupPass<'_> {
         let source = self.backup.source;
         for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
+            // `excluded` has the local paths that `--erase` has excluded from future backups.
             for path in erased.excluded.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root))) {
                 let Ok(metadata) = lstat(path) else { continue };
                 let key = key_of(path, metadata.is_dir());
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));
                 let is_new = created_ns.is_some_and(|ns| u64::try_from(ns / 1_000_000).is_ok_and(|ms| ms > erased_ms));
+                // Programs recreate their locks and database journals all the time, so those are not worth a gap.
                 if is_new && !is_transient(&key) && source.filter.patterns.matches(&key) {
                     let size = if metadata.is_file() { metadata.len() } else { 0 };
                     self.recorder.record_gap(GapKind::Excluded, path, size, StandIn::Missing);
@@ -196,6 +217,7 @@ impl BackupPass<'_> {
         if !self.backup.is_scheduled() {
             return;
         }
+        // The list is of folders, so it omits the lock files.
         let well_known_paths =
             walk.omitted.iter().filter(|(kind, _)| *kind != PathKind::Lock).map(|(kind, path)| (*kind, path));
         let omitted = well_known_paths.chain(walk.tagged.iter().map(|folder| (PathKind::Cache, folder)));

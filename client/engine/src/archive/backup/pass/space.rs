@@ -2,7 +2,7 @@
 //!
 //! File sizes are only an upper bound, because of deduplication and compression. So if a backup seems too large, its
 //! files are chunked locally to *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates
-//! are saved in a local job journal, so a later attempt reads only the files that have changed. The *parent* is the
+//! are cached in a local `JobJournal`, so a later attempt reads only the files that have changed. The *parent* is the
 //! last snapshot of the same paths.
 //!
 //! The *reserve* is the last part of the free space, which only small files may use. A *size class* is a file size that
@@ -40,7 +40,7 @@ pub(super) enum SpaceCheck {
     Unchecked(FreeSpace),
     /// The whole backup fits.
     Enough,
-    /// The backup does not fit. The journal has the estimates.
+    /// The backup does not fit. The second field is the cache of estimates.
     Short(SpaceBudget, Box<JobJournal>),
 }
 
@@ -56,31 +56,35 @@ pub(super) struct FreeSpace {
 }
 
 /// How a backup that does not fit divides the free space among its files.
+///
+/// For example, 40 MiB are free, of which 8 MiB are the reserve. The backup has 2 MiB of small files, ten files of
+/// 5 MiB, and one of 50 MiB. The small files fit for sure, which leaves 38 MiB. The class of 5 MiB is the first that
+/// does not fit entirely, so its files share the 30 MiB outside the reserve. The file of 50 MiB must leave that space
+/// to them, and is stored only if it adds at most `SMALL_FILE_LIMIT`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SpaceBudget {
     /// All files up to this size fit, even without compression.
     guaranteed_size: u64,
-    /// The space that is left for larger files.
-    spare_bytes: u64,
+    /// The free space that is left for larger files.
+    free_bytes: u64,
     /// The part of that space which only small files may use.
     reserve: u64,
     /// The smallest size class that does not fit entirely.
-    partial_class: u64,
-    /// The total size of that class's files that the backup has not reached yet. That much space is held back from
-    /// larger files.
-    partial_class_bytes: u64,
+    first_unfitting_class: u64,
+    /// The total size of that class's files that the backup has not reached yet. Larger files may not use that space.
+    held_back_bytes: u64,
 }
 
-/// How chunks count that a file shares with the files that were estimated before it.
+/// How an estimate counts a chunk that also occurs in a file that was estimated earlier.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SharedChunks {
-    /// They count only once, because the estimates are added up.
+    /// The chunk counts only for the first file, because the estimates are added up.
     CountOnce,
-    /// They count again, because the earlier files may not be uploaded.
+    /// The chunk counts again, because the earlier file may not be uploaded.
     CountAgain,
 }
 
-/// A file's estimate as the journal saves it.
+/// A file's estimate as the cache has it.
 #[derive(Clone, Copy)]
 struct SavedEstimate {
     bytes: u64,
@@ -89,6 +93,11 @@ struct SavedEstimate {
 }
 
 impl SavedEstimate {
+    /// Returns whether this estimate can replace a new one. It may omit shared chunks. So it can prove that the file
+    /// exceeds `limit`, or be part of a sum, but cannot prove that the file fits on its own.
+    fn is_reusable(self, limit: u64, shared_chunks: SharedChunks) -> bool {
+        self.bytes > limit || (self.is_whole_file && shared_chunks == SharedChunks::CountOnce)
+    }
     fn encode(self) -> u64 {
         self.bytes << 1 | u64::from(self.is_whole_file)
     }
@@ -101,43 +110,41 @@ impl SavedEstimate {
 /// The total bytes of the files to be read, by size class.
 type BytesBySizeClass = BTreeMap<u64, u64>;
 
-/// Rounds a size up to four significant bits.
+/// Rounds a size up to four significant bits. For example, 1000 becomes 1024, and 1100 becomes 1152.
 fn size_class(size: u64) -> u64 {
-    size.checked_next_multiple_of(1 << size.max(8).ilog2().saturating_sub(3)).unwrap_or(u64::MAX)
+    let dropped_bits = size.max(8).ilog2().saturating_sub(3);
+    size.checked_next_multiple_of(1 << dropped_bits).unwrap_or(u64::MAX)
 }
 
 impl SpaceBudget {
-    /// Allots `room`, the free space in bytes, to the size classes, the smallest first.
-    fn divide(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
-        let mut budget = Self { spare_bytes: room, reserve, ..Self::default() };
+    /// Allots the `free_bytes` to the size classes, the smallest first.
+    fn divide(sizes: &BytesBySizeClass, free_bytes: u64, reserve: u64) -> Self {
+        let mut budget = Self { free_bytes, reserve, ..Self::default() };
         for (class, bytes) in sizes {
             let available =
-                if *class > SMALL_FILE_LIMIT { budget.spare_bytes.saturating_sub(reserve) } else { budget.spare_bytes };
+                if *class > SMALL_FILE_LIMIT { budget.free_bytes.saturating_sub(reserve) } else { budget.free_bytes };
             if *bytes > available {
-                budget.partial_class = *class;
-                budget.partial_class_bytes = *bytes;
+                budget.first_unfitting_class = *class;
+                budget.held_back_bytes = *bytes;
                 break;
             }
             budget.guaranteed_size = *class;
-            budget.spare_bytes -= bytes;
+            budget.free_bytes -= bytes;
         }
         budget
     }
 
     /// Returns how many bytes a file of this size may add, and counts the file as reached. Call it once for each file
     /// above the guaranteed size.
-    ///
-    /// For example, 40 MiB are spare, 8 MiB of them are the reserve, and ten files of 5 MiB are still to come. One of
-    /// those may add 32 MiB. A file of 50 MiB must leave that space to them, and may add only `SMALL_FILE_LIMIT`.
     fn allot(&mut self, size: u64) -> u64 {
-        let mut available = self.spare_bytes.saturating_sub(self.reserve);
-        if size > self.partial_class {
-            available = available.saturating_sub(self.partial_class_bytes);
+        let mut available = self.free_bytes.saturating_sub(self.reserve);
+        if size > self.first_unfitting_class {
+            available = available.saturating_sub(self.held_back_bytes);
         } else {
-            self.partial_class_bytes = self.partial_class_bytes.saturating_sub(size);
+            self.held_back_bytes = self.held_back_bytes.saturating_sub(size);
         }
         // Any file may add up to `SMALL_FILE_LIMIT` bytes, even from the reserve.
-        available.max(self.spare_bytes.min(SMALL_FILE_LIMIT))
+        available.max(self.free_bytes.min(SMALL_FILE_LIMIT))
     }
 }
 
@@ -145,24 +152,27 @@ impl SpaceCheck {
     /// Returns the initial state, with the free space that the quota and the member table show.
     pub(super) async fn initial(session: &Session) -> Self {
         let quota = session.capacity().quota().await;
+        // Without fresh replies from the nodes, their free space is taken from the member table.
+        let node_replies = None;
         let scheme = session.scheme_choice().effective();
         Self::Unchecked(FreeSpace {
             in_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
-            on_nodes: session.capacity().free_with_reduced_parity(None),
+            on_nodes: session.capacity().free_with_reduced_parity(node_replies),
             quota_reserve: quota.map_or(0, |quota| quota.small_file_reserve(scheme)),
         })
     }
 
     /// Returns the state after the nodes have refused an upload for exceeding the quota.
     pub(super) fn exhausted(session: &Session) -> Self {
-        Self::Short(SpaceBudget::default(), estimate_journal(session).into())
+        Self::Short(SpaceBudget::default(), open_estimate_cache(session).into())
     }
 }
 
-/// Opens the journal of estimates. An estimate is too high once another backup has stored the same bytes, so each
-/// period of 30 days starts a new journal.
-fn estimate_journal(session: &Session) -> JobJournal {
-    session.journal(&[b"weights", &(session.now_ms() / (30 * DAY_MS)).to_le_bytes()])
+/// Opens the cache of estimates, which also lists the chunks that they have counted. An estimate is too high once
+/// another backup has stored the same bytes, so each period of 30 days starts a new cache.
+fn open_estimate_cache(session: &Session) -> JobJournal {
+    let job_name = b"weights"; // This name is part of the stored format.
+    session.journal(&[job_name, &(session.now_ms() / (30 * DAY_MS)).to_le_bytes()])
 }
 
 /// Returns how many new bytes a backup may upload before it checks that all of them fit.
@@ -171,6 +181,7 @@ fn unchecked_threshold(free: FreeSpace, parent: &Reader) -> u64 {
     let by_walk_cost = file_count.saturating_mul(UNCHECKED_BYTES_PER_FILE).max(MIN_UNCHECKED_BYTES);
     by_walk_cost.min(free.in_quota.min(free.on_nodes) / UNCHECKED_SPACE_DIVISOR)
 }
+
 impl BackupPass<'_> {
     /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read. If
     /// so, the file is counted against that space.
@@ -188,35 +199,45 @@ impl BackupPass<'_> {
             }
             self.check_space(free, &file.key, writer, parent).await?;
         }
+        self.admit_within_budget(file, size, writer).await
+    }
 
-        // If space is short, admit a large file only if its estimate is within the budget.
+    /// Once the space has been checked, returns whether a file of `size` bytes may be stored. If space is short, a file
+    /// above the guaranteed size is estimated, and the estimate is deducted from the budget.
+    async fn admit_within_budget(
+        &mut self,
+        file: &WalkEntry,
+        size: u64,
+        writer: &Writer,
+    ) -> Result<bool, SessionError> {
         let allowed_bytes = match &mut self.space {
             SpaceCheck::Short(budget, _) if size > budget.guaranteed_size => budget.allot(size),
             _ => return Ok(true),
         };
-        let SpaceCheck::Short(_, journal) = &self.space else { return Ok(true) };
-        let estimate = self.estimate_file(file, allowed_bytes, writer, journal, SharedChunks::CountAgain).await?;
+        let SpaceCheck::Short(_, cache) = &self.space else { return Ok(true) };
+        let estimate = self.estimate_file(file, allowed_bytes, writer, cache, SharedChunks::CountAgain).await?;
         let fits = estimate <= allowed_bytes;
         if fits && let SpaceCheck::Short(budget, _) = &mut self.space {
-            budget.spare_bytes -= estimate;
+            budget.free_bytes -= estimate;
         }
         Ok(fits)
     }
 
-    /// Checks whether all files from the path `first` on fit, first by their sizes and then by estimates. The result is
+    /// Checks whether all files from `first_key` on fit, first by their sizes and then by estimates. The result is
     /// left in `self.space`.
     async fn check_space(
         &mut self,
         free: FreeSpace,
-        first: &[u8],
+        first_key: &[u8],
         writer: &Writer,
         parent: &Reader,
     ) -> Result<(), SessionError> {
         let session = self.backup.session;
-        let sizes = self.sizes_to_read(first, parent).await?;
+        let sizes = self.sizes_to_read(first_key, parent).await?;
         let remaining_bytes = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
         let total_bytes = remaining_bytes.saturating_add(self.unchecked_bytes);
-        // This is the nodes' exact free space, if the backup may exceed it and it is lower than the quota's.
+        // The nodes are asked for their exact free space only if the backup may exceed it. It is the limit if it is
+        // lower than the quota's.
         let node_limit = session.capacity().free_if_tight(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
         let free_bytes = node_limit.unwrap_or(free.in_quota).saturating_sub(self.unchecked_bytes);
         self.space = SpaceCheck::Enough;
@@ -228,24 +249,24 @@ impl BackupPass<'_> {
             Some(node_limit) => Event::RoomShort { new: total_bytes, room: node_limit },
             None => Event::QuotaShort { new: total_bytes, room: free.in_quota },
         });
-        let journal = estimate_journal(session);
-        if self.estimate_exceeds(first, remaining_bytes, free_bytes, &journal, writer, parent).await? {
+        let cache = open_estimate_cache(session);
+        if self.estimate_exceeds(first_key, remaining_bytes, free_bytes, &cache, writer, parent).await? {
             self.recorder.stats.is_limited_by_nodes = node_limit.is_some();
             let reserve = if node_limit.is_some() { session.capacity().reserve_on_disks() } else { free.quota_reserve };
-            self.space = SpaceCheck::Short(SpaceBudget::divide(&sizes, free_bytes, reserve), journal.into());
+            self.space = SpaceCheck::Short(SpaceBudget::divide(&sizes, free_bytes, reserve), cache.into());
         }
         Ok(())
     }
 
-    /// Walks the source again, and sums up the sizes of the files to be read, from the key `first` on.
-    async fn sizes_to_read(&mut self, first: &[u8], parent: &Reader) -> Result<BytesBySizeClass, SessionError> {
+    /// Walks the source again, and sums up the sizes of the files to be read, from `first_key` on.
+    async fn sizes_to_read(&mut self, first_key: &[u8], parent: &Reader) -> Result<BytesBySizeClass, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         let mut sizes = BytesBySizeClass::new();
         for file in self.backup.source.walk().flatten() {
             if self.is_stopped() {
                 break;
             }
-            if self.will_read(&mut scan, &file, first).await? {
+            if self.will_read(&mut scan, &file, first_key).await? {
                 let size = allocated_len(&file.metadata);
                 let sum = sizes.entry(size_class(size)).or_default();
                 *sum = sum.saturating_add(size);
@@ -254,21 +275,21 @@ impl BackupPass<'_> {
         Ok(sizes)
     }
 
-    /// Estimates the files from the path `first` on, and returns whether they add more than `free_bytes`. `total_size`
+    /// Estimates the files from `first_key` on, and returns whether they add more than `free_bytes`. `total_size`
     /// is the sum of their sizes.
     async fn estimate_exceeds(
         &mut self,
-        first: &[u8],
+        first_key: &[u8],
         total_size: u64,
         free_bytes: u64,
-        journal: &JobJournal,
+        cache: &JobJournal,
         writer: &Writer,
         parent: &Reader,
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         // An interrupted run may have recorded a total size that fits.
-        let fitting_size_id = journal.note_key(&[b"fits"]);
-        if journal.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
+        let fitting_size_id = cache.note_key(&[b"fits"]);
+        if cache.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
             return Ok(false);
         }
         let mut estimate = 0;
@@ -276,68 +297,68 @@ impl BackupPass<'_> {
             if estimate > free_bytes || self.is_stopped() {
                 break;
             }
-            if self.will_read(&mut scan, &file, first).await? {
+            if self.will_read(&mut scan, &file, first_key).await? {
                 estimate +=
-                    self.estimate_file(&file, free_bytes - estimate, writer, journal, SharedChunks::CountOnce).await?;
+                    self.estimate_file(&file, free_bytes - estimate, writer, cache, SharedChunks::CountOnce).await?;
             }
         }
-        // The journal reaches the disk only during a long estimate. A short one is cheap to repeat.
-        if journal.has_saved() {
+        // The cache reaches the disk only during a long estimate. A short one is cheap to repeat.
+        if cache.has_saved() {
             // The upload will make the estimates obsolete. Record that it fits, so that a resumed run skips this step.
             if estimate <= free_bytes && !self.is_stopped() {
-                journal.clear();
-                journal.set(fitting_size_id, &total_size.to_le_bytes());
+                cache.clear();
+                cache.set(fitting_size_id, &total_size.to_le_bytes());
             }
-            journal.save();
+            cache.save();
         }
         Ok(estimate > free_bytes && !self.is_stopped())
     }
 
-    /// Returns how many bytes a file would add, or some number above `limit`. The result is saved in the journal.
+    /// Returns how many bytes a file would add, or some number above `limit`. The result is saved in the cache.
     async fn estimate_file(
         &self,
         file: &WalkEntry,
         limit: u64,
         writer: &Writer,
-        journal: &JobJournal,
+        cache: &JobJournal,
         shared_chunks: SharedChunks,
     ) -> Result<u64, SessionError> {
-        let version_id = file_version_id(journal, &file.key, &file.metadata);
-        let is_summed = shared_chunks == SharedChunks::CountOnce;
-        let saved = journal.number(version_id).map(SavedEstimate::decode);
-        // A saved estimate may omit shared chunks. So it can prove that the file is too large, or be part of a sum, but
-        // cannot prove that the file fits on its own.
+        let version_id = file_version_id(cache, &file.key, &file.metadata);
+        let saved = cache.number(version_id).map(SavedEstimate::decode);
         if let Some(saved) = saved
-            && (saved.bytes > limit || (saved.is_whole_file && is_summed))
+            && saved.is_reusable(limit, shared_chunks)
         {
             return Ok(saved.bytes);
         }
         // The backup itself reports the files that cannot be read.
         let Ok(handle) = open(file.read_path()) else { return Ok(0) };
         let source = writer.prepare_sparse(StoppableReader { file: handle, stop: self.backup.stop.clone() });
-        // The journal also lists the chunks that were counted. If this file was estimated before, its own are among
-        // them.
-        let counted_chunks = (is_summed && saved.is_none()).then_some(journal);
+        // Skip the chunks that the cache lists as counted. That is wrong for a file that was estimated before, because
+        // all its own chunks are listed.
+        let skips_counted_chunks = shared_chunks == SharedChunks::CountOnce && saved.is_none();
+        let counted_chunks = if skips_counted_chunks { Some(cache) } else { None };
         let mut estimate = SizeEstimate::new(counted_chunks);
         match size_estimate::estimate_file(writer, source, &mut estimate, limit).await {
             Ok(()) | Err(SessionError::Source(_)) => {}
             Err(error) => return Err(error),
         }
         let is_whole_file = estimate.bytes <= limit && !self.is_stopped();
-        journal.set(version_id, &SavedEstimate { bytes: estimate.bytes, is_whole_file }.encode().to_le_bytes());
-        journal.save_if_due();
+        cache.set(version_id, &SavedEstimate { bytes: estimate.bytes, is_whole_file }.encode().to_le_bytes());
+        cache.save_if_due();
         Ok(estimate.bytes)
     }
 
-    /// Returns whether the backup will read a file: its key is `first` or later, and no snapshot has its content.
+    /// Returns whether the backup will read a file: its key is `first_key` or later, and no snapshot has its content.
     async fn will_read(
         &mut self,
         scan: &mut ParentScan<'_>,
         file: &WalkEntry,
-        first: &[u8],
+        first_key: &[u8],
     ) -> Result<bool, SessionError> {
         let old_entry = scan.advance_to(Some(&file.key.clone().into())).await?.old_entry;
-        Ok(*file.key >= *first && file.size() > 0 && self.find_stored_content(old_entry.as_ref(), file).await.is_none())
+        Ok(*file.key >= *first_key
+            && file.size() > 0
+            && self.find_stored_content(old_entry.as_ref(), file).await.is_none())
     }
 }
 

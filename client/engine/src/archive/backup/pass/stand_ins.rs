@@ -2,7 +2,8 @@
 //!
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. So it
 //! already has the parent's version. If a *related* snapshot, which is one of other, overlapping paths, has a newer
-//! version, then that is copied into the draft. A *key* is a path as a snapshot's tree stores it.
+//! version, or has a path that the parent lacks, then that version is copied into the draft. A *key* is a path as a
+//! snapshot's tree stores it.
 
 use std::path::Path;
 
@@ -22,12 +23,14 @@ use crate::vault::gaps::{Gap, is_within};
 /// What the draft has of a folder that could not be read.
 struct FolderStandIn {
     exists: bool,
-    /// The size of the largest version of the folder that has contributed to it.
+    /// The folder's size in bytes. Several snapshots may contribute the same files, so this is the largest of their
+    /// sizes and not the sum.
     bytes: u64,
 }
 
 impl BackupPass<'_> {
-    /// Gives each withheld file and each pending gap its stand-in, and records the gaps.
+    /// Looks up the stand-ins for the paths that the pass has not stored since the last call, and records their gaps.
+    /// These are the files that contain a secret, and the paths that could not be read.
     pub(super) async fn resolve_stand_ins(
         &mut self,
         writer: &mut Writer,
@@ -35,22 +38,32 @@ impl BackupPass<'_> {
         parent: &Reader,
     ) -> Result<(), SessionError> {
         self.resolve_withheld(writer, snapshot, parent).await?;
-        for PendingGap { kind, path, size } in std::mem::take(&mut self.recorder.pending_gaps) {
-            let mut has_stand_in = keep_file(self, writer, &mut snapshot.draft, parent, &path).await?;
-            let bytes = match size {
-                Some(file_size) => file_size,
-                // The path may be a folder.
-                None => {
-                    let folder = keep_folder(self, writer, &mut snapshot.draft, parent, &path).await?;
-                    has_stand_in |= folder.exists;
-                    keep_remarks_below(self, &path);
-                    folder.bytes
-                }
-            };
-            self.recorder.record_gap(kind, &path, bytes, StandIn::kept_if(has_stand_in));
+        for gap in std::mem::take(&mut self.recorder.pending_gaps) {
+            resolve_gap(self, writer, &mut snapshot.draft, parent, gap).await?;
         }
         Ok(())
     }
+}
+
+/// Puts the stand-in of one unread path into the draft, and records its gap.
+async fn resolve_gap(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    draft: &mut SnapshotDraft,
+    parent: &Reader,
+    gap: PendingGap,
+) -> Result<(), SessionError> {
+    let PendingGap { kind, path, size: file_size } = gap;
+    let has_stored_file = keep_file(pass, writer, draft, parent, &path).await?;
+    if let Some(file_size) = file_size {
+        pass.recorder.record_gap(kind, &path, file_size, StandIn::kept_if(has_stored_file));
+        return Ok(());
+    }
+    // It is unknown whether the path is a file or a folder, so look for a stored folder too.
+    let folder = keep_folder(pass, writer, draft, parent, &path).await?;
+    keep_auto_accepted_gaps(pass, &path);
+    pass.recorder.record_gap(kind, &path, folder.bytes, StandIn::kept_if(has_stored_file || folder.exists));
+    Ok(())
 }
 
 /// Returns the suffixes of the SQLite journals that may accompany this entry. There are none unless it may be a
@@ -73,7 +86,7 @@ async fn keep_file(
     let Some((related, entry)) = pass.related.preferred_version(&key, is_in_parent).await else {
         return Ok(is_in_parent);
     };
-    // A journal is never taken without its database.
+    // If this path is a SQLite journal, it is copied only together with its database.
     if pass.handled_journals.contains_key(&key) {
         return Ok(is_in_parent);
     }
@@ -120,13 +133,13 @@ async fn keep_folder(
     Ok(stand_in)
 }
 
-/// Carries over the parent's *remarks* in a folder: the gaps that were accepted automatically and shown once. Otherwise
-/// they would be shown again whenever the folder's disk returns.
-fn keep_remarks_below(pass: &mut BackupPass<'_>, folder: &Path) {
+/// Carries over the parent's gaps in a folder that were accepted automatically. The user is shown such a gap once, and
+/// would otherwise see it again whenever the folder's disk returns.
+fn keep_auto_accepted_gaps(pass: &mut BackupPass<'_>, folder: &Path) {
     let folder = String::from_utf8_lossy(&names::stored(folder)).into_owned();
-    // This list has the remarks marked as open.
-    let remarks = pass.recorder.parent_gaps.auto_accepted();
-    for remark in remarks.open().filter(|remark| is_within(&remark.path, &folder)) {
-        pass.recorder.stats.gaps.add(Gap { accepted: true, ..remark.clone() });
+    // `auto_accepted` returns copies whose flag `accepted` is cleared for display, so the flag is set again.
+    let copies = pass.recorder.parent_gaps.auto_accepted();
+    for gap in copies.open().filter(|gap| is_within(&gap.path, &folder)) {
+        pass.recorder.stats.gaps.add(Gap { accepted: true, ..gap.clone() });
     }
 }

@@ -4,9 +4,10 @@
 //! although the size and the modification time are the same, the file is one of these:
 //!
 //! - *Edited*: its change time shows a write. The new content is stored.
-//! - *Damaged*: the evidence is against a write. The snapshot keeps the stored version.
-//! - *Altered*: the evidence is unclear. The new content is stored, and the entry is marked so that retention keeps the
-//!   earlier version too.
+//! - *Damaged*: there is no sign of a write, or the difference looks like corruption. The snapshot keeps the stored
+//!   version.
+//! - *Altered*: it may be either. The new content is stored, and the entry is marked so that retention keeps the
+//!   earlier version too. The mark, `altered_ns`, is the file's modification time when the difference was found.
 //!
 //! The *parent* is the last snapshot of the same paths, and the new snapshot starts as a copy of it. *Related*
 //! snapshots are this computer's snapshots of other, overlapping paths.
@@ -30,7 +31,7 @@ pub(super) enum ContentSource {
     Stored(Entry),
     /// The file must be read, whatever its metadata says.
     Disk,
-    /// The file is damaged, and the snapshot keeps its intact version. The caller has nothing left to do.
+    /// The file is damaged, and its intact version is already in the new snapshot or queued for it.
     IntactVersion,
 }
 
@@ -45,6 +46,8 @@ struct LastVersion<'v> {
     /// Reads the snapshot that has the version.
     reader: &'v Reader,
     entry: &'v Entry,
+    /// Whether that snapshot is the parent, so that the new snapshot already has the entry.
+    is_in_parent: bool,
 }
 
 impl BackupPass<'_> {
@@ -60,13 +63,13 @@ impl BackupPass<'_> {
         if !file.metadata.is_file() {
             return ContentSource::ByMetadata;
         }
-        let outside_parent = match old_entry {
+        let version_from_other_snapshot = match old_entry {
             Some(entry) if has_same_size_and_mtime(entry, file) => None,
             _ => Box::pin(find_outside_parent(self, parent, file, old_entry)).await,
         };
-        let last_version = match &outside_parent {
-            Some((reader, entry)) => Some(LastVersion { reader, entry }),
-            None => old_entry.map(|entry| LastVersion { reader: parent, entry }),
+        let last_version = match &version_from_other_snapshot {
+            Some((reader, entry)) => Some(LastVersion { reader, entry, is_in_parent: false }),
+            None => old_entry.map(|entry| LastVersion { reader: parent, entry, is_in_parent: true }),
         };
 
         // A file that does not match its last version may have been moved here.
@@ -75,25 +78,40 @@ impl BackupPass<'_> {
             if moved.result == RecheckResult::Altered {
                 set_altered_mark(self, file, file.metadata.mtime_ns());
             }
-            return apply_recheck(self, file, moved.result, &moved.former_entry, Some(&moved.former_entry));
+            let is_in_parent = false;
+            return apply_recheck(self, file, moved.result, &moved.former_entry, is_in_parent);
         }
 
-        let Some(LastVersion { reader, entry }) = last_version else { return ContentSource::ByMetadata };
+        let Some(LastVersion { reader, entry, is_in_parent }) = last_version else { return ContentSource::ByMetadata };
         let is_stored_data_lost = matches_last_version && dedup::needs_lost_data(writer, entry).await;
         let result = if is_stored_data_lost {
             Box::pin(self.rechecker.recheck_lost(reader, file, entry)).await
         } else {
             self.rechecker.recheck(reader, file, entry).await
         };
-        // The mark is inherited from earlier versions, until the user accepts the file.
-        let altered_ns = match result {
-            RecheckResult::Altered => Some(file.metadata.mtime_ns()),
-            _ => Provenance::of(entry).altered_ns.or_else(|| Provenance::of(old_entry?).altered_ns),
-        };
-        if let Some(altered_ns) = file.provenance.altered_ns.take().or(altered_ns) {
-            set_altered_mark(self, file, altered_ns);
-        }
-        apply_recheck(self, file, result, entry, outside_parent.as_ref().map(|(_, entry)| entry))
+        update_altered_mark(self, file, result, entry, old_entry);
+        apply_recheck(self, file, result, entry, is_in_parent)
+    }
+}
+
+/// Marks a file as altered if the comparison has found it so, or if an earlier version has the mark: its
+/// `last_version`, or its `old_entry` in the parent.
+fn update_altered_mark(
+    pass: &mut BackupPass<'_>,
+    file: &mut WalkEntry,
+    result: RecheckResult,
+    last_version: &Entry,
+    old_entry: Option<&Entry>,
+) {
+    let altered_ns = match result {
+        RecheckResult::Altered => Some(file.metadata.mtime_ns()),
+        _ => Provenance::of(last_version).altered_ns.or_else(|| Provenance::of(old_entry?).altered_ns),
+    };
+    // `decision` has already marked an outdated database on a cloned disk. Remove that mark first, because it too is
+    // set only if the user has not accepted the file.
+    let preset_ns = file.provenance.altered_ns.take();
+    if let Some(altered_ns) = preset_ns.or(altered_ns) {
+        set_altered_mark(pass, file, altered_ns);
     }
 }
 
@@ -104,16 +122,17 @@ fn set_altered_mark(pass: &mut BackupPass<'_>, file: &mut WalkEntry, altered_ns:
     }
 }
 
-/// Acts on the `result` of comparing a file with its `stored` version. `entry_to_insert` is that version too, or `None`
-/// if the new snapshot already has it at the file's path.
+/// Acts on the `result` of comparing a file with its `stored` version. `is_in_parent` means that the parent has that
+/// version at the file's path.
 fn apply_recheck(
     pass: &mut BackupPass<'_>,
     file: &WalkEntry,
     result: RecheckResult,
     stored: &Entry,
-    entry_to_insert: Option<&Entry>,
+    is_in_parent: bool,
 ) -> ContentSource {
     match result {
+        // With `--reread`, stored content is never reused: `ByMetadata` then reads every file.
         RecheckResult::Same if !pass.backup.options.reread => ContentSource::Stored(stored.clone()),
         RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::ByMetadata,
         RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
@@ -122,8 +141,8 @@ fn apply_recheck(
                 // The user has accepted the damaged file.
                 return ContentSource::Disk;
             }
-            if let Some(entry) = entry_to_insert {
-                pass.queue.push_back(QueuedChange::Ready(file.key.clone().into(), Some(entry.clone())));
+            if !is_in_parent {
+                pass.queue.push_back(QueuedChange::Ready(file.key.clone().into(), Some(stored.clone())));
             }
             ContentSource::IntactVersion
         }
@@ -138,7 +157,7 @@ async fn recheck_moved(pass: &mut BackupPass<'_>, file: &WalkEntry) -> Option<Mo
 }
 
 /// Returns the file's version in a related snapshot, or else the intact version of a known damaged file that has moved
-/// here. Such a file is recognised by its damage, so this works even if its inode has changed.
+/// here. Such a file is recognised by the hash of its damaged chunk, so this works even if its inode has changed.
 async fn find_outside_parent(
     pass: &mut BackupPass<'_>,
     parent: &Reader,

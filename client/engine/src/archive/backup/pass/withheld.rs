@@ -46,8 +46,29 @@ fn is_sheet_field(word: &str) -> bool {
     is_number || (key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-fn is_id_group(word: &str) -> bool {
-    word.len() == ID_GROUP_LEN && word.bytes().all(|byte| byte.is_ascii_hexdigit())
+/// What a word in a file with a secret can be.
+enum WordKind {
+    /// It is on the list from which recovery phrases are made.
+    RecoveryWord,
+    /// See `is_sheet_field`.
+    SheetField,
+    /// It looks like a part of the cluster's id.
+    IdGroup,
+    Other,
+}
+
+/// Classifies a word, regardless of its case and of the punctuation around it.
+fn classify_word(word: &str) -> WordKind {
+    let word = Zeroizing::new(word.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
+    if Language::English.find_word(&word).is_some() {
+        WordKind::RecoveryWord
+    } else if is_sheet_field(&word) {
+        WordKind::SheetField
+    } else if word.len() == ID_GROUP_LEN && word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        WordKind::IdGroup
+    } else {
+        WordKind::Other
+    }
 }
 
 /// Returns whether a file with a secret contains anything else that its owner would miss. Labels do not count, and
@@ -61,31 +82,38 @@ fn has_other_text(bytes: &[u8]) -> bool {
         return false;
     }
     let Ok(text) = Text::read(bytes, bytes.len() as u64) else { return true };
+    let is_printed_sheet = text.as_str().is_ok_and(|text| text.trim_start().starts_with(SHEET_HEADING));
     let mut recovery_word_count = 0;
-    let is_printed = text.as_str().is_ok_and(|text| text.trim_start().starts_with(SHEET_HEADING));
     for line in text.all_lines() {
         let Ok(line) = line.as_str() else { return true };
-        if is_printed && line.starts_with('#') {
+        if is_printed_sheet && line.starts_with('#') {
             continue;
         }
-        // Skip a label, which ends in a colon.
-        let value = if line.ends_with(':') { "" } else { line.split_once(": ").map_or(line, |(_, value)| value) };
-        for word in value.split_whitespace() {
-            let word = Zeroizing::new(word.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
-            if Language::English.find_word(&word).is_some() {
-                recovery_word_count += 1;
-            } else if !(is_sheet_field(&word) || is_printed && is_id_group(&word)) {
-                return true;
+        for word in without_label(line).split_whitespace() {
+            match classify_word(word) {
+                WordKind::RecoveryWord => recovery_word_count += 1,
+                WordKind::SheetField => {}
+                WordKind::IdGroup if is_printed_sheet => {}
+                WordKind::IdGroup | WordKind::Other => return true,
             }
         }
     }
-    // Ordinary text can consist of words from the recovery word list too, so more words than one phrase count.
+    // A phrase has 24 words. Any further word is other text, even if it is on the list of recovery words.
     recovery_word_count > WORD_COUNT
+}
+
+/// Returns a line without its leading label, which ends in a colon.
+fn without_label(line: &str) -> &str {
+    if line.ends_with(':') {
+        return "";
+    }
+    line.split_once(": ").map_or(line, |(_label, value)| value)
 }
 
 impl WithheldFile {
     /// Reads the file again and checks it for other text. If that fails, the answer is yes.
     fn has_other_text(&self) -> bool {
+        // A file with the gateway's key is always left out with only a warning.
         if self.secret == SecretKind::GatewayKey {
             return false;
         }
@@ -107,7 +135,7 @@ impl BackupPass<'_> {
         stored.is_ok_and(|bytes| SecretFinder::of(self.backup.session).find(&bytes).is_some())
     }
 
-    /// Reports and counts a withheld file, and returns its stand-in if it gets one.
+    /// Reports and counts a withheld file, and records its gap if it has other text. Returns its stand-in, if any.
     pub(super) async fn report_withheld(
         &mut self,
         withheld: &WithheldFile,
@@ -127,17 +155,10 @@ impl BackupPass<'_> {
         if withheld.has_other_text() {
             let clean_old_version = if old_version_has_secret { None } else { old_version };
             stand_in = clean_version_elsewhere(self, file, is_in_parent).await.or(clean_old_version);
-            let status = self.recorder.record_gap(
-                GapKind::Secret,
-                &file.path,
-                file.size(),
-                StandIn::kept_if(stand_in.is_some()),
-            );
-            if status.is_open() {
-                self.recorder.stats.left_out += 1;
-            }
+            record_secret_gap(self, file, StandIn::kept_if(stand_in.is_some()));
         }
         if is_in_parent && stand_in.is_none() {
+            // The new snapshot lacks the path, so it counts as deleted.
             self.recorder.stats.gone += 1;
         }
         Ok(stand_in)
@@ -158,12 +179,21 @@ impl BackupPass<'_> {
     }
 }
 
-/// Returns a file's version in a snapshot of other paths, if it takes priority over the parent's and has no secret.
+/// Records the gap for a withheld file, and counts the file as left out unless the user has accepted that gap.
+fn record_secret_gap(pass: &mut BackupPass<'_>, file: &WalkEntry, stand_in: StandIn) {
+    if pass.recorder.record_gap(GapKind::Secret, &file.path, file.size(), stand_in).is_open() {
+        pass.recorder.stats.left_out += 1;
+    }
+}
+
+/// Returns a file's version in a snapshot of other paths, if that version has no secret. Such a snapshot is used only
+/// if it is newer than the parent, or if the parent lacks the file.
 async fn clean_version_elsewhere(pass: &BackupPass<'_>, file: &WalkEntry, is_in_parent: bool) -> Option<Entry> {
     let (reader, entry) = pass.related.preferred_version(&file.key, is_in_parent).await?;
     let is_clean_file = entry.kind == EntryKind::File && !pass.stored_version_has_secret(reader, &entry).await;
     is_clean_file.then_some(entry)
 }
+
 #[cfg(test)]
 mod tests {
     use potluck_proto::id::{ClusterId, NodeId};

@@ -2,8 +2,8 @@
 //! file differs from its *intact* stored version although no program wrote to it, or has a bad sector.
 //!
 //! Without this, any change of metadata would let the damaged content replace the intact version in new snapshots.
-//! Files are identified by their *keys*, which are their paths in the snapshot. The `Rechecker` of a backup loads the
-//! known damage as its `loaded_record`, and updates it in its `record`.
+//! Files are identified by their *keys*, which are their paths in the snapshot. The `Rechecker` has two lists of known
+//! damage: `loaded_record` from before this backup, and `record`, which this backup updates and saves.
 
 use potluck_proto::id::Digest;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,7 @@ pub(super) struct KnownDamage {
 }
 
 impl KnownDamage {
+    /// Returns the damage that a comparison has found, or `None` if all compared bytes were the same.
     fn of(intact: &Entry, comparison: &ChunkComparison) -> Option<Self> {
         let (offset, hash) = match comparison {
             ChunkComparison::SameUntil(_) => return None,
@@ -39,6 +40,7 @@ impl KnownDamage {
 impl Rechecker<'_> {
     /// Remembers the damage that a comparison has found, unless the list of damaged files is full.
     pub(super) fn record_damage(&mut self, file: &WalkEntry, intact: &Entry, comparison: &ChunkComparison) {
+        // The list has the same limit as that of the files which merely differed.
         if self.record.damaged.len() < MAX_SUSPECTS
             && let Some(damage) = KnownDamage::of(intact, comparison)
         {
@@ -46,8 +48,7 @@ impl Rechecker<'_> {
         }
     }
 
-    /// Returns the offset at which the file at `key` is known to differ from this version. It is 0 if the
-    /// local record is gone, and only a gap of the previous snapshot shows the damage.
+    /// Returns the offset at which to start comparing the file at `key`, if it is known to differ from this version.
     pub(super) fn damaged_offset(&self, key: &str, intact: &Entry) -> Option<u64> {
         if let Some(damage) = self.record.damaged.get(key)
             && damage.size == intact.size
@@ -55,7 +56,10 @@ impl Rechecker<'_> {
         {
             return Some(damage.offset);
         }
-        self.damaged_in_parent.contains(key).then_some(0)
+        // The local record may have been lost, while the previous snapshot still lists the file as damaged. Any offset
+        // will do then, because `recheck_damaged` compares the whole file if the chunk there is intact.
+        let start_of_file = 0;
+        self.damaged_in_parent.contains(key).then_some(start_of_file)
     }
 
     /// Compares a file that is known to be damaged at `offset`. Only a return to the intact content clears the damage.
@@ -71,19 +75,24 @@ impl Rechecker<'_> {
         if intact.size != file.size() {
             return RecheckResult::Altered;
         }
-        // Compare only the damaged chunk first, and the whole file only if that chunk is intact again.
+        // Compare only the damaged chunk first, and the whole file only if that chunk is intact again. `compare`
+        // returns `None` if it could not make the comparison.
         let mut comparison = compare(self.backup, reader, file, intact, CompareExtent::ChunkAt(offset)).await;
-        if matches!(comparison, Some(ChunkComparison::SameUntil(_))) {
+        let is_chunk_intact = matches!(comparison, Some(ChunkComparison::SameUntil(_)));
+        if is_chunk_intact {
             comparison = compare(self.backup, reader, file, intact, CompareExtent::WholeFile).await;
         }
-        if matches!(comparison, Some(ChunkComparison::SameUntil(end)) if end == intact.size) {
+        let is_file_intact = matches!(comparison, Some(ChunkComparison::SameUntil(end)) if end == intact.size);
+        if is_file_intact {
             self.record.damaged.remove(&*String::from_utf8_lossy(&file.key));
             return RecheckResult::Same;
         }
         if let Some(comparison) = &comparison {
             self.record_damage(file, intact, comparison);
         }
-        if intact.mtime_ns == file.metadata.mtime_ns() { RecheckResult::Damaged } else { RecheckResult::Altered }
+        // A new modification time suggests an edit, which must be backed up. `Altered` still keeps the intact version.
+        let may_be_edited = intact.mtime_ns != file.metadata.mtime_ns();
+        if may_be_edited { RecheckResult::Altered } else { RecheckResult::Damaged }
     }
 
     /// Returns the keys of the damaged files that have this file's size and time. It may be one of them after a move.

@@ -3,8 +3,9 @@
 //! Otherwise a file that has been corrupted on disk would be stored as a new file, and its intact version would count
 //! as deleted.
 //!
-//! A file that differs is `Damaged` if the evidence is against a write, and the snapshot then keeps the stored version.
-//! It is `Altered` if the evidence is unclear, and then both versions are kept.
+//! If the file differs, the question is whether a program wrote to it or the disk corrupted it. A new change time
+//! (ctime) is a sign of a write, and the kind of difference can be a sign of corruption. A `Damaged` file is not
+//! stored, and the snapshot keeps the stored version. An `Altered` file may be either, so both versions are kept.
 
 use super::compare::{ChunkComparison, CompareExtent, StoredChunk, compare};
 use super::evidence::{WriteEvidence, is_mostly_same};
@@ -23,15 +24,19 @@ impl Rechecker<'_> {
         file: &WalkEntry,
         former_entry: &Entry,
     ) -> Option<RecheckResult> {
+        // The comparison would download a cloud file, or hash the large holes of a sparse one.
         if self.is_costly_to_compare(file) {
             return None;
         }
         let comparison = compare(self.backup, reader, file, former_entry, CompareExtent::WholeFile).await?;
-        if !is_unmodified(file.read_path(), &file.metadata) {
+        let is_unchanged_since_walk = is_unmodified(file.read_path(), &file.metadata);
+        if !is_unchanged_since_walk {
             return None;
         }
         let result = match &comparison {
-            ChunkComparison::SameUntil(end) => return (*end == former_entry.size).then_some(RecheckResult::Same),
+            ChunkComparison::SameUntil(end) if *end == former_entry.size => return Some(RecheckResult::Same),
+            // The comparison ended before the end of the file, so it proves nothing.
+            ChunkComparison::SameUntil(_) => return None,
             ChunkComparison::BadSector(_) => RecheckResult::Damaged,
             ChunkComparison::Differs { offset, local } => {
                 let Ok(stored) = StoredChunk::read(reader, former_entry, *offset, local.len()).await else {
@@ -43,13 +48,7 @@ impl Rechecker<'_> {
                 if *offset == 0 && !is_mostly_same(stored.chunk(), local) {
                     return None;
                 }
-                let evidence = match self.write_evidence(file, former_entry) {
-                    // A rename sets the change time as a write does, so a new one proves no write. The exception is a
-                    // file that was not *settled*: it was stored so soon after a write that more of that write may have
-                    // followed.
-                    WriteEvidence::Likely if self.was_settled(former_entry) => WriteEvidence::Unknown,
-                    evidence => evidence,
-                };
+                let evidence = self.write_evidence_after_rename(file, former_entry);
                 Self::classify_chunk(evidence, file, former_entry, &stored, local)
             }
         };
@@ -57,5 +56,18 @@ impl Rechecker<'_> {
             self.record_damage(file, former_entry, &comparison);
         }
         Some(result)
+    }
+
+    /// Returns what the metadata of a renamed file reveals about writes since it was stored.
+    fn write_evidence_after_rename(&self, file: &WalkEntry, former_entry: &Entry) -> WriteEvidence {
+        let evidence = self.write_evidence(file, former_entry);
+        // A write seems likely for one of two reasons: the change time is new, or the file was stored while a write
+        // may still have been under way. The rename itself explains a new change time, so that alone proves nothing.
+        let was_stored_long_after_last_write = self.was_settled(former_entry);
+        if evidence == WriteEvidence::Likely && was_stored_long_after_last_write {
+            WriteEvidence::Unknown
+        } else {
+            evidence
+        }
     }
 }

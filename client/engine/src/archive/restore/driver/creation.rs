@@ -1,8 +1,9 @@
 //! Decides when each entry of a restore is created: at once, from the download queue, or at the end.
 //!
-//! Most files wait in a queue that sorts them by stripe. A downloaded file goes to a thread that syncs and renames
-//! files in batches. Symbolic links and further hard links to a file are *deferred*. A SQLite database is created
-//! together with its *companions*, the `-wal`, `-shm` and `-journal` files.
+//! Most files wait in the *download queue*, which sorts them by stripe. A downloaded file goes to a thread that syncs
+//! and renames files in batches. Symbolic links are created last, so that nothing is written through them. A further
+//! hard link to a file waits until that file exists. A SQLite database is created together with its *companions*, the
+//! `-wal`, `-shm` and `-journal` files.
 
 use super::{RestoreDriver, is_disk_full};
 use crate::archive::error::FileError;
@@ -12,29 +13,39 @@ use crate::archive::restore::renamer::WaitFor;
 use crate::archive::restore::target_tree::completes_markers;
 use crate::vault::entry::{Content, EntryKind};
 
+/// Which name of a file an entry is.
+#[derive(PartialEq, Eq)]
+enum LinkRole {
+    /// The only name, or the first one since the download queue was last flushed.
+    FirstName,
+    /// A hard link to a file that may still be in the download queue.
+    FurtherName,
+}
 impl RestoreDriver<'_> {
     /// Creates an entry now, or queues it.
     pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        // This file makes its folder look like a vault's or a node's, into which a resumed restore would refuse to
-        // write. So finish the earlier files first.
+        // A restore refuses to write into a folder that has the files of a vault or a node. If this file completes that
+        // set, finish all earlier files first. After a crash, they could no longer be restored.
         if completes_markers(&item.local_path) {
             self.flush_queue().await?;
         }
-        // Look up the companions of a SQLite database. An error is ignored here, and recurs when the file is created.
-        let companions = self.companions(&item).await;
-        let is_single_file = companions.as_ref().is_ok_and(Vec::is_empty);
+        // Look up the companions of a SQLite database. After an error, the file is created on its own, which repeats
+        // the look-up and reports the error.
+        let companions = self.find_companions(&item).await;
+        let has_no_companions = companions.as_ref().is_ok_and(Vec::is_empty);
+        // The companions are restored with their database, so the scan must skip them.
         let stored_companions = companions.unwrap_or_default().into_iter().filter(|member| member.entry.is_some());
-        self.companions.extend(stored_companions.map(|member| member.key));
+        self.keys_restored_with_database.extend(stored_companions.map(|member| member.key));
 
         if item.entry.kind == EntryKind::Dir {
             // The folder was created when it got its local path.
         } else if item.entry.kind == EntryKind::Symlink {
             self.deferred.links.push(item);
-        } else if self.files.link_group(&item.entry).is_some_and(|group| !self.link_groups.insert(group)) {
-            // Another hard link to this file was seen before. Link to that one once it exists.
+        } else if self.register_hard_link(&item) == LinkRole::FurtherName {
+            // The item waits until the download queue is flushed, so it counts towards that queue's memory limit.
             self.queue.count_memory(&item);
             self.further_hard_links.push(item);
-        } else if is_single_file {
+        } else if has_no_companions {
             self.create_or_queue_file(item).await?;
         } else {
             self.create_sequentially(item).await?;
@@ -45,6 +56,12 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
+    /// Remembers a file that has hard links, and returns whether one of its other names came first.
+    fn register_hard_link(&mut self, item: &RestoreItem) -> LinkRole {
+        let Some(link_group) = self.files.link_group(&item.entry) else { return LinkRole::FirstName };
+        let is_first_name = self.link_groups.insert(link_group);
+        if is_first_name { LinkRole::FirstName } else { LinkRole::FurtherName }
+    }
     /// Restores a file without companions. It is queued unless it needs no download, or is better downloaded alone.
     async fn create_or_queue_file(&mut self, item: RestoreItem) -> Result<(), FileError> {
         let outcome = self.files.prepare(&item).await;
@@ -78,10 +95,10 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Downloads a file, from the queue's `shared` stream or else alone. On a full disk, it tries to free space and
-    /// then retries.
-    async fn download(&mut self, item: RestoreItem, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
-        let mut result = self.files.download_and_queue(&item, shared).await;
+    /// Downloads a file, from the stream that the download queue shares among its files, or else alone. On a full disk,
+    /// it tries to free space and then retries.
+    async fn download(&mut self, item: RestoreItem, shared_stream: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+        let mut result = self.files.download_and_queue(&item, shared_stream).await;
         // A replaced file frees its space only when the new one is renamed over it.
         if is_disk_full(&result) && !self.files.is_idle() {
             self.collect_renamed(WaitFor::AllFiles).await?;
@@ -94,7 +111,8 @@ impl RestoreDriver<'_> {
         self.collect_renamed(WaitFor::SpaceInBatch).await
     }
 
-    /// Records the outcomes of the files that the renaming thread has finished.
+    /// Records the outcomes of the files that the renaming thread has finished. It waits either for all files, or only
+    /// until that thread can take another one.
     pub(super) async fn collect_renamed(&mut self, wait_for: WaitFor) -> Result<(), FileError> {
         for (item, result) in self.files.collect(wait_for).await? {
             self.record_outcome(item, result)?;
@@ -113,7 +131,7 @@ impl RestoreDriver<'_> {
     pub(super) async fn create_freeing_space(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let result = Box::pin(self.create_with_companions(item)).await;
         if is_disk_full(&result) {
-            let companions = self.companions(item).await?;
+            let companions = self.find_companions(item).await?;
             let companion_bytes: u64 = companions.iter().filter_map(|member| Some(member.entry.as_ref()?.size)).sum();
             if self.files.delete_to_make_space(&item.local_path, item.entry.size + companion_bytes) {
                 return Box::pin(self.create_with_companions(item)).await;

@@ -1,5 +1,5 @@
-//! Restores a SQLite database together with its *companions*, the `-wal`, `-shm` and `-journal` files. The database and
-//! its companions are the *members* of one file group.
+//! Restores a SQLite database together with its *companions*: the two *journals* `-wal` and `-journal`, which hold
+//! data, and the index `-shm`, which does not. The database and its companions are the *members* of one file group.
 //!
 //! A newer local journal would undo the restore, and the snapshot's journal would corrupt a newer local database. So
 //! all members are downloaded before any local one is replaced. The database file is removed first and renamed last:
@@ -37,8 +37,23 @@ impl DatabaseMember {
     fn item(&self) -> Option<RestoreItem> {
         Some(RestoreItem { key: self.key.clone(), entry: self.entry.clone()?, local_path: self.local_path.clone() })
     }
+
+    /// Returns the snapshot's entry, unless there is none or it is only a reader trace.
+    fn significant_entry(&self, group: &FileGroup) -> Option<&Entry> {
+        self.entry.as_ref().filter(|entry| !group.is_reader_trace(&self.key, entry.size))
+    }
 }
 
+/// How a member on the disk compares with the snapshot's. A reader trace counts as no file.
+enum MemberState {
+    /// Neither the disk nor the snapshot has it.
+    Irrelevant,
+    /// Only the snapshot has it.
+    Missing,
+    Same(Metadata),
+    /// The snapshot lacks the local file, or has other contents.
+    Different(Metadata),
+}
 /// How the local members differ from the snapshot's, apart from reader traces.
 #[derive(Default)]
 struct DatabaseComparison<'m> {
@@ -51,9 +66,9 @@ struct DatabaseComparison<'m> {
 }
 
 impl RestoreDriver<'_> {
-    /// Returns the journals of a database. The list is empty unless the entry may be a database, and the snapshot or
-    /// the target has a journal for it.
-    pub(super) async fn companions(&self, item: &RestoreItem) -> Result<Vec<DatabaseMember>, FileError> {
+    /// Returns the companions of a database. The list is empty unless the entry may be a database, and either the
+    /// snapshot has a companion or the target has a journal.
+    pub(super) async fn find_companions(&self, item: &RestoreItem) -> Result<Vec<DatabaseMember>, FileError> {
         let mut companions = Vec::new();
         if item.entry.kind != EntryKind::File || !databases::may_be_database(item.entry.size) {
             return Ok(companions);
@@ -78,6 +93,7 @@ impl RestoreDriver<'_> {
     pub(super) async fn check_lone_journal(&self, item: &RestoreItem) -> Result<(), FileError> {
         let local_path = item.local_path.as_os_str().as_bytes();
         let database = COMPANION_SUFFIXES.iter().find_map(|suffix| local_path.strip_suffix(suffix.as_bytes()));
+        // The recovery of a lost computer has already made this check for each database.
         if !self.is_recovery
             && database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))))
             && !self.files.has_content(&item.entry, &item.local_path).await?
@@ -91,7 +107,7 @@ impl RestoreDriver<'_> {
 
     /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed.
     pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        let mut members = self.companions(item).await?;
+        let mut members = self.find_companions(item).await?;
         if members.is_empty() {
             return self.files.create_and_wait(item).await;
         }
@@ -118,6 +134,7 @@ impl RestoreDriver<'_> {
         Ok(PrepareOutcome::Done)
     }
 
+    /// Compares each member with its local file.
     async fn compare_database<'m>(
         &self,
         group: &FileGroup,
@@ -125,40 +142,47 @@ impl RestoreDriver<'_> {
     ) -> Result<DatabaseComparison<'m>, FileError> {
         let mut comparison = DatabaseComparison::default();
         for member in members {
-            let is_significant = |size: u64| !group.is_reader_trace(&member.key, size);
-            let incoming = member.entry.as_ref().filter(|entry| is_significant(entry.size));
-            let existing = fs::symlink_metadata(&member.local_path).ok();
-            if existing.as_ref().is_some_and(|existing| !existing.is_file() && !existing.is_symlink()) {
-                if member.entry.is_none() {
-                    continue;
+            match self.compare_member(group, member).await? {
+                MemberState::Irrelevant => {}
+                MemberState::Missing => comparison.is_any_missing = true,
+                MemberState::Same(metadata) => comparison.present.push((member, metadata)),
+                MemberState::Different(metadata) => {
+                    comparison.differing.push(&member.local_path);
+                    comparison.present.push((member, metadata));
                 }
-                let problem = "is not a file and was not replaced: move it away, or restore to another place";
-                return Err(FileError::InTheWay(member.local_path.clone(), problem));
             }
-            let Some(existing) = existing.filter(|existing| is_significant(existing.len())) else {
-                comparison.is_any_missing |= incoming.is_some();
-                continue;
-            };
-            let is_same = match incoming {
-                Some(entry) => self.files.matches_entry(entry, &member.local_path).await?,
-                None => false,
-            };
-            if !is_same {
-                comparison.differing.push(&member.local_path);
-            }
-            comparison.present.push((member, existing));
         }
-        // An empty local journal is not a change, but it must still be replaced if the snapshot has a real one.
-        let lacks_contents = |member: &&DatabaseMember| {
-            member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size))
-                && local_file(&member.local_path).is_some_and(|existing| existing.len() == 0)
-        };
         if comparison.is_any_missing {
-            comparison
-                .differing
-                .extend(members[1..].iter().filter(lacks_contents).map(|member| member.local_path.as_path()));
+            // An empty local journal counts as missing, but it occupies the path, and so must be replaced.
+            for companion in &members[1..] {
+                let is_empty_here = || local_file(&companion.local_path).is_some_and(|existing| existing.len() == 0);
+                if companion.significant_entry(group).is_some() && is_empty_here() {
+                    comparison.differing.push(&companion.local_path);
+                }
+            }
         }
         Ok(comparison)
+    }
+
+    /// Compares one member with its local file. Fails if a folder or a device is where a stored member belongs.
+    async fn compare_member(&self, group: &FileGroup, member: &DatabaseMember) -> Result<MemberState, FileError> {
+        let stored = member.significant_entry(group);
+        let state_if_absent = if stored.is_some() { MemberState::Missing } else { MemberState::Irrelevant };
+        let Ok(local) = fs::symlink_metadata(&member.local_path) else { return Ok(state_if_absent) };
+        if !local.is_file() && !local.is_symlink() {
+            if member.entry.is_none() {
+                return Ok(MemberState::Irrelevant);
+            }
+            let problem = "is not a file and was not replaced: move it away, or restore to another place";
+            return Err(FileError::InTheWay(member.local_path.clone(), problem));
+        }
+        if group.is_reader_trace(&member.key, local.len()) {
+            return Ok(state_if_absent);
+        }
+        match stored {
+            Some(entry) if self.files.matches_entry(entry, &member.local_path).await? => Ok(MemberState::Same(local)),
+            _ => Ok(MemberState::Different(local)),
+        }
     }
 
     /// Adds the missing members when all local ones match the snapshot, as after an interrupted restore.
@@ -171,6 +195,8 @@ impl RestoreDriver<'_> {
         for item in members.iter().filter_map(DatabaseMember::item) {
             let is_trace = group.is_reader_trace(&item.key, item.entry.size);
             let is_present = item.local_path.symlink_metadata().is_ok();
+            // A local reader trace is as good as the stored one. A missing one is created only along with other
+            // members, so that a restore does not touch a database that is already complete.
             if is_trace && (is_present || !is_any_missing) {
                 self.files.count_same(&item.entry);
             } else if is_present {
@@ -191,9 +217,11 @@ impl RestoreDriver<'_> {
         members: &[DatabaseMember],
         comparison: &DatabaseComparison<'_>,
     ) -> Result<(), FileError> {
-        // Record which local members the vault has. One that it lacks is enough to move all of them aside.
+        // Local members are overwritten only if the vault has them all. The replace policy remembers each one that it
+        // has, for `remove_database`. One that it lacks is enough to move all of them into a dated folder.
         for (member, existing) in &comparison.present {
-            if !self.files.record_if_stored(&member.key, &member.local_path, existing).await {
+            let may_overwrite = self.files.record_if_stored(&member.key, &member.local_path, existing).await;
+            if !may_overwrite {
                 break;
             }
         }
@@ -226,7 +254,7 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Moves all local members aside, or deletes them if the replace policy allows overwriting them. Returns the
+    /// Deletes all local members if they may be overwritten, and otherwise moves them into a dated folder. Returns the
     /// database's new path if it was moved.
     fn remove_database(&self, members: &[DatabaseMember]) -> Result<Option<PathBuf>, FileError> {
         let database = &members[0];

@@ -31,7 +31,7 @@ use crate::vault::entry::{Content, Entry, EntryKind};
 pub(super) struct CurrentRepository {
     group: FileGroup,
     /// Whether the repository's folder itself is selected, and not only something in it.
-    is_selected: bool,
+    is_wholly_selected: bool,
     /// What to do with it. This is decided at the first selected member.
     plan: Option<RepositoryRestorePlan>,
     local: LocalRepository,
@@ -59,8 +59,10 @@ pub(super) enum EntryHandling {
     /// The caller restores it like any other entry.
     RestoreNormally,
 }
+
 impl RestoreDriver<'_> {
-    /// Applies the plan for a local repository to an entry of the snapshot, if the entry belongs to one.
+    /// Applies the plan for a local repository to an entry of the snapshot, if the entry belongs to one. `wanted` says
+    /// whether the entry is selected, is merely a folder above selected ones, or neither.
     pub(super) async fn handle_repository_entry(
         &mut self,
         key: &Bytes,
@@ -72,11 +74,9 @@ impl RestoreDriver<'_> {
             return Ok(EntryHandling::RestoreNormally);
         }
         let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(EntryHandling::RestoreNormally) };
-        let Some(CurrentRepository { group, local, .. }) = &self.repository else {
-            return Ok(EntryHandling::RestoreNormally);
-        };
+        let Some(repository) = &self.repository else { return Ok(EntryHandling::RestoreNormally) };
         // An old lock file would block Git, so a reader trace is added to a local repository only if the user named it.
-        let is_unwanted_trace = group.is_reader_trace(key, entry.size) && !self.named.contains(key);
+        let is_unwanted_trace = repository.group.is_reader_trace(key, entry.size) && !self.named.contains(key);
         if plan == RepositoryRestorePlan::Create || (plan == RepositoryRestorePlan::AddMissing && !is_unwanted_trace) {
             return Ok(EntryHandling::RestoreNormally);
         }
@@ -98,19 +98,22 @@ impl RestoreDriver<'_> {
             RepositoryRestorePlan::AddMissing => self.files.count_same(entry),
             RepositoryRestorePlan::Keep => self.files.count_kept(entry),
             RepositoryRestorePlan::Refuse => {
-                let is_in_place = match local.paths.get(key) {
-                    Some(local_path) => self.files.matches_entry(entry, local_path).await?,
-                    None => false,
-                };
-                if !is_in_place && !is_unwanted_trace {
+                if !self.is_member_in_place(key, entry).await? && !is_unwanted_trace {
                     let problem = "the Git repository here differs from the stored one, and is only replaced as a \
-                                   whole: name its whole folder, or restore to another place";
+whole: name its whole folder, or restore to another place";
                     return Err(FileError::Unsupported(problem.into()));
                 }
                 self.files.count_same(entry);
             }
         }
         Ok(EntryHandling::Handled)
+    }
+
+    /// Returns whether the current local repository has this member with the stored contents.
+    async fn is_member_in_place(&self, key: &Bytes, entry: &Entry) -> Result<bool, FileError> {
+        let Some(repository) = &self.repository else { return Ok(false) };
+        let Some(local_path) = repository.local.paths.get(key) else { return Ok(false) };
+        Ok(self.files.matches_entry(entry, local_path).await?)
     }
 
     /// Returns whether the comparison of its repository has already found this entry on the disk.
@@ -157,20 +160,35 @@ impl RestoreDriver<'_> {
             return Ok(None);
         };
         let root = group.root().clone();
-        let mut repository = match self.repository.take() {
-            Some(current) if current.group == group => current,
-            _ => {
-                let is_selected = wanted == Wanted::Yes && self.selects_whole_repository(&root, key, entry);
-                CurrentRepository { group, is_selected, plan: None, local: LocalRepository::default() }
-            }
-        };
-        let mut result = Ok(());
+        let mut repository = self.take_or_enter_repository(group, key, entry, wanted);
+        let mut planning_result = Ok(());
         if repository.plan.is_none() && wanted != Wanted::No {
             let root_entry = if *key == root { entry.clone() } else { Entry::dir() };
-            result = Box::pin(self.make_plan(&mut repository, root_entry)).await;
+            planning_result = Box::pin(self.make_plan(&mut repository, root_entry)).await;
         }
-        let plan = self.repository.insert(repository).plan;
-        result.map(|()| plan)
+        // Put the repository back even after an error, because only its first key shows whether all of it is selected.
+        let plan = repository.plan;
+        self.repository = Some(repository);
+        planning_result?;
+        Ok(plan)
+    }
+
+    /// Takes the current repository out of the driver if it is this `group`. Otherwise the scan has just entered the
+    /// group with `key` and `entry`, and this returns a new record without a plan.
+    fn take_or_enter_repository(
+        &mut self,
+        group: FileGroup,
+        key: &Bytes,
+        entry: &Entry,
+        wanted: Wanted,
+    ) -> CurrentRepository {
+        if let Some(current) = self.repository.take()
+            && current.group == group
+        {
+            return current;
+        }
+        let is_wholly_selected = wanted == Wanted::Yes && self.selects_whole_repository(group.root(), key, entry);
+        CurrentRepository { group, is_wholly_selected, plan: None, local: LocalRepository::default() }
     }
 
     /// Returns whether the selection covers the whole repository at `root`, given the first `key` and `entry` that the
@@ -184,6 +202,7 @@ impl RestoreDriver<'_> {
             self.named.iter().any(|named| root.starts_with(named))
         }
     }
+
     /// Compares the local repository with the snapshot's, and sets `repository.plan`. `entry` is that of its top
     /// folder.
     async fn make_plan(&mut self, repository: &mut CurrentRepository, entry: Entry) -> Result<(), FileError> {
@@ -204,7 +223,7 @@ impl RestoreDriver<'_> {
             RepositoryRestorePlan::AddMissing
         } else if self.options.keep {
             RepositoryRestorePlan::Keep
-        } else if repository.is_selected {
+        } else if repository.is_wholly_selected {
             self.deferred.repositories.push(RestoreItem { key, entry, local_path });
             RepositoryRestorePlan::Replace
         } else {
@@ -243,7 +262,8 @@ impl RestoreDriver<'_> {
         // Record which local files the vault has. One that it lacks is enough to move the whole repository aside.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
-            if !self.files.record_if_stored(key, member, &existing).await {
+            let may_overwrite = self.files.record_if_stored(key, member, &existing).await;
+            if !may_overwrite {
                 break;
             }
         }
@@ -256,15 +276,16 @@ impl RestoreDriver<'_> {
             temporary::remove_stale(parent);
         }
         let staged = TempFolder::beside(local_path, "new");
-        // Under this policy the old repository stays until the new one is complete, which an error about a full disk
-        // should mention.
+        // Unless the user has allowed overwriting, the old repository takes space until the new one is complete. An
+        // error about a full disk should mention that.
         self.files.is_keeping_both |= matches!(self.files.replace_policy(), ReplacePolicy::Safely { .. });
         let stats = self.stage_repository(item, &local, &staged.path).await?;
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         // The old repository is either moved aside, or renamed to a temporary folder that is deleted on drop.
         let discarded = TempFolder::beside(local_path, "old");
-        if !self.report_and_displace_repository(&group, local_path)? && local_path.symlink_metadata().is_ok() {
+        let was_displaced = self.report_and_displace_repository(&group, local_path)?;
+        if !was_displaced && local_path.symlink_metadata().is_ok() {
             fs::rename(local_path, &discarded.path).map_err(write_error(local_path))?;
         }
         fs::rename(&staged.path, local_path).map_err(write_error(local_path))?;
@@ -286,8 +307,11 @@ impl RestoreDriver<'_> {
             ReplacePolicy::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
             policy => policy.displacer_for(local.paths.values().map(PathBuf::as_path)),
         };
+        let companion_suffixes = &[]; // Only a database has companions that move with it.
         let moved_to = match displacer {
-            Some(displacer) => Some(displacer.move_aside(local_path, &[]).map_err(write_error(local_path))?),
+            Some(displacer) => {
+                Some(displacer.move_aside(local_path, companion_suffixes).map_err(write_error(local_path))?)
+            }
             None => None,
         };
         self.files.count_replaced(local_path, moved_to.as_deref());

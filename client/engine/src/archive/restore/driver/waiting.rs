@@ -1,8 +1,8 @@
 //! Retries the files of a restore that need offline nodes, and reports those that stay missing.
 //!
-//! Such files are *waiting*. The restore remembers a limited number of them. If there are more, or a part of the tree
-//! could not be read, a retry scans the whole selection again. `named` are the files and folders that the caller asked
-//! for, and `wanted` selects entries within them.
+//! Such files are *waiting*, and are listed in the driver's `deferred` work. That list is limited. If it overflows, or
+//! a part of the tree could not be read, a retry scans the whole selection again. `named` are the files and folders
+//! that the caller asked for, and `wanted` selects entries within them.
 
 use std::time::Duration;
 
@@ -33,29 +33,28 @@ impl RestoreDriver<'_> {
         let mut offline_nodes = Vec::new();
         let mut fewest_waiting = u64::MAX;
         let mut last_progress_at = Instant::now();
-        while let waiting @ 1.. = self.deferred.waiting_count() {
+        while let waiting_count @ 1.. = self.deferred.waiting_count() {
             offline_nodes = self.session.connection().unreachable_nodes().await;
-            let has_progressed = waiting < fewest_waiting;
+            let has_progressed = waiting_count < fewest_waiting;
             if has_progressed {
-                fewest_waiting = waiting;
+                fewest_waiting = waiting_count;
                 last_progress_at = Instant::now();
             }
             let time_left = self.options.wait.saturating_sub(last_progress_at.elapsed());
-            // Retry once even if no node is offline: one may have come back during the last attempt.
-            if time_left.is_zero() || self.options.dry_run || (offline_nodes.is_empty() && !has_progressed) {
+            // If all nodes are online, one may have come back during the last attempt. That is worth one more attempt,
+            // but no further one unless it has helped.
+            let is_retry_pointless = offline_nodes.is_empty() && !has_progressed;
+            if time_left.is_zero() || self.options.dry_run || is_retry_pointless {
                 break;
             }
 
             if has_progressed && !offline_nodes.is_empty() {
-                let first = self.deferred.waiting.first().map(|(item, _)| &item.key[..]);
-                let timeout = self.options.wait;
-                self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &offline_nodes, timeout });
+                self.report_waiting(waiting_count, &offline_nodes);
             }
             self.wait_for_any_node(&offline_nodes, time_left.min(RETRY_INTERVAL)).await;
             // A retry takes many seconds while nodes are offline. So skip the last one if they all still are.
             let is_last_retry = last_progress_at.elapsed() >= self.options.wait;
-            let is_down = |node| self.session.cluster().members().is_down(node);
-            if is_last_retry && !offline_nodes.is_empty() && offline_nodes.iter().all(is_down) {
+            if is_last_retry && self.are_all_still_offline(&offline_nodes) {
                 break;
             }
 
@@ -69,6 +68,17 @@ impl RestoreDriver<'_> {
         Ok(offline_nodes)
     }
 
+    /// Notifies the user that this many files are waiting for these nodes.
+    fn report_waiting(&self, file_count: u64, offline_nodes: &[NodeId]) {
+        let first = self.deferred.waiting.first().map(|(item, _)| &item.key[..]);
+        let timeout = self.options.wait;
+        self.reporter.report(Event::WaitingForNodes { files: file_count, first, away: offline_nodes, timeout });
+    }
+
+    /// Returns whether there were offline nodes, and none of them is back.
+    fn are_all_still_offline(&self, offline_nodes: &[NodeId]) -> bool {
+        !offline_nodes.is_empty() && offline_nodes.iter().all(|node| self.session.cluster().members().is_down(node))
+    }
     /// Tries again to restore the waiting files, without scanning the tree.
     async fn retry_remembered_files(&mut self) -> Result<(), FileError> {
         for (item, _) in std::mem::take(&mut self.deferred.waiting) {
@@ -97,20 +107,24 @@ impl RestoreDriver<'_> {
         }
     }
 
-    /// Reports the files that are still missing.
+    /// Counts and reports the files that are still waiting as left out of the restore.
     pub(super) fn report_missing(&mut self, offline_nodes: &[NodeId]) -> Result<(), FileError> {
         let waiting_count = self.deferred.waiting_count();
         let deferred = std::mem::take(&mut self.deferred);
         for (item, error) in deferred.waiting {
             self.leave_out(&item.key, error.into())?;
         }
-        // `unlisted` are the unreadable parts of the tree, and `overflow` the waiting files that were not remembered.
         if deferred.unreadable_parts.last_error.is_some() {
             self.reporter.report(Event::Unlisted(&deferred.unreadable_parts));
         }
+        // The files beyond the list's limit and those in unreadable parts of the tree are known only by their number.
         self.files.stats.left_out += deferred.overflow_count + deferred.unreadable_parts.files;
         if waiting_count > 0 {
-            self.files.stats.waiting += if offline_nodes.is_empty() { 0 } else { waiting_count };
+            // If no node is offline, a later restore would not find these files either, so they do not count as
+            // waiting.
+            if !offline_nodes.is_empty() {
+                self.files.stats.waiting += waiting_count;
+            }
             self.reporter.report(Event::Unavailable { files: waiting_count, away: offline_nodes });
         }
         Ok(())

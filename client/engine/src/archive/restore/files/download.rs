@@ -1,8 +1,10 @@
 //! Downloads the content of one restored file into a temporary file next to its final path.
 //!
-//! A large file can avoid downloads in two ways. It *resumes* the temporary file of an interrupted restore, if the
-//! restore's journal says how much of that is valid. And it *reuses* the matching chunks of a local file: an older
-//! version, or a download that failed earlier in this restore.
+//! A large file can avoid downloads in two ways. It *resumes* a *leftover*, the temporary file of an earlier,
+//! interrupted restore, if that restore's journal says how much of it is valid. And it *reuses* the matching chunks of
+//! a local file: an older version, a leftover, or a download that failed earlier in this restore.
+//!
+//! Most files come from a *shared stream* (`OrderedFiles`), which reads many files in the order of their stripes.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,34 +17,50 @@ use crate::archive::temporary::{self, TempFile};
 use crate::os::simulated;
 use crate::vault::entry::Entry;
 
-/// The maximum number of partial downloads that are kept for a retry.
-const PARTIAL_LIMIT: usize = 16;
+/// The maximum number of failed downloads that are kept for a retry.
+const MAX_FAILED_DOWNLOADS: usize = 16;
+
+/// A temporary file that is ready for writing.
+struct OpenedDownload {
+    writer: SparseWriter,
+    /// A local file whose matching chunks need not be downloaded.
+    reusable_file: Option<fs::File>,
+}
+
+impl OpenedDownload {
+    /// Creates an empty temporary file, with nothing to reuse.
+    fn from_scratch(entry: &Entry, local_path: &Path) -> io::Result<Self> {
+        Ok(Self { writer: SparseWriter::new(entry, local_path)?, reusable_file: None })
+    }
+}
 
 impl FileRestorer<'_> {
-    /// Opens the temporary file, resuming an interrupted restore's if possible. Also returns a local file with reusable
-    /// chunks.
-    fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
+    /// Opens the temporary file for a download. For a large file, it resumes a leftover if possible, and finds a local
+    /// file with reusable chunks.
+    fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<OpenedDownload> {
         if entry.size <= SMALL_FILE_LIMIT {
-            return Ok((SparseWriter::new(entry, local_path)?, None));
+            return OpenedDownload::from_scratch(entry, local_path);
         }
-        let partial_download = self.partial_downloads.remove(local_path);
+        let failed_download = self.partial_downloads.remove(local_path);
         let leftover = self.leftovers.longest_for(local_path);
-        // Resume an interrupted restore's temporary file if the journal says how much of it is valid.
-        if let Some((leftover, journal)) = leftover.as_ref().zip(self.journal.as_mut())
-            && let Some(start) = journal.partial_len(entry, leftover)
+        if let Some(leftover) = &leftover
+            && let Some(journal) = &mut self.journal
+            && let Some(valid_len) = journal.partial_len(entry, leftover)
             && let Ok(temporary) = TempFile::adopt(leftover, local_path)
         {
-            journal.save_partial(entry, (&temporary.name.path, &temporary.file), start)?;
-            self.report_progress(start);
-            return Ok((SparseWriter::resume(entry, temporary, start), temporary::open_for_reuse(local_path)));
+            // Cut off the part that may be invalid, and record the valid length under the name that the file has now.
+            journal.save_partial(entry, (&temporary.name.path, &temporary.file), valid_len)?;
+            self.report_progress(valid_len);
+            let writer = SparseWriter::resume(entry, temporary, valid_len);
+            return Ok(OpenedDownload { writer, reusable_file: temporary::open_for_reuse(local_path) });
         }
         let reusable_file =
-            partial_download.or_else(|| temporary::open_for_reuse(leftover.as_deref().unwrap_or(local_path)));
-        Ok((SparseWriter::new(entry, local_path)?, reusable_file))
+            failed_download.or_else(|| temporary::open_for_reuse(leftover.as_deref().unwrap_or(local_path)));
+        Ok(OpenedDownload { writer: SparseWriter::new(entry, local_path)?, reusable_file })
     }
 
-    /// Downloads a file and hands it to the thread that syncs and renames files. `shared_stream` is the queue's stream
-    /// for many files. If that fails or is `None`, the file is fetched separately.
+    /// Downloads a file and hands it to the thread that syncs and renames files. Without a `shared_stream`, the file is
+    /// fetched separately.
     pub(in crate::archive::restore) async fn download_and_queue(
         &mut self,
         item: &RestoreItem,
@@ -59,20 +77,35 @@ impl FileRestorer<'_> {
         shared_stream: Option<&mut OrderedFiles>,
     ) -> Result<TempFile, FileError> {
         let RestoreItem { entry, local_path, .. } = item;
-        let (mut writer, reusable_file) = match shared_stream {
-            Some(_) => (SparseWriter::new(entry, local_path).map_err(write_error(local_path))?, None),
-            None => self.open_temporary(entry, local_path).map_err(write_error(local_path))?,
+        let opened = match shared_stream {
+            // The shared stream delivers the whole file, so there is nothing to resume or reuse.
+            Some(_) => OpenedDownload::from_scratch(entry, local_path),
+            None => self.open_temporary(entry, local_path),
         };
-        let Err(error) = self.write_content(&mut writer, item, shared_stream, reusable_file).await else {
-            return self.finalize_temp_file(writer, item).await;
-        };
+        let OpenedDownload { mut writer, reusable_file } = opened.map_err(write_error(local_path))?;
+        match self.write_content(&mut writer, item, shared_stream, reusable_file).await {
+            Ok(()) => self.finalize_temp_file(writer, item).await,
+            Err(error) => {
+                self.record_failed_download(writer, local_path, &error)?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Takes back the progress that a failed download has reported, and keeps a large one for its retry.
+    fn record_failed_download(
+        &mut self,
+        writer: SparseWriter,
+        local_path: &Path,
+        error: &FileError,
+    ) -> Result<(), FileError> {
         self.overcounted_bytes += writer.position();
         // A restore that waits for offline nodes tries this file again.
         let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
-        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial_downloads.len() < PARTIAL_LIMIT {
+        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial_downloads.len() < MAX_FAILED_DOWNLOADS {
             self.partial_downloads.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
         }
-        Err(error)
+        Ok(())
     }
 
     /// Writes the file's content: first from the `shared_stream`, and then the rest from a stream of its own.
@@ -93,6 +126,7 @@ impl FileRestorer<'_> {
                 self.append(writer, entry, &bytes).map_err(write_error(local_path))?;
             }
         }
+        // The shared stream simply ends early if it fails. Fetching the rest then gives this file's own error.
         if writer.position() < entry.size {
             let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), reusable_file);
             while let Some(bytes) = stream.next().await {
@@ -107,6 +141,7 @@ impl FileRestorer<'_> {
         if entry.size <= SMALL_FILE_LIMIT {
             writer.write(bytes)?;
         } else {
+            // This is tokio's `block_in_place`, except in a simulation.
             simulated::block_in_place(|| writer.write(bytes))?;
         }
         self.report_progress(bytes.len() as u64);
