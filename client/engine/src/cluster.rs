@@ -5,15 +5,16 @@
 //! only makes the calls. This module never sees vault keys or plaintext. It moves shards and signed heads, and verifies
 //! every byte it receives.
 //!
-//! There are three sources of knowledge about whether a node can be reached:
+//! Gossip, this client's calls and its packets each give evidence of whether a node can be reached:
 //!
-//! - Gossip. A node is *down* if the other nodes report that they cannot reach it, or if no node answers at all.
-//! - Calls. A node is *up* if gossip lists it and no call to it has failed in the last seconds. So a node whose call
-//!   has just failed is neither up nor down.
-//! - Packets. A node *seems unreachable* while it is *silent* (it leaves this client's packets unacknowledged), or
-//!   takes too long to connect.
+//! | a node | if | evidence |
+//! |---|---|---|
+//! | is *down* | the other nodes report that they cannot reach it, or no node answers at all | gossip |
+//! | is *up* | gossip lists it, and no call to it has failed in the last seconds | gossip and calls |
+//! | *seems unreachable* | it leaves packets unacknowledged (is silent), or takes too long to connect | packets |
+//! | is *reachable* | it is up, is not down, and does not seem unreachable | all three |
 //!
-//! A node counts as *reachable* if all three are in its favour.
+//! So a node whose call has just failed is neither up nor down.
 
 pub mod address;
 mod audit;
@@ -77,6 +78,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks for a new connection.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Probing is skipped if there are more than this many unconnected nodes for each node that is needed. Enough nodes
+/// then remain even if half of them have gone since gossip reported them up.
+const AMPLE_NODES_FACTOR: usize = 2;
+
 /// The arguments of [`Cluster::new`].
 pub struct ClusterOptions {
     /// Makes the calls. Its handshake policy is a [`gate::ClientGate`].
@@ -95,8 +100,8 @@ pub struct ClusterOptions {
 
 /// A client of one cluster. Clones share their state.
 ///
-/// Its own methods deal with members, connections and local folders. All other work goes through borrowed handles:
-/// `heads`, `reader`, `writer`, `auditor` and `reports`.
+/// Its own methods deal with members, connections, and folders that hold stripes, such as a vault's copy on an external
+/// disk. All other work goes through borrowed handles: `heads`, `reader`, `writer`, `auditor` and `reports`.
 #[derive(Clone)]
 pub struct Cluster {
     calls: Arc<NodeCalls>,
@@ -109,7 +114,7 @@ pub struct Cluster {
     pending_enrollments: Arc<PendingEnrollments>,
     /// Decides the order of large uploads, and which of them go through a helper node.
     write_schedule: Arc<helpers::SharedWriteSchedule>,
-    /// Local folders that are read instead of the nodes, and copies that get new stripes.
+    /// Folders that are read instead of the nodes, and the vault's copies on external disks, which get each new stripe.
     local_sources: Arc<local_sources::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     critical_zone: Arc<OnceLock<String>>,
@@ -251,7 +256,8 @@ impl Cluster {
         self.calls.skips_down_nodes.store(should_skip, Ordering::Relaxed);
     }
 
-    /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
+    /// Waits briefly for background calls to nodes that answer: head writes beyond the quorum, and missing-shard
+    /// alerts.
     pub async fn finish_background_calls(&self) {
         self.calls.finish_background_calls().await;
     }
@@ -263,7 +269,8 @@ impl Cluster {
         tokio::time::sleep(self.calls.jitter(average_pause)).await;
     }
 
-    /// Waits until an operation stalls for lack of nodes, and returns the nodes that do not respond.
+    /// Waits until an operation stalls for lack of nodes, and returns the nodes that are down or failed their last
+    /// call.
     pub(crate) async fn wait_for_stall(&self) -> Vec<NodeId> {
         self.calls.stalled.notified().await;
         self.unresponsive_nodes()
@@ -298,8 +305,8 @@ impl Cluster {
         while Instant::now() < deadline {
             let (connected, unconnected): (Vec<_>, Vec<_>) =
                 self.reachable_nodes().into_iter().partition(|node| self.calls.is_connected(node));
-            // With this many untried nodes, assume that enough of them are up.
-            if connected.len() >= needed || unconnected.len() > 2 * needed {
+            let has_ample_nodes = unconnected.len() > AMPLE_NODES_FACTOR * needed;
+            if connected.len() >= needed || has_ample_nodes {
                 return;
             }
             if unconnected.is_empty() {
@@ -314,8 +321,9 @@ impl Cluster {
         }
     }
 
-    /// Records a failure for each node that is up but seems unreachable. Silence is measured against the slowest round
-    /// trip, so a dead node could otherwise seem alive again a moment later.
+    /// Records a failure for each node that is up but seems unreachable, so that it stops counting as up. The time for
+    /// which a node may be silent grows with the slowest round trip. Without the record, a dead node could therefore
+    /// seem reachable again a moment later.
     fn record_unreachable_nodes(&self) {
         for node in self.members().view().up {
             if self.calls.seems_unreachable(&node) {
@@ -332,7 +340,7 @@ impl Cluster {
         members.ring().nodes().iter().filter(is_reachable).copied().collect()
     }
 
-    /// Counts the ring's nodes that are not among the `unresponsive_nodes`.
+    /// Counts the ring's nodes that are not down, and whose last call has not failed.
     pub(crate) fn count_responsive(&self) -> usize {
         self.members().ring().len().saturating_sub(self.unresponsive_nodes().len())
     }

@@ -1,15 +1,13 @@
 //! A *volume* is the file system behind `potluck mount`, without the kernel interface. The FUSE front end
 //! (`client/src/mount`) and the simulator call it. It reports to the user only through events.
 //!
-//! Programs see the *view*: the *base*, a committed state of the vault, with local changes laid over it. The *staging*
-//! is the journal on the local disk that keeps those changes until they are committed. The volume runs the view's
-//! operations, fetches the tree nodes that they need, uploads staged changes, and follows other devices' commits.
+//! Programs see the *view*. Its *overlay* lays the local changes over the *base*, a committed state of the vault. The
+//! *staging* is the journal on the local disk that keeps those changes until they are committed. The volume runs the
+//! view's operations, uploads staged changes, and follows other devices' commits.
 //!
-//! An operation on the view is synchronous. If it needs something from the network, it aborts with an `Interruption`
-//! that says what. `Volume::with_view` then fetches that, and runs the operation again.
-//!
-//! A *key* is a path in the vault's tree; the key of a folder ends in `/`. A *tree node* is a page of that tree. A
-//! *state* is the vault as of one commit. A *conflict copy* is a renamed version of a file that two devices changed.
+//! An operation on the view is synchronous. If it needs something from the network, such as a tree node (a page of the
+//! vault's tree), it aborts with an `Interruption` that says what. `Volume::with_view` then fetches that, and runs the
+//! operation again.
 
 mod closing;
 mod commit;
@@ -63,6 +61,9 @@ use crate::session::{Session, SessionError, State, is_loss};
 /// Timeout of a fetch, sized for the slowest link. A fetch fails much sooner if no node answers.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
+/// An offset in the staging's journal. All changes before it are committed.
+type CommittedPosition = u64;
+
 /// One vault, presented as a file system.
 pub struct Volume {
     session: Session,
@@ -82,12 +83,11 @@ pub struct Volume {
     /// Words the advice for a write that is refused for lack of space.
     shortage_advisor: shortage::ShortageAdvisor,
     uploads: Mutex<UploadStatus>,
-    /// Held during an upload, so that only one runs. Its value is an offset in the journal: all changes before it are
-    /// committed.
-    upload_lock: tokio::sync::Mutex<u64>,
+    /// Held during an upload, so that only one runs.
+    upload_lock: tokio::sync::Mutex<CommittedPosition>,
     /// Held while the base is compared with a newer state and replaced.
     rebase_lock: tokio::sync::Mutex<()>,
-    /// Held while the staging rewrites its checkpoint, or its record of what commits have sent.
+    /// Held while the staging rewrites one of the files beside its journal, which it needs to recover after a crash.
     state_file_lock: Arc<tokio::sync::Mutex<()>>,
     /// Requests an immediate upload, because the staging is filling up or holds a large amount of data.
     upload_requested: Notify,
@@ -219,7 +219,7 @@ impl Volume {
         Box::pin(self.rebaser().switch_base(&old_base, base, IfUnreadable::Fail)).await
     }
 
-    /// Reads the vault's newest state as the successor of the base `old_base`, and reports new conflict copies.
+    /// Reads the vault's newest state as the successor of `old_base`, and reports new conflicts.
     async fn fetch_next_base(&self, old_base: &BaseState) -> Result<BaseState, SessionError> {
         let state = self.session.history().confirmed_state().await;
         let has_quorum = !matches!(state, Err(SessionError::NoQuorum(StaleReason::TooFew { .. })));
@@ -228,25 +228,35 @@ impl Volume {
         self.newest.send_replace(state.clone());
         self.pin_base(&state);
         let mut base = BaseState::of(&self.session, state, Some(old_base)).await;
-        if self.settings.content != VolumeContent::Files {
+        let shows_live_files = self.settings.content == VolumeContent::Files;
+        if shows_live_files {
+            self.report_new_conflicts(old_base, &base).await;
+        } else {
+            // A mount of snapshots does not follow the live files. It only takes the new list of snapshots.
             base.keep_files_of(old_base);
-            return Ok(base);
         }
+        Ok(base)
+    }
 
-        // The blank state (no head has been read yet) has no files, so every old conflict copy would look new.
+    /// Reports the conflict copies that are new in `new_base`. A conflict copy is a renamed version of a file that two
+    /// devices have changed.
+    async fn report_new_conflicts(&self, old_base: &BaseState, new_base: &BaseState) {
+        // First the copies that other devices have committed. Before any head has been read, all would look new.
         if old_base.state.head_count > 0 {
-            let mut new_copies = new_conflicts(&old_base.reader, &base.reader).await;
+            let mut new_copies = new_conflicts(&old_base.reader, &new_base.reader).await;
             // A copy that is staged here was made by a rename or a copy in this mount.
             new_copies.retain(|conflict| !self.view().overlay.changes().contains_key(&conflict.copy));
             for conflict in new_copies {
                 self.notifier.report_conflict(conflict);
             }
         }
-        for conflict in base.state.conflicts.iter().filter(|conflict| !old_base.state.conflicts.contains(conflict)) {
-            self.notifier.report_conflict(conflict.clone());
+        // Then the copies that arose here, when concurrent heads were merged into this state.
+        for conflict in &new_base.state.conflicts {
+            if !old_base.state.conflicts.contains(conflict) {
+                self.notifier.report_conflict(conflict.clone());
+            }
         }
         self.notifier.save_conflicts().await;
-        Ok(base)
     }
 
     /// Runs an operation once, without waiting. `tree_nodes` has the tree nodes that were already fetched for it. If
@@ -310,7 +320,7 @@ impl Volume {
             Interruption::Disk(error) => return Err(self.notifier.disk_failed(&error)),
             Interruption::LostTreeNode(_) => return Err(VolumeError::Failed),
             Interruption::NeedsTreeNode(node) => base.load(tree_nodes, *node).await,
-            Interruption::NeedsHistory => return Box::pin(self.load_versions(base, tree_nodes)).await,
+            Interruption::NeedsHistory => return Box::pin(self.load_history(base, tree_nodes)).await,
         };
         let Err(error) = load_result else { return Ok(()) };
         // During an outage, wait for the cluster, or else switch to the last state that is cached. Then start over.
@@ -319,33 +329,42 @@ impl Volume {
             *tree_nodes = TreeNodes::default();
             return Ok(());
         }
-        // `load` has marked a lost tree node in `tree_nodes`. The retry skips it, and may succeed without it.
+        // The user learns of the error in any case. But if the tree node is lost for good, the operation runs again: it
+        // then skips that node, so that a listing still shows the other files.
         let is_lost = is_loss(&error);
         let refusal = self.report_io_error(self.explain_revocation(error));
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 
-    /// Loads the list of earlier versions for `.snapshots/history`. If that fails, a list loaded before stays in use.
-    async fn load_versions(&self, base: &BaseState, tree_nodes: &mut TreeNodes) -> Result<(), VolumeError> {
+    /// Loads the history, the list of earlier versions in `.snapshots/history`. If that fails, a history that was
+    /// loaded before stays in use. Returns `Ok` if the operation should be retried.
+    async fn load_history(&self, base: &BaseState, tree_nodes: &mut TreeNodes) -> Result<(), VolumeError> {
         let load_result = if self.connectivity.is_offline() {
             Err(SessionError::NoHistory(None))
         } else {
             FileHistory::load(&self.session, &base.state).await
         };
         match load_result {
-            Ok(versions) => {
+            Ok(history) => {
                 let mut view = self.view();
-                view.overlay.base = Arc::new(view.overlay.base.with_history(versions));
+                view.overlay.base = Arc::new(view.overlay.base.with_history(history));
             }
             Err(_) if base.has_history() => {}
-            Err(error) if may_be_outage(&error) && self.connectivity.wait_for_retry().await => return Ok(()),
-            Err(_) if self.connectivity.is_offline() => {
-                return Err(self.report_io_error("the history cannot be listed without the cluster"));
-            }
-            Err(error) => return Err(self.report_io_error(self.explain_revocation(error))),
+            Err(error) => return self.wait_to_retry_history(error).await,
         }
         tree_nodes.has_history = true;
         Ok(())
+    }
+
+    /// Waits for the cluster if an outage has caused `error`. Returns `Ok` if the history should be loaded again.
+    async fn wait_to_retry_history(&self, error: SessionError) -> Result<(), VolumeError> {
+        if may_be_outage(&error) && self.connectivity.wait_for_retry().await {
+            return Ok(());
+        }
+        if self.connectivity.is_offline() {
+            return Err(self.report_io_error("the history cannot be listed without the cluster"));
+        }
+        Err(self.report_io_error(self.explain_revocation(error)))
     }
 
     /// Limits a fetch to `FETCH_TIMEOUT`.

@@ -12,26 +12,44 @@ use tokio::time::Instant;
 
 use super::Cluster;
 
-/// Each node's last reported time in milliseconds since 1970, and when it arrived.
+/// The time on a node's clock at one moment.
+#[derive(Debug)]
+struct ClockReading {
+    /// The node's time at `received_at`, in milliseconds since 1970.
+    time_ms: u64,
+    received_at: Instant,
+}
+
+impl ClockReading {
+    /// Estimates what the node's clock shows now.
+    fn current_time_ms(&self) -> u64 {
+        self.time_ms.saturating_add(self.received_at.elapsed().as_millis() as u64)
+    }
+}
+
+/// The last clock reading of each node.
 #[derive(Debug, Default)]
-pub(super) struct NodeClocks(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
+pub(super) struct NodeClocks {
+    readings: Mutex<BTreeMap<NodeId, ClockReading>>,
+}
 
 impl NodeClocks {
     /// Records a node's time, received `round_trip` after the request. A time of 0 means none, and is ignored.
-    pub(super) fn record(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
-        if time_ms != 0 {
+    pub(super) fn record(&self, node: NodeId, reported_ms: u64, round_trip: Duration) {
+        if reported_ms != 0 {
             // The node read its clock about half a round trip ago.
-            let halfway = time_ms.saturating_add(round_trip.as_millis() as u64 / 2);
-            self.0.lock().insert(from, (halfway, Instant::now()));
+            let time_ms = reported_ms.saturating_add(round_trip.as_millis() as u64 / 2);
+            self.readings.lock().insert(node, ClockReading { time_ms, received_at: Instant::now() });
         }
     }
 
     /// Returns how many milliseconds `now_ms` is ahead of each node that `is_included` selects.
     fn offsets(&self, now_ms: u64, is_included: impl Fn(&NodeId) -> bool) -> Vec<i64> {
-        let times = self.0.lock();
-        let included = times.iter().filter(|(node, _)| is_included(node));
-        // `ahead_of` adds half of its last argument to the node's time, so the age is doubled.
-        included.map(|(_, (time_ms, at))| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
+        let readings = self.readings.lock();
+        let included_readings = readings.iter().filter(|(node, _)| is_included(node));
+        // `record` has already allowed for the round trip.
+        let round_trip = Duration::ZERO;
+        included_readings.map(|(_, reading)| ahead_of(now_ms, reading.current_time_ms(), round_trip)).collect()
     }
 
     /// Returns the median offset over all nodes.
@@ -48,19 +66,21 @@ impl Cluster {
         self.members().clocks.ahead_ms(now_ms)
     }
 
-    /// Returns how many milliseconds `now_ms` is ahead of each node that is up. New members are left out if the
-    /// long-standing ones are enough.
+    /// Returns how many milliseconds `now_ms` is ahead of each node that is up. One inviter could add many new members
+    /// and so forge a majority. New members are therefore left out if the cluster can do without them.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
-        let relied_on = self.members().trusted_up_nodes();
-        self.members().clocks.offsets(now_ms, |node| relied_on.contains(node))
+        let trusted_nodes = self.members().trusted_up_nodes();
+        self.members().clocks.offsets(now_ms, |node| trusted_nodes.contains(node))
     }
 
-    /// Discards the recorded times, which are wrong after this machine has slept, and asks up to `count` nodes again.
-    pub(crate) async fn refresh_clocks(&self, count: usize) {
-        self.members().clocks.0.lock().clear();
-        let up = self.members().trusted_up_nodes().into_iter().take(2 * count);
-        let asked = FuturesUnordered::from_iter(up.map(|node| self.exchange_members(node)));
-        asked.filter(|answer| ready(answer.is_ok())).take(count).count().await;
+    /// Discards the recorded times, which are wrong after this machine has slept, and waits for `wanted_count` new
+    /// ones. It asks twice as many nodes, because some may not answer.
+    pub(crate) async fn refresh_clocks(&self, wanted_count: usize) {
+        self.members().clocks.readings.lock().clear();
+        let nodes = self.members().trusted_up_nodes().into_iter().take(2 * wanted_count);
+        let exchanges = FuturesUnordered::from_iter(nodes.map(|node| self.exchange_members(node)));
+        let successes = exchanges.filter(|result| ready(result.is_ok()));
+        successes.take(wanted_count).count().await;
     }
 }
 

@@ -1,9 +1,12 @@
 //! *Enrolls* (registers) stripes in the inventory that a vault's head replicas keep, so that a loss is noticed even if
 //! all holders of a stripe are gone.
 //!
-//! After a *put*, the upload of a stripe, the writer sends the enrollment along with its next head, which costs no
-//! extra call. A check of the vault enrolls the stripes that it found short of shards. Each enrollment names the number
-//! of a live set at which the stripe was needed, so that older live sets do not remove it from the inventory.
+//! After uploading a stripe, the writer sends the enrollment along with its next head, which costs no extra call. A
+//! check of the vault enrolls the stripes that it found short of shards.
+//!
+//! Each prune publishes a live set with the next number, which removes the stripes that it omits from the inventory.
+//! But a live set cannot list stripes that are younger than itself. So an enrollment carries a live set's number: a
+//! stripe that is enrolled with number 7 is not removed by live set 6, even if that reaches the node later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,15 +26,19 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many pending stripes are enrolled without waiting for a head. They hold up to 4 GiB.
 const MAX_PENDING_STRIPES: usize = 256;
 
+/// How many nodes from the start of a stripe's preference list learn that it lacks shards. The first usually leads the
+/// repair, and the second is its fallback.
+const REPAIR_LEADERS_NOTIFIED: usize = 2;
+
 /// What an enrollment says about the shards of its stripes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ShardReport {
-    Nothing,
+    NoClaim,
     /// The stripes are short of shards, and need repair.
     Lacking,
 }
 
-/// The acknowledged puts that have not been enrolled yet.
+/// The uploaded stripes that have not been enrolled yet.
 #[derive(Default)]
 pub(super) struct PendingEnrollments(Mutex<BTreeMap<StripeId, wire::Enrolled>>);
 
@@ -50,12 +57,15 @@ impl PendingEnrollments {
 }
 
 impl StripeWriter<'_> {
-    /// Queues an acknowledged put for enrollment. `spare` is the number of shards beyond k that it has stored.
-    pub(super) async fn queue_enrollment(self, header: &SignedHeader, live_set: u64, spare: usize) {
-        let stripe = Bytes::copy_from_slice(header.id().as_bytes());
-        // `born` is the newest live set that the writer knew when it made the stripe.
-        let live_set = live_set.max(header.born);
-        let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
+    /// Queues an uploaded stripe for enrollment. `spare_shards` is the number of shards beyond k that were stored.
+    pub(super) async fn queue_enrollment(self, header: &SignedHeader, live_set_number: u64, spare_shards: usize) {
+        let enrolled = wire::Enrolled {
+            stripe: Bytes::copy_from_slice(header.id().as_bytes()),
+            // `born` is the number of the newest live set that the writer knew when it made the stripe.
+            live_set: live_set_number.max(header.born),
+            bytes: header.data_len,
+            spare: Some(spare_shards as u32),
+        };
         let full_batch = {
             let mut pending_enrollments = self.cluster.pending_enrollments.0.lock();
             pending_enrollments.insert(header.id(), enrolled);
@@ -64,31 +74,36 @@ impl StripeWriter<'_> {
         if let Some(stripes) = full_batch {
             // If no replica receives this, the holders enroll the stripes once an audit has proved them.
             let replicas = self.cluster.members().view().replica_list(&header.vault).members().collect();
-            self.enroll(header.vault, replicas, stripes.into_values().collect(), ShardReport::Nothing).await;
+            self.enroll(header.vault, replicas, stripes.into_values().collect(), ShardReport::NoClaim).await;
         }
     }
 
-    /// Notifies the replicas and likely holders that these stripes were needed at `live_set`, and lack shards.
-    pub(crate) async fn enroll_lacking(self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, live_set: u64) {
+    /// Notifies the replicas and likely holders that these stripes were needed at `live_set_number`, and lack shards.
+    pub(crate) async fn enroll_lacking(
+        self,
+        vault: VaultId,
+        stripes: impl Iterator<Item = StripeId>,
+        live_set_number: u64,
+    ) {
         let view = self.cluster.members().view();
         let stripes = stripes.collect::<Vec<_>>();
         for batch in stripes.chunks(wire::HAVE_LIMIT) {
-            // The first node on a stripe's preference list usually leads its repair.
-            let preference_lists =
-                batch.iter().map(|stripe| view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX));
-            let likely_leaders = preference_lists
-                .flat_map(|list| list.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
-            let nodes = likely_leaders.chain(view.replica_list(&vault).members()).collect();
-            self.enroll(vault, nodes, needed_at(batch, live_set), ShardReport::Lacking).await;
+            let mut nodes = BTreeSet::from_iter(view.replica_list(&vault).members());
+            for stripe in batch {
+                let preference_list = view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX);
+                let up_nodes = preference_list.iter().filter(|node| view.up.contains(node));
+                nodes.extend(up_nodes.take(REPAIR_LEADERS_NOTIFIED));
+            }
+            self.enroll(vault, nodes, bare_enrollments(batch, live_set_number), ShardReport::Lacking).await;
         }
     }
 
-    /// Enrolls stripes again that the nodes now protect from `live_set`, which may have removed them from the
-    /// inventory.
-    pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
+    /// Enrolls stripes a second time. The live set with this number has omitted them, and so may have removed them from
+    /// the inventory. They have turned out to be needed, and the nodes now protect them from deletion.
+    pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set_number: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.cluster.members().view().replica_list(&vault).members().collect();
-            self.enroll(vault, replicas, needed_at(batch, live_set), ShardReport::Nothing).await;
+            self.enroll(vault, replicas, bare_enrollments(batch, live_set_number), ShardReport::NoClaim).await;
         }
     }
 
@@ -96,11 +111,12 @@ impl StripeWriter<'_> {
     async fn enroll(self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, report: ShardReport) {
         let lacking = report == ShardReport::Lacking;
         let vault = Bytes::copy_from_slice(vault.as_bytes());
-        let call = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
+        // `sums` are optional checksums of the stripe ids, which a client does not send.
+        let request = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
         let nodes = nodes.into_iter().filter(|node| !self.cluster.members().is_down(node));
-        for answer in
-            join_all(nodes.map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), CALL_TIMEOUT))).await
-        {
+        // Each call gives up early if its node acknowledges no packets.
+        let calls = nodes.map(|node| self.cluster.calls.call_unless_silent(node, request.clone(), CALL_TIMEOUT));
+        for answer in join_all(calls).await {
             if let Err(error) = answer {
                 tracing::debug!(%error, "a node was not told which data the vault needs");
             }
@@ -108,8 +124,8 @@ impl StripeWriter<'_> {
     }
 }
 
-/// Builds enrollments that only say that the stripes were needed at `live_set`, without sizes or shard counts.
-fn needed_at(stripes: &[StripeId], live_set: u64) -> Vec<wire::Enrolled> {
+/// Builds enrollments that only say that the stripes were needed at `live_set_number`, without sizes or shard counts.
+fn bare_enrollments(stripes: &[StripeId], live_set_number: u64) -> Vec<wire::Enrolled> {
     let ids = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes()));
-    ids.map(|stripe| wire::Enrolled { stripe, live_set, bytes: 0, spare: None }).collect()
+    ids.map(|stripe| wire::Enrolled { stripe, live_set: live_set_number, bytes: 0, spare: None }).collect()
 }

@@ -31,6 +31,7 @@ pub(super) use self::driver::ReadScheduler;
 use super::headers::ProbeKind;
 use super::schedule::{DataSegment, ReadTicket, SHORT_READ_BYTES, SearchScope, ShardRequest, StripeLayout};
 use super::{ReadError, StripeReader};
+use crate::copy::BlockTrust;
 
 /// Average pause before a read's second and last attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(400);
@@ -143,7 +144,8 @@ impl<'c> StripeReader<'c> {
             // turn.
             let ticket = self.cluster.scheduler.ticket(lead_bytes);
             let verifies_now = verify == VerifyWhen::Now;
-            if let Some(buffers) = self.cluster.read_local(stripe, range.clone(), verifies_now).await? {
+            let trust = if verifies_now { BlockTrust::Verified } else { BlockTrust::NotKnownDamaged };
+            if let Some(buffers) = self.cluster.read_local(stripe, range.clone(), trust).await? {
                 return Ok(StripeBytes(buffers));
             }
 

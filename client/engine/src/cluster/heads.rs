@@ -6,10 +6,11 @@
 //! - The *replica list* is the set of nodes that keep the vault's heads. It follows from the member table, so the
 //!   client exchanges member tables with a replica whose list differs.
 //! - A replica is *settled* once it has caught up after a change of the replica list.
-//! - A head *includes* another if its version vector is at least as new in every entry. A head is *maximal* if no other
-//!   head includes it.
-//! - A *write-back* sends a head that a read has found on too few replicas to a quorum.
-//! - A *round* is one request to all replicas. The module `round` makes its calls.
+//! - A head *supersedes* another if its version vector is at least as new in every entry. A head is *maximal* if no
+//!   other head supersedes it.
+//!
+//! If a read finds a head on too few replicas, it writes that head back to a quorum. The module `round` makes the calls
+//! of one round: the same request to all replicas.
 
 mod history;
 mod round;
@@ -23,7 +24,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::head::{CONCURRENT_LIMIT, HeadSet, SignedHead};
 use potluck_proto::id::{HeadId, NodeId, VaultId};
-use potluck_proto::replica::MAX_SUPERSEDED_HEADS;
+use potluck_proto::replica::{MAX_SUPERSEDED_HEADS, ReplicaList};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
@@ -58,6 +59,9 @@ const QUORUM_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// Average pause between retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// A head that is only written back registers no stripes in the inventory.
+const NO_NEW_STRIPES: &[wire::Enrolled] = &[];
 
 /// The result of reading a vault's heads.
 #[derive(Debug, Clone)]
@@ -124,8 +128,8 @@ impl StaleReason {
 pub struct HeadWritten {
     /// Replicas that have it on disk.
     pub replicas: usize,
-    /// Whether they include a quorum of settled replicas. If not, the head is also on a quorum of each earlier replica
-    /// list that they still have to catch up with.
+    /// Whether a quorum of those replicas is settled. If not, the write has also reached a quorum of each earlier
+    /// replica list from which the unsettled replicas have yet to catch up.
     pub settled: bool,
     /// Heads of concurrent writers, to be merged.
     pub(crate) concurrent: Vec<SignedHead>,
@@ -134,10 +138,10 @@ pub struct HeadWritten {
 /// Why a head was not acknowledged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteHeadError {
-    /// A newer head includes this one. Read, merge and commit again; nothing was lost.
+    /// A newer head supersedes this one. Read, merge and commit again; nothing was lost.
     #[error("a newer state is known: read it and commit again")]
     Dominated(Vec<SignedHead>),
-    /// A newer live set is known: follow it first. Nothing was written.
+    /// A prune has published a newer live set, which the head must be based on. Nothing was written.
     #[error("another device has pruned the vault: {0}")]
     StaleLiveSet(String),
     /// So many replicas refused that a quorum is impossible.
@@ -159,25 +163,83 @@ pub enum WriteHeadError {
 enum ReadRoundOutcome {
     /// A settled quorum holds the heads.
     Current,
+    /// The replica list has changed, so the next round begins at once.
+    Restart,
     /// The heads may be stale, and another round may help.
     Retry(StaleReason),
     /// The heads may be stale, and another round would not help.
     GiveUp(StaleReason),
 }
 
-impl ReadRoundOutcome {
-    /// Judges a round that had a quorum by the result of its write-back.
+/// What a read remembers from one round to the next.
+struct ReadAttempt<'a> {
+    client: HeadClient<'a>,
+    vault: VaultId,
+    deadline: Instant,
+    /// The maximal heads of all rounds so far.
+    heads: HeadSet,
+    /// The read has already started over because the replica list changed.
+    has_restarted: bool,
+    /// The last write-back was refused because its head is older than the newest live set.
+    was_older_than_live_set: bool,
+}
+
+impl ReadAttempt<'_> {
+    /// Runs rounds until the heads are current, or another round would not help or is too late.
+    async fn run(mut self) -> HeadsRead {
+        loop {
+            let mut tally = QuorumTally::new(self.replica_list());
+            let stale = match self.run_round(&mut tally).await {
+                ReadRoundOutcome::Current => None,
+                ReadRoundOutcome::GiveUp(reason) => Some(reason),
+                ReadRoundOutcome::Restart => continue,
+                ReadRoundOutcome::Retry(reason) => {
+                    if self.client.prepare_retry(&tally, self.deadline).await {
+                        continue;
+                    }
+                    Some(reason)
+                }
+            };
+            let may_have_lost_heads = tally.may_have_lost_heads(&self.heads);
+            return HeadsRead { heads: self.heads.iter().cloned().collect(), stale, may_have_lost_heads };
+        }
+    }
+
+    fn replica_list(&self) -> ReplicaList {
+        self.client.cluster.members().view().replica_list(&self.vault)
+    }
+
+    /// Asks all replicas once, and records their replies in `tally`.
+    async fn run_round(&mut self, tally: &mut QuorumTally) -> ReadRoundOutcome {
+        self.client.ask_replicas(self.vault, tally, HeadRequest::Read, self.deadline).await;
+        tally.heads_into(&mut self.heads);
+        if tally.has_quorum() {
+            return self.write_back(tally).await;
+        }
+
+        let reason = self.client.explain_missing_quorum(tally, self.deadline).await;
+        // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new list.
+        if !self.has_restarted && self.replica_list() != *tally.list() {
+            self.has_restarted = true;
+            self.deadline = Instant::now() + READ_TIMEOUT;
+            return ReadRoundOutcome::Restart;
+        }
+        if reason.is_hopeless() { ReadRoundOutcome::GiveUp(reason) } else { ReadRoundOutcome::Retry(reason) }
+    }
+
+    /// Ends a round that had a quorum, by writing back the heads that too few replicas hold.
     ///
     /// Replicas always refuse a head that is older than the newest live set. That is worth only one retry, in case a
-    /// newer head is in flight. `was_older_than_live_set` remembers such a refusal from one write-back to the next.
-    fn after_write_back(result: &Result<(), WriteHeadError>, was_older_than_live_set: &mut bool) -> Self {
+    /// newer head is in flight.
+    async fn write_back(&mut self, tally: &QuorumTally) -> ReadRoundOutcome {
+        let result = self.client.write_back(tally, &mut self.heads, self.deadline).await;
         let is_older_than_live_set = matches!(result, Err(WriteHeadError::StaleLiveSet(_)));
-        let is_second_refusal = is_older_than_live_set && *was_older_than_live_set;
-        *was_older_than_live_set = is_older_than_live_set;
+        let is_second_refusal = is_older_than_live_set && self.was_older_than_live_set;
+        self.was_older_than_live_set = is_older_than_live_set;
         match result {
-            Ok(()) => Self::Current,
-            Err(_) if is_second_refusal => Self::GiveUp(StaleReason::NotWrittenBack),
-            Err(_) => Self::Retry(StaleReason::NotWrittenBack),
+            Ok(()) => ReadRoundOutcome::Current,
+            Err(_) if is_second_refusal => ReadRoundOutcome::GiveUp(StaleReason::NotWrittenBack),
+            Err(_) => ReadRoundOutcome::Retry(StaleReason::NotWrittenBack),
         }
     }
 }
@@ -197,8 +259,10 @@ impl HeadClient<'_> {
         }
     }
 
-    /// Notifies the replicas that the vault is being created. Each would otherwise try to catch up from a quorum of the
-    /// replica list as it was before that node joined, which can need more nodes than a write does.
+    /// Notifies the replicas that the vault is being created, so that they have nothing to catch up with.
+    ///
+    /// Suppose that node C has joined A and B, and B is down. C would look for the vault's heads on a quorum of the
+    /// list before it joined, which is both A and B. So C could not settle, although A and C are enough for a write.
     pub(crate) async fn announce_new_vault(self, vault: VaultId) {
         let list = self.cluster.members().view().replica_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
@@ -218,53 +282,26 @@ impl HeadClient<'_> {
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(self, vault: VaultId) -> HeadsRead {
-        if let Some((heads, _)) = self.cluster.local_heads() {
-            return HeadsRead { heads, stale: None, may_have_lost_heads: false };
+        // Without nodes, the heads come from a copy in a folder.
+        if let Some(local) = self.cluster.local_heads() {
+            return HeadsRead { heads: local.maximal, stale: None, may_have_lost_heads: false };
         }
-        let mut until = Instant::now() + READ_TIMEOUT;
-        let mut has_restarted = false;
-        let mut heads = HeadSet::default();
-        let mut was_older_than_live_set = false;
-        loop {
-            let mut tally = QuorumTally::new(self.cluster.members().view().replica_list(&vault));
-            self.ask_replicas(vault, &mut tally, HeadRequest::Read, until).await;
-            tally.heads_into(&mut heads);
-
-            let outcome = if tally.has_quorum() {
-                let write_back = self.write_back(&tally, &mut heads, until).await;
-                ReadRoundOutcome::after_write_back(&write_back, &mut was_older_than_live_set)
-            } else {
-                let reason = self.staleness(&tally, until).await;
-                // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
-                // list.
-                if !has_restarted && self.cluster.members().view().replica_list(&vault) != *tally.list() {
-                    has_restarted = true;
-                    until = Instant::now() + READ_TIMEOUT;
-                    continue;
-                }
-                if reason.is_hopeless() { ReadRoundOutcome::GiveUp(reason) } else { ReadRoundOutcome::Retry(reason) }
-            };
-
-            let stale = match outcome {
-                ReadRoundOutcome::Current => None,
-                ReadRoundOutcome::GiveUp(reason) => Some(reason),
-                ReadRoundOutcome::Retry(reason) => {
-                    if self.prepare_retry(&tally, until).await {
-                        continue;
-                    }
-                    Some(reason)
-                }
-            };
-            let may_have_lost_heads = tally.may_have_lost_heads(&heads);
-            return HeadsRead { heads: heads.iter().cloned().collect(), stale, may_have_lost_heads };
-        }
+        let attempt = ReadAttempt {
+            client: self,
+            vault,
+            deadline: Instant::now() + READ_TIMEOUT,
+            heads: HeadSet::default(),
+            has_restarted: false,
+            was_older_than_live_set: false,
+        };
+        attempt.run().await
     }
 
-    /// Returns the earlier heads of guests (devices that only add snapshots) that no owner's head includes yet, oldest
-    /// first. Waits for a quorum plus `QUORUM_GRACE_PERIOD`.
+    /// Returns the earlier heads of guests (devices that only add snapshots) that no owner's head supersedes yet,
+    /// oldest first. Waits for a quorum plus `QUORUM_GRACE_PERIOD`.
     pub(crate) async fn unmerged_guest_heads(self, vault: VaultId) -> Vec<SignedHead> {
-        if let Some((_, former)) = self.cluster.local_heads() {
-            return former;
+        if let Some(local) = self.cluster.local_heads() {
+            return local.earlier_guest_heads;
         }
         let list = self.cluster.members().view().replica_list(&vault);
         let call =
@@ -272,54 +309,39 @@ impl HeadClient<'_> {
         let ask =
             |node| self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT);
         let mut replies: FuturesUnordered<_> = list.members().map(ask).collect();
-        let mut until = Instant::now() + REPLICA_TIMEOUT;
+        let mut deadline = Instant::now() + REPLICA_TIMEOUT;
         let mut reply_count = 0;
-        let mut former = BTreeMap::new();
-        while let Ok(Some(answer)) = tokio::time::timeout_at(until, replies.next()).await {
+        let mut guest_heads = BTreeMap::new();
+        while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, replies.next()).await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
-            for head in self
-                .verified_heads(vault, &reply.former, CONCURRENT_LIMIT * MAX_SUPERSEDED_HEADS)
-                .filter(|head| head.is_from_guest())
-            {
-                former.insert((head.vector.clone(), head.id()), head);
+            let earlier_heads = self.verified_heads(vault, &reply.former, CONCURRENT_LIMIT * MAX_SUPERSEDED_HEADS);
+            for head in earlier_heads.filter(|head| head.is_from_guest()) {
+                guest_heads.insert((head.vector.clone(), head.id()), head);
             }
             reply_count += 1;
             if reply_count == list.quorum() {
-                until = until.min(Instant::now() + QUORUM_GRACE_PERIOD);
+                deadline = deadline.min(Instant::now() + QUORUM_GRACE_PERIOD);
             }
         }
-        former.into_values().collect()
+        guest_heads.into_values().collect()
     }
 
-    /// Like [`Self::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
-    /// the newest if too many replicas were lost at once. Such a head is written back to a quorum. The vault is then
-    /// reported as behind, because heads held only by the lost replicas are gone.
+    /// Like [`Self::read_heads`], but also asks every other member. A node that has ceased to be a replica keeps its
+    /// heads, so it may have the newest if too many replicas were lost at once. Such a head is written back to a
+    /// quorum. `may_have_lost_heads` is then set, because heads held only by the lost replicas are gone.
     pub(crate) async fn read_heads_from_all_members(self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
-        let view = self.cluster.members().view();
-        let list = view.replica_list(&vault);
-        let mut non_replicas = view.all_members();
-        non_replicas.retain(|node| !list.contains(node));
-        non_replicas.sort_by_key(|node| !view.up.contains(node));
         let mut heads = HeadSet::default();
         for head in &read.heads {
             heads.offer(head.clone());
         }
-        let until = Instant::now() + ASK_ALL_TIMEOUT;
-        // Send no replica list, because these nodes are not asked as replicas.
-        let replies = stream::iter(non_replicas)
-            .map(|node| call_replica(self.cluster.clone(), vault, node, HeadRequest::Read.request(vault, None)));
-        let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
-        let mut other_replies = QuorumTally::new(list);
-        while let Ok(Some((node, answer))) = tokio::time::timeout_at(until, replies.next()).await {
-            other_replies.record(node, answer);
-        }
-        other_replies.heads_into(&mut heads);
+        self.ask_non_replicas(vault).await.heads_into(&mut heads);
 
-        let known: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
-        let newer_heads: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
+        let known_ids: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
+        let newer_heads: Vec<SignedHead> =
+            heads.iter().filter(|head| !known_ids.contains(&head.id())).cloned().collect();
         for head in &newer_heads {
-            if let Err(error) = self.send_to_quorum(head, &[], Instant::now() + WRITE_BACK_TIMEOUT).await {
+            if let Err(error) = self.send_to_quorum(head, NO_NEW_STRIPES, Instant::now() + WRITE_BACK_TIMEOUT).await {
                 tracing::debug!(%error, "a head cannot be brought back to a quorum");
                 read.stale.get_or_insert(StaleReason::NotWrittenBack);
             }
@@ -329,13 +351,37 @@ impl HeadClient<'_> {
         read
     }
 
+    /// Asks the members that are not the vault's replicas for its heads, beginning with those that are up.
+    async fn ask_non_replicas(self, vault: VaultId) -> QuorumTally {
+        let view = self.cluster.members().view();
+        let list = view.replica_list(&vault);
+        let mut non_replicas = view.all_members();
+        non_replicas.retain(|node| !list.contains(node));
+        non_replicas.sort_by_key(|node| !view.up.contains(node));
+        let deadline = Instant::now() + ASK_ALL_TIMEOUT;
+        // Send no replica list, because these nodes are not asked as replicas.
+        let calls = stream::iter(non_replicas)
+            .map(|node| call_replica(self.cluster.clone(), vault, node, HeadRequest::Read.request(vault, None)));
+        let mut replies = std::pin::pin!(calls.buffer_unordered(MAX_CONCURRENT_CALLS));
+        let mut tally = QuorumTally::new(list);
+        while let Ok(Some((node, answer))) = tokio::time::timeout_at(deadline, replies.next()).await {
+            tally.record(node, answer);
+        }
+        tally
+    }
+
     /// Writes back every maximal head that less than a quorum holds. If a replica has a newer head, adds it to `heads`
     /// and fails.
-    async fn write_back(self, tally: &QuorumTally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
+    async fn write_back(
+        self,
+        tally: &QuorumTally,
+        heads: &mut HeadSet,
+        deadline: Instant,
+    ) -> Result<(), WriteHeadError> {
         let below_quorum: Vec<SignedHead> =
             heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
         for head in below_quorum {
-            match self.send_to_quorum(&head, &[], until.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
+            match self.send_to_quorum(&head, NO_NEW_STRIPES, deadline.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
                 Ok(_) => {}
                 // A newer head turned up. The next round shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
@@ -353,28 +399,29 @@ impl HeadClient<'_> {
         Ok(())
     }
 
-    /// Writes a head to a quorum, and registers the stripes uploaded since the last head in the inventory. Retries for
-    /// up to a minute.
+    /// Writes a head to a quorum, and retries for up to a minute. The same request enrolls (registers) the stripes that
+    /// were uploaded since the last head in the vault's inventory.
     pub async fn write_head(self, head: &SignedHead) -> Result<HeadWritten, WriteHeadError> {
-        let stripes = self.cluster.pending_enrollments.all();
-        let written = self.send_to_quorum(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
-        self.cluster.pending_enrollments.remove(&stripes);
+        let new_stripes = self.cluster.pending_enrollments.all();
+        let written = self.send_to_quorum(head, &new_stripes, Instant::now() + WRITE_TIMEOUT).await?;
+        self.cluster.pending_enrollments.remove(&new_stripes);
         Ok(written)
     }
 
-    /// Sends a head to the replicas, and retries until a quorum has accepted or refused it, or `until` passes.
+    /// Sends a head and its `new_stripes` to the replicas. Retries until a quorum has accepted or refused it, or
+    /// `deadline` passes.
     async fn send_to_quorum(
         self,
         head: &SignedHead,
-        stripes: &[wire::Enrolled],
-        until: Instant,
+        new_stripes: &[wire::Enrolled],
+        deadline: Instant,
     ) -> Result<HeadWritten, WriteHeadError> {
         let vault = head.vault();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let list = self.cluster.members().view().replica_list(&vault);
             let mut tally = QuorumTally::new(list);
-            self.ask_replicas(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
+            self.ask_replicas(vault, &mut tally, HeadRequest::Write(head, new_stripes), deadline).await;
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             match tally.write_outcome(head) {
@@ -388,12 +435,12 @@ impl HeadClient<'_> {
                     return Err(WriteHeadError::StaleLiveSet(error.message));
                 }
                 WriteOutcome::Refused(error) => return Err(WriteHeadError::Refused(error)),
-                WriteOutcome::Undecided if begun.elapsed() >= STALL_THRESHOLD => {
+                WriteOutcome::Undecided if started_at.elapsed() >= STALL_THRESHOLD => {
                     self.cluster.calls.stalled.notify_waiters()
                 }
                 WriteOutcome::Undecided => {}
             }
-            if !self.prepare_retry(&tally, until).await {
+            if !self.prepare_retry(&tally, deadline).await {
                 let needed = tally.list().quorum();
                 let replicas = tally.list().len();
                 return Err(WriteHeadError::TooFew { reachable: tally.accepted_count(), needed, replicas });
@@ -417,7 +464,7 @@ impl HeadClient<'_> {
     }
 
     /// Explains why these replies do not form a quorum.
-    async fn staleness(self, tally: &QuorumTally, until: Instant) -> StaleReason {
+    async fn explain_missing_quorum(self, tally: &QuorumTally, deadline: Instant) -> StaleReason {
         let answered = tally.answered_count();
         let settled = tally.settled_count();
         let needed = tally.list().quorum();
@@ -427,17 +474,17 @@ impl HeadClient<'_> {
         }
         // Do not count a node as down based on old reports.
         if !self.cluster.members().is_fresh() {
-            let until = until.max(Instant::now() + DOWN_NODE_TIMEOUT);
-            let _ = tokio::time::timeout_at(until, self.cluster.try_refresh()).await;
+            let deadline = deadline.max(Instant::now() + DOWN_NODE_TIMEOUT);
+            let _ = tokio::time::timeout_at(deadline, self.cluster.try_refresh()).await;
         }
         let down = tally.silent().filter(|node| self.cluster.members().is_down(node)).count();
         StaleReason::TooFew { answered, needed, replicas, down }
     }
 
     /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses. Returns whether
-    /// there is time for another round before `until`.
-    async fn prepare_retry(self, tally: &QuorumTally, until: Instant) -> bool {
-        if Instant::now() >= until {
+    /// there is time for another round before `deadline`.
+    async fn prepare_retry(self, tally: &QuorumTally, deadline: Instant) -> bool {
+        if Instant::now() >= deadline {
             return false;
         }
         let exchanged = match tally.node_with_other_list() {
@@ -448,7 +495,7 @@ impl HeadClient<'_> {
             tracing::debug!(error, "members cannot be exchanged");
         }
         let pause = Instant::now() + self.cluster.calls.jitter(RETRY_PAUSE);
-        tokio::time::sleep_until(pause.min(until)).await;
-        Instant::now() < until
+        tokio::time::sleep_until(pause.min(deadline)).await;
+        Instant::now() < deadline
     }
 }

@@ -5,8 +5,8 @@
 //! its hashes. The *put* (this device's upload of the stripe) sends the rest itself: the shards for nodes on the LAN,
 //! and all that the helper has not delivered in time. The *write schedule* decides when each stripe may use the uplink.
 //!
-//! A helper gets the same `Spread` request three times for each stripe: without data to ask whether it is ready, with
-//! the data to hand it over, and without data again to wait until it has finished.
+//! A helper is called three times for each stripe: `ask_ready`, `hand_over` and `await_finished`. All three send the
+//! same `Spread` request, but only the second carries the data.
 
 mod schedule;
 
@@ -96,15 +96,16 @@ impl ScheduledUpload<'_> {
         }
     }
 
-    /// Waits until sending the shards directly would be faster than waiting for the helper.
-    async fn wait_for_recall(&self) {
+    /// Waits until sending the shards directly would be faster than waiting for the helper, which is then given up.
+    async fn wait_until_direct_is_faster(&self) {
         while !self.schedule.lock().recall_if_faster(self.ticket, Instant::now()) {
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Builds the request that tells a helper which node gets which shard. The target of a shard for the LAN stays
-    /// empty.
+    /// empty. The helper passes `enrolls` on to the holders: it says that the writer will register the stripe in the
+    /// inventory.
     fn spread_request(
         &self,
         header: &SignedHeader,
@@ -126,9 +127,51 @@ impl Drop for ScheduledUpload<'_> {
     }
 }
 
+/// One stripe's calls to a helper.
+struct HelperCalls<'a> {
+    writer: StripeWriter<'a>,
+    helper: NodeId,
+    request: &'a wire::Spread,
+}
+
+impl HelperCalls<'_> {
+    /// Asks whether the helper can take the stripe now.
+    async fn ask_ready(&self) -> bool {
+        self.send(Bytes::new(), READY_TIMEOUT).await
+    }
+
+    /// Sends the stripe's data, and returns whether the helper has accepted it.
+    async fn hand_over(&self, data: Bytes) -> bool {
+        let time_limit = frame_timeout(data.len());
+        self.send(data, time_limit).await
+    }
+
+    /// Waits until the helper has finished, or until sending the shards directly would be faster. The helper's reply is
+    /// ignored, because only the holders' proofs count.
+    async fn await_finished(&self, upload: &ScheduledUpload<'_>, time_limit: Duration) {
+        tokio::select! {
+            biased;
+            _ = self.send(Bytes::new(), time_limit) => {}
+            () = upload.wait_until_direct_is_faster() => {}
+        }
+    }
+
+    /// Sends the request, and returns whether the helper agreed in time. Gives up early if it acknowledges no packets.
+    /// The RPC gets twice the time limit, so that a late helper is not recorded as unreachable.
+    async fn send(&self, data: Bytes, time_limit: Duration) -> bool {
+        let calls = &self.writer.cluster.calls;
+        let call = calls.call(self.helper, request::Kind::Spread(self.request.clone()), data, 2 * time_limit);
+        let answer = timeout(time_limit, calls.unless_silent(self.helper, call)).await;
+        matches!(answer, Ok(Ok((reply::Kind::Spread(reply), _))) if reply.ready)
+    }
+}
+
 impl<'c> StripeWriter<'c> {
     /// Waits for a large stripe's turn on the uplink. If that saves time, has a helper place the remote shards, and
-    /// records the proved ones in `placement`. Returns `None` for a stripe that bypasses the schedule.
+    /// records the proved ones in `placement`.
+    ///
+    /// Returns the stripe's entry in the schedule, which the caller keeps while it sends the remaining shards. Returns
+    /// `None` for a stripe that bypasses the schedule.
     pub(super) async fn upload_via_helper(
         self,
         view: &ClusterView,
@@ -158,14 +201,14 @@ impl<'c> StripeWriter<'c> {
         upload.wait_for_turn(&offers).await;
 
         let time_limit = schedule.lock().time_limit(&load);
-        let call = upload.spread_request(header, put_request, time_limit);
-        let Some(helper) = self.first_ready(ticket, &offers, &call).await else { return Some(upload) };
+        let request = upload.spread_request(header, put_request, time_limit);
+        let Some(helper) = self.start_and_choose_helper(ticket, &offers, &request).await else { return Some(upload) };
+        let helper_calls = HelperCalls { writer: self, helper, request: &request };
         let data = Bytes::from(shards[..header.scheme.k()].concat()).slice(..data_len);
-        let is_handed_over = self.spread(helper, &call, data, frame_timeout(data_len)).await;
-        if is_handed_over {
+        if helper_calls.hand_over(data).await {
             schedule.lock().on_uploaded(ticket, Instant::now());
             (context.on_sent)(SentTo::Helper);
-            self.wait_for_helper(&upload, helper, &call, time_limit).await;
+            helper_calls.await_finished(&upload, time_limit).await;
             self.collect_proofs(header, &upload.remote_shards, placement).await;
         }
 
@@ -173,22 +216,6 @@ impl<'c> StripeWriter<'c> {
         tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), missing, "a helper has ended");
         schedule.lock().on_helper_finished(ticket, missing, Instant::now());
         Some(upload)
-    }
-
-    /// Waits until the helper has finished, or until sending the shards directly would be faster. The helper's reply is
-    /// ignored, because only the holders' proofs count.
-    async fn wait_for_helper(
-        self,
-        upload: &ScheduledUpload<'_>,
-        helper: NodeId,
-        call: &wire::Spread,
-        time_limit: Duration,
-    ) {
-        tokio::select! {
-            biased;
-            _ = self.spread(helper, call, Bytes::new(), time_limit) => {}
-            () = upload.wait_for_recall() => {}
-        }
     }
 
     /// Challenges the holder of each remote shard, and records the shards that are proved in `placement`. Gives up on a
@@ -218,33 +245,35 @@ impl<'c> StripeWriter<'c> {
         view.up.iter().filter(offers_help).filter_map(offer).collect()
     }
 
-    /// Starts a stripe's upload. Returns the first helper that is ready, or `None` to send the shards directly.
-    async fn first_ready(self, ticket: UploadTicket, offers: &[HelperOffer], call: &wire::Spread) -> Option<NodeId> {
+    /// Marks the stripe as started in the schedule. Returns the first helper that is ready, or `None` to send the
+    /// shards directly.
+    async fn start_and_choose_helper(
+        self,
+        ticket: UploadTicket,
+        offers: &[HelperOffer],
+        request: &wire::Spread,
+    ) -> Option<NodeId> {
+        let schedule = &self.cluster.write_schedule.schedule;
         for _ in 0..MAX_HELPERS_ASKED {
-            let helper = self.cluster.write_schedule.schedule.lock().start(ticket, offers, Instant::now())?;
-            if self.spread(helper, call, Bytes::new(), READY_TIMEOUT).await {
+            let helper = schedule.lock().start(ticket, offers, Instant::now())?;
+            let helper_calls = HelperCalls { writer: self, helper, request };
+            if helper_calls.ask_ready().await {
                 return Some(helper);
             }
-            self.cluster.write_schedule.schedule.lock().on_declined(ticket, helper, Instant::now());
+            schedule.lock().on_declined(ticket, helper, Instant::now());
         }
         None
     }
-
-    /// Sends a `Spread` request to a helper, and returns whether it agreed in time. The RPC gets twice the time limit,
-    /// so that a late helper is not recorded as unreachable.
-    async fn spread(self, helper: NodeId, call: &wire::Spread, data: Bytes, time_limit: Duration) -> bool {
-        let call = self.cluster.calls.call(helper, request::Kind::Spread(call.clone()), data, 2 * time_limit);
-        let answer = timeout(time_limit, self.cluster.calls.unless_silent(helper, call)).await;
-        matches!(answer, Ok(Ok((reply::Kind::Spread(reply), _))) if reply.ready)
-    }
 }
 
-/// Whether a stripe is eligible for a helper. `live_set` is the number of the newest live set that the writer knows.
-fn may_use_helper(header: &SignedHeader, remote_shard_count: usize, live_set: u64) -> bool {
+/// Whether a stripe is eligible for a helper. `newest_live_set` is the number of the last prune's live set, as far as
+/// the writer knows.
+fn may_use_helper(header: &SignedHeader, remote_shard_count: usize, newest_live_set: u64) -> bool {
     // The helper must get k shards' worth of data, so it saves traffic only if more than k shards are remote.
     let saves_traffic = remote_shard_count > header.scheme.k();
-    // The signed header names the live set under which the stripe was made (`born`). A newer number would have to reach
-    // the holders with the shards, and their proofs do not show whether the helper has passed it on.
-    let header_has_live_set = live_set <= header.born;
-    header.data_len >= MIN_HELPED_BYTES && saves_traffic && header_has_live_set
+    // Holders must learn that the stripe is still needed after the last prune, or they may delete it as garbage. The
+    // signed header says so if the stripe was made (`born`) after that prune. Otherwise only the unsigned request does,
+    // and nothing would prove that a helper had passed it on.
+    let header_names_newest_live_set = newest_live_set <= header.born;
+    header.data_len >= MIN_HELPED_BYTES && saves_traffic && header_names_newest_live_set
 }

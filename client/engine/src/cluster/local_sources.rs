@@ -34,31 +34,41 @@ const MIN_COPIED_BYTES: u32 = 1 << 20;
 /// The local folders that a client reads from and writes to.
 #[derive(Default)]
 pub(super) struct LocalSources {
-    sources: Mutex<Vec<Arc<FolderSources>>>,
-    /// The sources that replace the cluster. Set only if there are no nodes.
-    exclusive: OnceLock<Arc<FolderSources>>,
+    /// The sets of folders that are read before the nodes, in this order.
+    folder_sets: Mutex<Vec<Arc<FolderSources>>>,
+    /// The folders that replace the cluster. Set only if there are no nodes.
+    replacing_cluster: OnceLock<Arc<FolderSources>>,
     /// The copies that get new stripes. Locked for each write, so that a disk that hangs blocks only one thread.
     copy_paths: tokio::sync::Mutex<Vec<PathBuf>>,
 }
 
+/// The heads that were found in local folders.
+pub(super) struct LocalHeads {
+    /// The heads that no other head supersedes.
+    pub(super) maximal: Vec<SignedHead>,
+    /// The superseded heads of guests, oldest first. They may have snapshots that no owner has merged yet.
+    pub(super) earlier_guest_heads: Vec<SignedHead>,
+}
+
 impl Cluster {
     /// Tries these folders before the nodes in all later reads.
-    pub(crate) fn add_local_sources(&self, sources: FolderSources) {
-        self.local_sources.sources.lock().push(Arc::new(sources));
+    pub(crate) fn add_local_sources(&self, folders: FolderSources) {
+        self.local_sources.folder_sets.lock().push(Arc::new(folders));
     }
 
     /// Reads everything from these folders, including the heads. The member table must have no nodes.
-    pub(crate) fn use_only_local_sources(&self, sources: Arc<FolderSources>) {
-        let sources = self.local_sources.exclusive.get_or_init(|| sources);
-        self.local_sources.sources.lock().push(sources.clone());
+    pub(crate) fn use_only_local_sources(&self, folders: Arc<FolderSources>) {
+        let folders = self.local_sources.replacing_cluster.get_or_init(|| folders);
+        self.local_sources.folder_sets.lock().push(folders.clone());
     }
 
     /// Whether local folders replace the whole cluster.
     pub(crate) fn is_local_only(&self) -> bool {
-        self.local_sources.exclusive.get().is_some()
+        self.local_sources.replacing_cluster.get().is_some()
     }
 
-    /// Sets the copies to which each large stripe is written after its upload, while their disks are present.
+    /// Sets the copies to which each large stripe is written after its upload, while their disks are present. Call it
+    /// before the first upload: it does nothing while a write holds the lock.
     pub(crate) fn set_copies(&self, copies: Vec<PathBuf>) {
         if let Ok(mut copy_paths) = self.local_sources.copy_paths.try_lock() {
             *copy_paths = copies;
@@ -70,15 +80,15 @@ impl Cluster {
         &self,
         ask: impl Fn(&FolderSources) -> Option<T> + Send + 'static,
     ) -> Option<T> {
-        let sources = self.local_sources.sources.lock().clone();
-        if sources.is_empty() {
+        let folder_sets = self.local_sources.folder_sets.lock().clone();
+        if folder_sets.is_empty() {
             return None;
         }
-        let asked = self.executor.run(move || sources.iter().find_map(|sources| ask(sources)));
-        let Ok(answer) = tokio::time::timeout(READ_TIMEOUT, asked).await else {
+        let search = self.executor.run(move || folder_sets.iter().find_map(|folders| ask(folders)));
+        let Ok(answer) = tokio::time::timeout(READ_TIMEOUT, search).await else {
             tracing::warn!("a disk that is read with --from does not answer");
             if !self.is_local_only() {
-                self.local_sources.sources.lock().clear();
+                self.local_sources.folder_sets.lock().clear();
             }
             return None;
         };
@@ -91,60 +101,70 @@ impl Cluster {
     }
 
     pub(super) async fn local_header(&self, stripe: StripeId) -> Result<Option<SignedHeader>, ReadError> {
-        self.require_if_local_only(stripe, self.ask_sources(move |sources| sources.header(&stripe)).await)
+        self.require_if_local_only(stripe, self.ask_sources(move |folders| folders.header(&stripe)).await)
     }
 
-    /// Reads a range of a stripe from the sources. With `verifies`, checks the bytes against the stripe's hashes. If
-    /// there are no nodes, it falls back to damaged shards: each chunk has its own authentication tag, and most are
-    /// intact.
+    /// Reads a range of a stripe from the sources, using only blocks that meet `preferred_trust`. If there are no
+    /// nodes, it falls back to damaged shards: each chunk has its own authentication tag, and most are intact.
     pub(super) async fn read_local(
         &self,
         stripe: StripeId,
         range: Range<u64>,
-        verifies: bool,
+        preferred_trust: BlockTrust,
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
-        let first = if verifies { BlockTrust::Verified } else { BlockTrust::NotKnownDamaged };
-        let trust_levels = [Some(first), self.is_local_only().then_some(BlockTrust::Any)];
-        let read = move |sources: &FolderSources| {
-            trust_levels.iter().flatten().find_map(|trust| sources.read(&stripe, range.clone(), *trust))
+        let may_use_damaged = self.is_local_only();
+        let read = move |folders: &FolderSources| {
+            let buffers = folders.read(&stripe, range.clone(), preferred_trust);
+            if buffers.is_none() && may_use_damaged {
+                folders.read(&stripe, range.clone(), BlockTrust::Any)
+            } else {
+                buffers
+            }
         };
         self.require_if_local_only(stripe, self.ask_sources(read).await)
     }
 
-    /// If local folders replace the cluster, returns the heads that no other head includes, and the guests' earlier
-    /// heads.
-    pub(super) fn local_heads(&self) -> Option<(Vec<SignedHead>, Vec<SignedHead>)> {
-        let mut all = self.local_sources.exclusive.get()?.heads(&self.members().table());
+    /// Returns the heads in the local folders, if those replace the cluster.
+    pub(super) fn local_heads(&self) -> Option<LocalHeads> {
+        let all_heads = self.local_sources.replacing_cluster.get()?.heads(&self.members().table());
         let mut maximal = HeadSet::default();
-        for head in &all {
+        for head in &all_heads {
             maximal.offer(head.clone());
         }
-        all.retain(|head| head.is_from_guest() && !maximal.contains(&head.id()));
-        all.sort_by_key(|head| (head.vector.clone(), head.id()));
-        all.dedup();
-        Some((maximal.iter().cloned().collect(), all))
+        let is_earlier_guest_head = |head: &SignedHead| head.is_from_guest() && !maximal.contains(&head.id());
+        let mut earlier_guest_heads = Vec::from_iter(all_heads.into_iter().filter(is_earlier_guest_head));
+        earlier_guest_heads.sort_by_key(|head| (head.vector.clone(), head.id()));
+        earlier_guest_heads.dedup();
+        Some(LocalHeads { maximal: maximal.iter().cloned().collect(), earlier_guest_heads })
     }
 
-    /// Returns the earlier heads, if local folders replace the cluster.
+    /// If local folders replace the cluster, returns the earlier heads, oldest first. Each comes with the time at which
+    /// it was first copied, in milliseconds since 1970.
     pub(super) async fn local_history(&self) -> Option<Vec<(u64, SignedHead)>> {
-        self.local_sources.exclusive.get()?;
-        Some(self.ask_sources(|sources| Some(sources.history())).await.unwrap_or_default())
+        if !self.is_local_only() {
+            return None;
+        }
+        Some(self.ask_sources(|folders| Some(folders.history())).await.unwrap_or_default())
     }
 
     /// Audits stripes in the sources. Nothing repairs a folder, so a stripe that can be read there counts as having all
     /// its shards.
     pub(super) async fn audit_local(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, StripeAudit> {
-        let mut all = BTreeMap::new();
+        let mut audits = BTreeMap::new();
         for &stripe in stripes {
-            let proved = self.ask_sources(move |sources| sources.shards(&stripe)).await.map(|(header, shards)| {
-                let scheme = header.scheme;
-                let is_readable = shards.len() >= header.scheme.k();
-                let shards = if is_readable { BTreeSet::from_iter(0..scheme.n()) } else { BTreeSet::from_iter(shards) };
-                StripeAudit { scheme: Some(scheme), shards, failed: Vec::new() }
-            });
-            all.insert(stripe, proved.unwrap_or_default());
+            let mut audit = StripeAudit::default();
+            if let Some((header, found_shards)) = self.ask_sources(move |folders| folders.shards(&stripe)).await {
+                let is_readable = found_shards.len() >= header.scheme.k();
+                audit.scheme = Some(header.scheme);
+                audit.shards = if is_readable {
+                    BTreeSet::from_iter(0..header.scheme.n())
+                } else {
+                    BTreeSet::from_iter(found_shards)
+                };
+            }
+            audits.insert(stripe, audit);
         }
-        all
+        audits
     }
 
     /// Writes a stripe that the nodes have stored to the copies. If that fails, a copy fetches it at its next update.
@@ -154,19 +174,26 @@ impl Cluster {
         }
         let mut copy_paths = self.local_sources.copy_paths.lock().await;
         for path in copy_paths.clone() {
-            let copy_path = path.clone();
-            let header = header.clone();
-            let data = shards[..header.scheme.k()].to_vec();
-            let store = move || CopyFolder::open_by_marker(&copy_path, header.vault)?.store(&header, &data);
-            match tokio::time::timeout(COPY_TIMEOUT, self.executor.with_own_threads(1).run(store)).await {
-                // Stored, or the disk is unplugged, or the process is stopping.
-                Ok(Ok(Ok(()) | Err(CopyError::Absent(_))) | Err(_)) => {}
-                Ok(Ok(Err(error))) => tracing::debug!(%error, "a copy has not taken a stripe"),
-                Err(_) => {
+            match tokio::time::timeout(COPY_TIMEOUT, self.write_to_copy(path.clone(), header, shards)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(%error, "a copy has not taken a stripe"),
+                Err(_timeout) => {
                     tracing::info!(?path, "a copy is too slow, and gets the new stripes at its next update");
-                    copy_paths.retain(|other| *other != path);
+                    copy_paths.retain(|copy_path| *copy_path != path);
                 }
             }
+        }
+    }
+
+    /// Writes a stripe to one copy. It is no error if the disk is unplugged or the process is stopping.
+    async fn write_to_copy(&self, path: PathBuf, header: &SignedHeader, shards: &[Bytes]) -> Result<(), CopyError> {
+        let header = header.clone();
+        let data_shards = shards[..header.scheme.k()].to_vec();
+        let store = move || CopyFolder::open_by_marker(&path, header.vault)?.store(&header, &data_shards);
+        let Ok(result) = self.executor.with_own_threads(1).run(store).await else { return Ok(()) };
+        match result {
+            Err(CopyError::Absent(_)) => Ok(()),
+            result => result,
         }
     }
 }

@@ -10,16 +10,12 @@
 //! | up, or nothing yet | failed within `AVOID_PERIOD` | no | no |
 //! | unreachable | has not succeeded since | no | yes |
 //!
-//! A ring node that is not up is *absent*. If no node answers an exchange, this client is *offline*, and all nodes
-//! count as down.
-//!
-//! A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. New nodes are trusted
-//! less, since one inviter could add many at once.
-//!
-//! The table also yields the cluster's *plan*: the scheme and each member's share of the space. Nodes change the scheme
-//! by votes, which are records in the table.
+//! If no node answers an exchange, this client is *offline*, and `is_down` is true for all nodes. The module `capacity`
+//! derives the scheme for new data from the table, and `vetting` decides which members are trusted.
 
+mod capacity;
 mod exchange;
+mod vetting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,14 +23,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::Endpoint;
-use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::peer::Peer;
 use potluck_proto::member::{AgedNodes, MemberTable};
 use potluck_proto::placement::ring::Ring;
 use potluck_proto::replica::ReplicaList;
-use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use prost::Message;
@@ -115,9 +109,9 @@ struct MembershipState {
     digest: Digest,
     ring: Arc<Ring>,
     /// Computed from the table on first use.
-    plan: Option<CachedPlan>,
-    /// Decides which nodes have been members long enough to count as vetted.
-    long_standing: AgedNodes,
+    capacity_models: Option<capacity::CapacityModels>,
+    /// The nodes that have been members long enough to be trusted.
+    aged_nodes: AgedNodes,
     /// The nodes that other nodes have reported up. Empty until the first report, and all members count as up
     /// meanwhile.
     reported_up: BTreeSet<NodeId>,
@@ -131,16 +125,6 @@ struct MembershipState {
     disconnection: Option<Disconnected>,
     /// Addresses of nodes that do not come from the table, such as those that the user has named. The best come first.
     extra_addresses: Vec<NodeAddress>,
-}
-
-/// The cluster's planned scheme and capacity.
-#[derive(Debug)]
-struct CachedPlan {
-    /// The plan that the nodes have voted for.
-    voted: Arc<CapacityModel>,
-    /// The plan after the scheme changes that stop nobody's backups. The nodes vote for such changes within seconds,
-    /// provided that all voters are up.
-    anticipated: Arc<CapacityModel>,
 }
 
 /// The member table and the members' liveness, shared by all calls of a client.
@@ -167,8 +151,8 @@ impl Members {
                 digest: member_table.digest(),
                 ring: Arc::new(member_table.ring()),
                 table: Arc::new(member_table),
-                plan: None,
-                long_standing: AgedNodes::default(),
+                capacity_models: None,
+                aged_nodes: AgedNodes::default(),
                 reported_up: BTreeSet::new(),
                 avoided_until: BTreeMap::new(),
                 last_exchange: None,
@@ -181,7 +165,8 @@ impl Members {
         }
     }
 
-    /// Gives the endpoint a callback that finds the routes to members behind NAT.
+    /// Gives the endpoint a callback that returns a member's route hints: its host names, and how to reach it behind
+    /// NAT.
     pub(super) fn install_routes(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
         endpoint.set_route_hints_source(move |key| {
@@ -205,7 +190,7 @@ impl Members {
         self.state.lock().extra_addresses.splice(..0, addresses);
     }
 
-    /// Returns a handle that lists the absent members, and that stays usable after the session has ended.
+    /// Returns a handle that lists the ring's nodes that are not up. It stays usable after the session has ended.
     #[must_use]
     pub fn absent_members(&self) -> AbsentMembers {
         AbsentMembers(self.state.clone())
@@ -237,71 +222,18 @@ impl Members {
         self.state.lock().peer(node)
     }
 
-    /// Returns the cluster's plan according to the member table. A backup that begins right after a join may last for
-    /// days, so a scheme change that is certain to be voted for counts at once.
-    pub(crate) fn cluster_plan(&self) -> Arc<CapacityModel> {
-        let MembershipState { plan, table, long_standing, reported_up, .. } = &mut *self.state.lock();
-        let CachedPlan { voted, anticipated } = plan.get_or_insert_with(|| {
-            let voted = CapacityModel::of(table, long_standing);
-            let mut anticipated = voted.clone();
-            anticipated.improve_if_harmless();
-            CachedPlan { voted: voted.into(), anticipated: anticipated.into() }
-        });
-        let are_all_voters_up = voted.has_seen_all_voters(|node| reported_up.contains(node));
-        if are_all_voters_up { anticipated.clone() } else { voted.clone() }
-    }
-
-    /// Returns the scheme for new data. While some members are unvetted, k is reduced so that a stripe can be read from
-    /// the vetted nodes alone, even without the one that invited the others.
-    #[must_use]
-    pub fn planned_scheme(&self) -> Scheme {
-        let plan = self.cluster_plan();
-        let best = plan.scheme();
-        let Some(vetted_count) = plan.vetted_node_count() else { return best };
-        Scheme::new(best.k().min(vetted_count - 1), best.m()).unwrap_or(best)
-    }
-
-    /// Sets which nodes have been members long enough to be vetted.
-    pub(crate) fn set_long_standing(&self, long_standing: AgedNodes) {
-        let mut state = self.state.lock();
-        if state.long_standing != long_standing {
-            state.long_standing = long_standing;
-            state.plan = None;
-        }
-    }
-
-    /// Whether a node is vetted, and so no longer counts as new.
-    pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
-        let state = self.state.lock();
-        state.long_standing.is_vetted(&state.table, node)
-    }
-
-    /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
-    pub(crate) fn can_exclude_unvetted(&self) -> bool {
-        let state = self.state.lock();
-        state.long_standing.vetted_count_if_sufficient(&state.table).is_some()
-    }
-
-    /// Returns the members that are up, without the unvetted ones if the others are enough.
-    pub(crate) fn trusted_up_nodes(&self) -> BTreeSet<NodeId> {
-        let mut up = self.view().up;
-        let has_vetted_nodes = self.can_exclude_unvetted();
-        up.retain(|node| !has_vetted_nodes || self.is_vetted(node));
-        up
-    }
-
     /// Whether a node is up, as far as is known.
     #[must_use]
     pub(crate) fn is_up(&self, node: &NodeId) -> bool {
         self.state.lock().is_up(node, Instant::now())
     }
 
-    /// Whether a node is known to be down: the nodes asked cannot reach it, or none of them answers, and it has not
+    /// Whether a node is known to be down: this client is offline, or the nodes' reports omit it and it has not
     /// answered this client since. A failed call alone does not count.
     #[must_use]
     pub(crate) fn is_down(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
-        state.is_offline || (!state.reported_up.is_empty() && !state.reported_up.contains(node))
+        state.is_offline || state.is_reported_down(node)
     }
 
     /// Returns why this device is disconnected, unless an exchange of members has succeeded since.
@@ -339,7 +271,7 @@ impl Members {
             state.digest = member_table.digest();
             state.ring = member_table.ring_reusing(&state.ring);
             state.table = Arc::new(member_table);
-            state.plan = None;
+            state.capacity_models = None;
         }
     }
 
@@ -349,9 +281,9 @@ impl Members {
         if earlier_reports == EarlierReports::Discard {
             state.reported_up.clear();
         }
-        let known: Vec<NodeId> =
+        let known_nodes: Vec<NodeId> =
             up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| state.table.record(id).is_some()).collect();
-        state.reported_up.extend(known);
+        state.reported_up.extend(known_nodes);
         state.reported_up.insert(reporter);
         state.last_exchange = Some(Instant::now());
         state.is_offline = false;
@@ -394,7 +326,7 @@ enum EarlierReports {
     Discard,
 }
 
-/// Lists the members that a session has found absent.
+/// Lists the ring's nodes that a session has found not to be up.
 #[derive(Debug, Clone)]
 pub struct AbsentMembers(Arc<Mutex<MembershipState>>);
 
@@ -416,16 +348,21 @@ impl MembershipState {
 
     fn peer(&self, node: &NodeId) -> Option<Peer> {
         let mut peer = self.table.routes().peer(node)?;
-        let extra = self
+        let extra_sockets = self
             .extra_addresses_of(*node)
             .filter_map(|address| if let Address::Numeric(socket) = address { Some(*socket) } else { None });
-        peer.addresses.splice(..0, extra);
+        peer.addresses.splice(..0, extra_sockets);
         Some(peer)
     }
 
+    fn is_reported_down(&self, node: &NodeId) -> bool {
+        let has_any_report = !self.reported_up.is_empty();
+        has_any_report && !self.reported_up.contains(node)
+    }
+
     fn is_up(&self, node: &NodeId, now: Instant) -> bool {
-        (self.reported_up.is_empty() || self.reported_up.contains(node))
-            && self.avoided_until.get(node).is_none_or(|&until| until <= now)
+        let has_failed_recently = self.avoided_until.get(node).is_some_and(|&until| now < until);
+        !self.is_reported_down(node) && !has_failed_recently
     }
 }
 

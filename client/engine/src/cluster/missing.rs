@@ -5,6 +5,9 @@
 //! need 2 shards, and are on nodes A, B and C". `has_lost_data` reads these censuses, and `find_missing` asks about
 //! single stripes. A node is *silent* if it does not answer.
 //!
+//! A stripe is *missing* if the nodes that answer have too few of its shards. It is *lost* if it would be unreadable
+//! even with a shard on each silent node.
+//!
 //! The nodes' replies are taken on trust. To have the shards' bytes checked, use `audit`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +31,8 @@ pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(3);
 const CENSUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's census says about a vault's data. If nodes disagree, the greatest value wins.
+/// What one node's census says about a vault's data. If nodes disagree, the last variant wins: a finished census
+/// outranks an unfinished one, and a loss outranks its absence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
     /// The node reports no loss, but may not know all stripes.
@@ -44,36 +48,56 @@ enum LossSign {
 impl LossSign {
     /// Evaluates a node's census for one vault.
     fn of(census: &wire::Count, vault: &VaultId) -> Self {
-        let has_unreadable = |entry: &wire::VaultCount| entry.sets.iter().any(|set| is_unreadable(census, set));
         let vault_entry = census.vaults.iter().find(|entry| entry.vault == vault_prefix(vault));
-
-        let has_ever_finished = census.complete_age_ms.is_some();
-        let has_outdated_source = census.sources.iter().any(|source| source.is_behind);
-        if !has_ever_finished || has_outdated_source {
-            return if vault_entry.is_some_and(has_unreadable) { Self::Suspected } else { Self::Unknown };
+        if !is_finished(census) {
+            let is_suspected = vault_entry.is_some_and(|entry| has_unreadable_stripes(census, entry));
+            return if is_suspected { Self::Suspected } else { Self::Unknown };
         }
-
-        // Err on the side of a loss. The census names a vault by eight bytes of its ID, but it is enough that a damaged
-        // vault shares the first four, or that very many vaults are damaged.
-        let damaged_entries = census.vaults.iter().filter(|entry| has_unreadable(entry));
-        let damaged_prefixes = Vec::from_iter(damaged_entries.map(|entry| entry.vault as u32));
-        if damaged_prefixes.contains(&short_id_prefix(&vault.0)) || damaged_prefixes.len() >= VAULTS_LIMIT {
+        if may_report_loss_of(census, vault) {
             return Self::Reported;
         }
-
-        // The node's inventory may lack stripes that the holders know, or the node may have missed commits.
-        let may_lack_stripes = !census.is_whole || census.lags;
-        if vault_entry.is_some() && !may_lack_stripes { Self::RuledOut } else { Self::Unknown }
+        if vault_entry.is_some() && knows_all_stripes(census) { Self::RuledOut } else { Self::Unknown }
     }
+}
+
+/// Whether the census has been completed at least once, and no source's answer is outdated.
+fn is_finished(census: &wire::Count) -> bool {
+    let has_ever_finished = census.complete_age_ms.is_some();
+    let has_outdated_source = census.sources.iter().any(|source| source.is_behind);
+    has_ever_finished && !has_outdated_source
+}
+
+/// Whether the census can rule out a loss, because its node knows every stripe that was committed.
+fn knows_all_stripes(census: &wire::Count) -> bool {
+    let has_complete_inventory = census.is_whole;
+    let has_missed_commits = census.lags;
+    has_complete_inventory && !has_missed_commits
+}
+
+/// Whether the census reports a loss that may be this vault's.
+///
+/// The test is loose, because a false alarm only costs a check of each stripe. It compares just the first four bytes of
+/// the vaults' ids, and takes `VAULTS_LIMIT` damaged vaults to mean that any vault may be damaged.
+fn may_report_loss_of(census: &wire::Count, vault: &VaultId) -> bool {
+    let damaged_entries = census.vaults.iter().filter(|entry| has_unreadable_stripes(census, entry));
+    // An entry has the first eight bytes of its vault's id, and the cast keeps the first four.
+    let damaged_prefixes = Vec::from_iter(damaged_entries.map(|entry| entry.vault as u32));
+    damaged_prefixes.contains(&short_id_prefix(&vault.0)) || damaged_prefixes.len() >= VAULTS_LIMIT
+}
+
+fn has_unreadable_stripes(census: &wire::Count, entry: &wire::VaultCount) -> bool {
+    entry.sets.iter().any(|set| is_unreadable(census, set))
 }
 
 /// Whether the stripes on this set of holders have too few holders that are up and have answered.
 fn is_unreadable(census: &wire::Count, set: &wire::HolderSet) -> bool {
     // A set names its holders by their index in `sources`.
     let sources = set.holders.iter().filter_map(|index| census.sources.get(*index as usize));
-    let available_count = sources.filter(|source| source.is_counted).count();
-    // A doubtful set may be the remains of an interrupted upload, which no commit needs.
-    !set.is_doubtful && available_count < set.needed as usize
+    let has_answered = |source: &&wire::Source| source.is_counted;
+    let available_count = sources.filter(has_answered).count();
+    // No commit needs the remains of an interrupted upload, so they are no loss.
+    let may_be_interrupted_upload = set.is_doubtful;
+    !may_be_interrupted_upload && available_count < set.needed as usize
 }
 
 /// The shards of one stripe that the nodes have reported.
@@ -97,8 +121,8 @@ impl MissingStripes {
     /// Returns the stripes that stay unreadable even if each silent node has a shard. A stripe that no node knows is
     /// assumed to lack `k` shards.
     pub(crate) fn lost(&self, k: usize) -> Vec<StripeId> {
-        let lost = self.stripes.iter().filter(|(_, lacking)| lacking.unwrap_or(k) > self.silent.len());
-        lost.map(|(stripe, _)| *stripe).collect()
+        let is_lost = |lacking_count: &Option<usize>| lacking_count.unwrap_or(k) > self.silent.len();
+        self.stripes.iter().filter(|(_, lacking_count)| is_lost(lacking_count)).map(|(stripe, _)| *stripe).collect()
     }
 }
 
@@ -107,10 +131,10 @@ impl StripeAuditor<'_> {
     /// unreadable. In a cluster of up to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes
     /// clear it within some seconds.
     pub(crate) async fn has_lost_data(self, vault: VaultId) -> bool {
-        let until = Instant::now() + CENSUS_TIMEOUT;
+        let deadline = Instant::now() + CENSUS_TIMEOUT;
         loop {
             match self.sign_of_loss(vault).await {
-                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(CENSUS_POLL_INTERVAL).await,
+                LossSign::Suspected if Instant::now() < deadline => tokio::time::sleep(CENSUS_POLL_INTERVAL).await,
                 LossSign::Suspected | LossSign::Reported => return true,
                 LossSign::Unknown | LossSign::RuledOut => return false,
             }
@@ -123,7 +147,8 @@ impl StripeAuditor<'_> {
         let call = request::Kind::Status(wire::Status { brief: true });
         let replicas = view.replica_list(&vault);
         let mut nodes = view.all_members();
-        nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
+        let is_leaving = |node: &NodeId| !view.ring.contains(node);
+        nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || is_leaving(node)));
         let answers = join_all(
             nodes.into_iter().map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), HOLDINGS_TIMEOUT)),
         )
@@ -143,9 +168,9 @@ impl StripeAuditor<'_> {
 
     /// Like `find_missing`, but does not ask nodes that are reported down or seem unreachable. They count as silent.
     pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
-        let away =
+        let skipped_nodes =
             self.cluster.members().view().all_members().into_iter().filter(|node| self.cluster.seems_absent(node));
-        self.find_missing_skipping(stripes, away.collect()).await
+        self.find_missing_skipping(stripes, skipped_nodes.collect()).await
     }
 
     /// Asks each member for its shards of at most `MAX_STRIPES_PER_REQUEST` stripes. A member that does not answer is
@@ -157,9 +182,9 @@ impl StripeAuditor<'_> {
     ) -> Vec<(NodeId, Vec<wire::Holding>)> {
         let members = self.cluster.members().view().all_members();
         let nodes = Vec::from_iter(members.iter().copied().filter(|node| !silent.contains(node)));
-        let asked = stream::iter(nodes)
+        let calls_in_order = stream::iter(nodes)
             .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, None).await) });
-        let replies: Vec<_> = asked.buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS).collect().await;
+        let replies: Vec<_> = calls_in_order.buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS).collect().await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
         replies.into_iter().filter_map(|(node, holdings)| Some((node, holdings?))).collect()
     }

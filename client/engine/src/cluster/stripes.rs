@@ -6,6 +6,9 @@
 //!
 //! A *vetted* node is a long-standing member. If some members are new, enough shards go to vetted nodes for the stripe
 //! to be readable without the new ones.
+//!
+//! A put carries the number of the newest live set (the result of the last prune) that the writer knows. The holders
+//! thus learn that the stripe is needed even though that live set does not list it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -77,7 +80,7 @@ pub enum PutError {
     TooFew {
         /// Nodes that must have a shard on disk.
         needed: usize,
-        /// Nodes that have one.
+        /// Nodes that have stored a shard.
         reachable: usize,
         /// Nodes that were unreachable or overloaded, and may accept a shard later.
         away: usize,
@@ -100,16 +103,16 @@ impl PutError {
     }
 }
 
-fn too_few_message(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
-    let why = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
+fn too_few_message(needed: usize, stored_count: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
+    let cause = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
         Code::Full => "; others have no space".into(),
         Code::Overloaded => "; others are busy".into(),
         Code::Condemned => "; others refuse, as another device has just pruned that block".into(),
         _ => format!("; others refuse: {}", error.message),
     });
     format!(
-        "{} took the data, {scheme} needs at least {needed}{why}",
-        human::pluralize(reachable as u64, "node", "nodes")
+        "{} took the data, {scheme} needs at least {needed}{cause}",
+        human::pluralize(stored_count as u64, "node", "nodes")
     )
 }
 
@@ -119,6 +122,27 @@ struct PutProgress {
     refusals: Refusals,
     /// Nodes that were unreachable or overloaded at least once.
     unavailable_nodes: BTreeSet<NodeId>,
+}
+
+/// The time by which a put must end. Waiting for the uplink does not count, so each such wait restarts the timeout.
+struct PutDeadline {
+    restarted_at: Mutex<Instant>,
+    timeout: Duration,
+}
+
+impl PutDeadline {
+    fn for_shards(shards: &[Bytes]) -> Self {
+        let timeout = PUT_TIMEOUT + transfer_time(shards.iter().map(Bytes::len).sum());
+        Self { restarted_at: Mutex::new(Instant::now()), timeout }
+    }
+
+    fn restart(&self) {
+        *self.restarted_at.lock() = Instant::now();
+    }
+
+    fn expires_at(&self) -> Instant {
+        *self.restarted_at.lock() + self.timeout
+    }
 }
 
 impl<'c> StripeWriter<'c> {
@@ -132,26 +156,28 @@ impl<'c> StripeWriter<'c> {
         self.cluster.critical_zone.get().map(String::as_str)
     }
 
-    /// Puts a stripe's n shards on n different nodes. `live_set` is the newest live set that the writer knows.
+    /// Puts a single stripe's n shards on n different nodes, for a writer that commits no head through this client.
     pub async fn put_stripe(
         self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
     ) -> Result<StripePlacement, PutError> {
-        let enrolls = false;
-        self.put(header, shards, live_set, enrolls, UploadContext::SINGLE).await
+        let will_commit = false;
+        self.put(header, shards, live_set, will_commit, UploadContext::SINGLE).await
     }
 
-    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client. Its next head then *enrolls* the
-    /// stripe (registers it in the vault's inventory), so the holders need not. `context` links the put to the writer's
-    /// other stripes.
+    /// Puts a stripe's n shards on n different nodes. `context` links the put to the writer's other stripes.
+    ///
+    /// The stripe is always queued to be registered in the vault's inventory with this client's next head.
+    /// `will_commit` promises the holders that there will be such a head, so that they need not register the stripe
+    /// themselves.
     pub(crate) async fn put(
         self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
-        enrolls: bool,
+        will_commit: bool,
         context: UploadContext<'_>,
     ) -> Result<StripePlacement, PutError> {
         check_shards(header, &shards)?;
@@ -167,7 +193,8 @@ impl<'c> StripeWriter<'c> {
         availability::check_cluster_size(placed_scheme, view.ring.len())?;
 
         let mut placement = self.plan_placement(&view, header);
-        let call = wire::PutShard { header: header.bytes().clone(), live_set, enrolls, ..Default::default() };
+        let call =
+            wire::PutShard { header: header.bytes().clone(), live_set, enrolls: will_commit, ..Default::default() };
         let scheduled_upload =
             Box::pin(self.upload_via_helper(&view, header, &shards, &call, &mut placement, context)).await;
 
@@ -176,7 +203,8 @@ impl<'c> StripeWriter<'c> {
             if let Some(upload) = &scheduled_upload {
                 upload.update_progress(placement);
             }
-            if 2 * placement.stored_shards().len() > header.scheme.n() {
+            let has_stored_most = 2 * placement.stored_shards().len() > header.scheme.n();
+            if has_stored_most {
                 (context.on_sent)(SentTo::Holders);
             }
         };
@@ -192,6 +220,7 @@ impl<'c> StripeWriter<'c> {
         let members = self.cluster.members();
         let mut nodes = candidates(view, header);
         if members.can_exclude_unvetted() {
+            // Some members are new, and the vetted nodes are enough to hold a readable stripe.
             let vetted_nodes = ready_nodes(view).copied().filter(|node| members.is_vetted(node));
             prefer_vetted(header.scheme, &mut nodes, vetted_nodes);
         }
@@ -208,24 +237,24 @@ impl<'c> StripeWriter<'c> {
         progress: &mut PutProgress,
         on_stored: impl Fn(&Placement),
     ) -> PutOutcome {
-        let timeout_start = Mutex::new(Instant::now());
-        let time_limit = PUT_TIMEOUT + transfer_time(shards.iter().map(Bytes::len).sum());
+        let deadline = PutDeadline::for_shards(shards);
         let slow_after = HEDGE_DELAY + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let mut sends = FuturesUnordered::new();
         loop {
             let now = Instant::now();
             while let Some((index, node)) = progress.placement.next(now) {
                 let call = wire::PutShard { index: index as u32, ..call.clone() };
-                sends.push(self.put_shard(node, call, &shards[index], &timeout_start));
+                sends.push(self.put_shard(node, call, &shards[index], &deadline));
             }
             if let Some(outcome) = progress.placement.outcome() {
                 return outcome;
             }
 
-            let timeout_at = *timeout_start.lock() + time_limit;
-            let poll_delay = self.poll_delay(&progress.placement);
+            // Wake up for the deadline, for the next retry, or to check for slow nodes, whichever comes first.
+            let timeout_at = deadline.expires_at();
+            let check_at = Instant::now() + self.time_until_slowness_check(&progress.placement);
             let retry_at = progress.placement.next_retry(now).unwrap_or(timeout_at);
-            let wake_at = retry_at.min(timeout_at).min(Instant::now() + poll_delay);
+            let wake_at = timeout_at.min(retry_at).min(check_at);
             let reply = tokio::select! {
                 biased;
                 Some(reply) = sends.next() => Some(reply),
@@ -244,11 +273,11 @@ impl<'c> StripeWriter<'c> {
         }
     }
 
-    /// Returns the time until the next check for slow nodes. It is shorter than usual if a silent node is due to be
-    /// replaced before then.
-    fn poll_delay(self, placement: &Placement) -> Duration {
-        let delays = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node)));
-        delays.filter(|delay| !delay.is_zero()).fold(POLL_INTERVAL, Duration::min)
+    /// Returns the time until the next check for slow nodes. That is `POLL_INTERVAL`, or less if by then a node will
+    /// have been silent for `SUSPECT_AFTER`, after which it is replaced.
+    fn time_until_slowness_check(self, placement: &Placement) -> Duration {
+        let time_until_suspect = |node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node));
+        placement.sending().map(time_until_suspect).filter(|time| !time.is_zero()).fold(POLL_INTERVAL, Duration::min)
     }
 
     /// Records that a node has not stored its shard, and sets the time before which it is not asked again.
@@ -279,7 +308,7 @@ impl<'c> StripeWriter<'c> {
         for node in placement.sending().filter(|node| self.cluster.calls.seems_unreachable(node)) {
             self.cluster.members().record_failure(node);
         }
-        self.refresh_if_home_is_away(view, header);
+        self.refresh_if_home_is_not_up(view, header);
         let nodes = placement.stored_shards();
         if outcome == PutOutcome::Degraded && nodes.len() < placed_scheme.n() {
             self.alert_holders(view, header, &nodes);
@@ -314,7 +343,7 @@ impl<'c> StripeWriter<'c> {
     }
 
     /// Refreshes old liveness reports in the background if a home is not up. It may be back, or be confirmed as down.
-    fn refresh_if_home_is_away(self, view: &ClusterView, header: &SignedHeader) {
+    fn refresh_if_home_is_not_up(self, view: &ClusterView, header: &SignedHeader) {
         let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
         if self.cluster.members().exchanged_within(MAX_LIVENESS_AGE)
             || homes.iter().all(|node| self.cluster.members().is_up(node))
@@ -340,19 +369,19 @@ impl<'c> StripeWriter<'c> {
         }
     }
 
-    /// Sends a shard to a node. If the uplink is overloaded, the transfer is cancelled and starts again later. Waiting
-    /// for the uplink does not count towards the put's timeout, so it resets `timeout_start`.
+    /// Sends a shard to a node. If the bytes that nodes acknowledge show that the uplink is overloaded, the transfer is
+    /// cancelled and starts again later.
     async fn put_shard(
         self,
         node: NodeId,
         call: wire::PutShard,
         shard: &Bytes,
-        timeout_start: &Mutex<Instant>,
+        deadline: &PutDeadline,
     ) -> (NodeId, Result<(), CallError>) {
         let timeout = STORE_TIMEOUT + frame_timeout(shard.len());
         let answer = loop {
-            let slot = self.cluster.calls.uplink.acquire(shard.len() as u64, || restart_timeout(timeout_start)).await;
-            restart_timeout(timeout_start);
+            let slot = self.cluster.calls.uplink.acquire(shard.len() as u64, || deadline.restart()).await;
+            deadline.restart();
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {
                 biased;
@@ -371,15 +400,13 @@ impl<'c> StripeWriter<'c> {
     }
 }
 
-/// Finds a zone that has more of these holders than the `spare` shards that their stripe can lose. Returns `None` if
-/// `spare` is 0, since the failure of any single node is then the greater risk.
-fn find_critical_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
+/// Finds a zone that has more of these holders than the `spare_shards` shards that their stripe can lose. Returns
+/// `None` if `spare_shards` is 0, since the failure of any single node is then the greater risk.
+fn find_critical_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare_shards: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
-    zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
-}
-
-fn restart_timeout(timeout_start: &Mutex<Instant>) {
-    *timeout_start.lock() = Instant::now();
+    zones().find(|zone| {
+        spare_shards > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare_shards
+    })
 }
 
 /// Checks the number and the length of the shards against the header.
@@ -402,19 +429,21 @@ fn is_ready(view: &ClusterView, node: &NodeId) -> bool {
     view.up.contains(node) && view.table.takes_shards(node)
 }
 
-/// Lists the nodes that a put may use, each with whether it is ready: the homes, then the nodes that would be homes
-/// without the absent ones. The list is bounded even on a large ring.
+/// Lists the nodes that a put may use, each with whether it is ready. The list is bounded even on a large ring:
+///
+/// 1. The stripe's homes, ready or not.
+/// 2. The next ready nodes of its preference list, as fallbacks.
+/// 3. The next nodes that are not ready, as a last resort.
 fn candidates(view: &ClusterView, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let n = header.scheme.n();
     let preference_list = view.ring.stripe_preference_list(&header.id(), header.scheme);
     let homes = preference_list.take(n);
-    let present = view.ring.present(|node| is_ready(view, node));
+    let ready_set = view.ring.present(|node| is_ready(view, node));
     let is_not_home = |node: &NodeId| !homes.contains(node);
-    let fallback_nodes = preference_list.among(&present).iter().filter(is_not_home).take(n + MAX_SPARE_NODES);
-    // Absent nodes come last.
-    let away = preference_list.iter().filter(|node| is_not_home(node) && !is_ready(view, node)).take(n);
-    let homes = homes.iter().map(|node| (*node, is_ready(view, node)));
-    homes.chain(fallback_nodes.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
+    let fallback_nodes = preference_list.among(&ready_set).iter().filter(is_not_home).take(n + MAX_SPARE_NODES);
+    let last_resorts = preference_list.iter().filter(|node| is_not_home(node) && !is_ready(view, node)).take(n);
+    let nodes = homes.iter().copied().chain(fallback_nodes).chain(last_resorts);
+    nodes.map(|node| (node, is_ready(view, &node))).collect()
 }
 
 fn failure_of(error: &CallError) -> PutFailure {

@@ -1,11 +1,15 @@
 //! The on-disk layout of a *copy* (an encrypted replica of a vault in a local folder), with blocking functions to read,
 //! write and expire its files.
 //!
-//! A copy has a *marker* file that names its vault, one file per stripe (the header and the data shards, without
-//! parity), and one file per update in `states/`. The stripes are in a folder that is called `blocks/`; in this file, a
-//! *block* always means a 64 KiB part of a shard. A *state* has the vault's heads at the time of an update, and lists
-//! the *leftovers*: stripes in the copy that it does not need. A stripe is *partial* if the cluster had lost some of
-//! its blocks before it was copied. An empty *flag* file beside the stripe's file records that.
+//! An *update* brings a copy up to date with the cluster, and ends by writing a *state*. That is a manifest with the
+//! vault's heads at that time, and the *leftovers*: the copy's stripes that those heads do not need.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `potluck-copy` | the marker, which names the vault |
+//! | `states/TIME` | one state |
+//! | `blocks/XX/ID` | one stripe: its header and its data shards, without parity |
+//! | `blocks/XX/ID.partial` | an empty flag: the cluster had lost some 64 KiB blocks of the stripe before it was copied |
 //!
 //! Missing parent folders are never created, so nothing is written to the mount point of an unplugged disk.
 
@@ -43,9 +47,6 @@ const MARKER_LIMIT: u64 = 4096;
 const HEADER_LIMIT: u32 = 64 << 10;
 const STATE_LIMIT: u64 = 80 << 20;
 
-/// The time limit with which `last_state` returns the newest state.
-const NO_TIME_LIMIT: u64 = u64::MAX;
-
 /// Returns whether a folder is a copy. `has_name` says whether the folder contains a name.
 pub(crate) fn is_copy(has_name: impl Fn(&str) -> bool) -> bool {
     has_name(MARKER_FILE) && has_name(STRIPES_FOLDER) && has_name(STATES_FOLDER)
@@ -79,11 +80,11 @@ fn create_parent_folder(file: &Path) -> Result<(), CopyError> {
     create_folder(&file.with_file_name(""))
 }
 
-fn remove(file: &Path) -> Result<(), CopyError> {
+fn remove_file(file: &Path) -> Result<(), CopyError> {
     fs::remove_file(file).map_err(CopyError::at(file))
 }
 
-fn sync(folder: &Path) -> Result<(), CopyError> {
+fn sync_folder(folder: &Path) -> Result<(), CopyError> {
     durable::sync_folder(folder).map_err(CopyError::at(folder))
 }
 
@@ -118,7 +119,7 @@ impl CopyFolder {
         let vault_in_marker = read_marker(path)?;
         // Reading a state needs no vault id, so begin with a placeholder.
         let mut copy = Self { path: path.into(), vault: VaultId([0; 32]) };
-        let vault_in_state = copy.last_state(NO_TIME_LIMIT)?.and_then(|state| state.vault());
+        let vault_in_state = copy.newest_state()?.and_then(|state| state.vault());
         copy.vault =
             vault_in_state.or(vault_in_marker).ok_or_else(|| CopyError::UnreadableFormat(path.join(MARKER_FILE)))?;
         Ok(copy)
@@ -168,7 +169,9 @@ impl CopyFolder {
         if list_names(path)?.iter().any(|name| !name.starts_with(MARKER_FILE) && !name.starts_with('.')) {
             return Err(CopyError::NotEmpty(path.into()));
         }
+        // Make the new folder's entry in its parent durable.
         durable::sync_name(path).map_err(CopyError::at(path))?;
+        // The marker is no secret, so it is written atomically with ordinary permissions.
         durable::replace_public(&path.join(MARKER_FILE), marker_text(vault).as_bytes()).map_err(CopyError::at(path))?;
         Ok(Self { path: path.into(), vault })
     }
@@ -191,8 +194,8 @@ impl CopyFolder {
         let lock = open.map_err(CopyError::at(&self.path))?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => return Err(CopyError::Busy(self.path.clone())),
-            // Continue without a lock. Concurrent updates are safe: they only add files, and delete what neither has
-            // needed for a week.
+            // Continue without a lock. Concurrent updates are safe: they only add files, and delete only what has long
+            // been unneeded.
             Err(TryLockError::Error(error)) => tracing::debug!(%error, "the copy's disk has no locks"),
             Ok(()) => {}
         }
@@ -239,16 +242,16 @@ impl CopyFolder {
 
     /// Returns the stripes for which the copy has a file.
     pub(crate) fn stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
-        self.list(Self::stripe_path)
+        self.stripes_with_file(Self::stripe_path)
     }
 
     /// Returns the stripes whose files lack some blocks, because the cluster had lost them.
     pub(crate) fn partial_stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
-        self.list(Self::partial_flag_path)
+        self.stripes_with_file(Self::partial_flag_path)
     }
 
     /// Returns the stripes for which the file at `path_of` exists.
-    fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
+    fn stripes_with_file(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
         let mut stripes = BTreeSet::new();
         for folder in self.stripe_subfolders()? {
             for name in list_names(&folder)? {
@@ -261,7 +264,7 @@ impl CopyFolder {
 
     /// Stores a stripe durably. The concatenation of `parts` is its data shards.
     pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
-        self.write(header, parts)?;
+        self.write_stripe_file(header, parts)?;
         self.remove_partial_flag(&header.id())
     }
 
@@ -284,11 +287,11 @@ impl CopyFolder {
         }
         create_parent_folder(&file)?;
         durable::replace_public(&self.partial_flag_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
-        self.write(header, &[data.into()])
+        self.write_stripe_file(header, &[data.into()])
     }
 
     /// Writes a stripe's file: the header's length as a `u32`, the header, and the data shards.
-    fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
+    fn write_stripe_file(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         let file = self.stripe_path(&header.id());
         let length = (header.bytes().len() as u32).to_le_bytes();
         create_parent_folder(&file)?;
@@ -300,7 +303,7 @@ impl CopyFolder {
     /// Removes the flag file that records a stripe as partial, if there is one.
     fn remove_partial_flag(&self, stripe: &StripeId) -> Result<(), CopyError> {
         let flag_file = self.partial_flag_path(stripe);
-        if flag_file.exists() { remove(&flag_file) } else { Ok(()) }
+        if flag_file.exists() { remove_file(&flag_file) } else { Ok(()) }
     }
 
     /// Opens a stripe's file. Returns it with the stripe's header and the offset of the first shard.
@@ -310,15 +313,15 @@ impl CopyFolder {
         file.read_exact_at(&mut length, 0)?;
         let mut header = vec![0; u32::from_le_bytes(length).min(HEADER_LIMIT) as usize];
         file.read_exact_at(&mut header, length.len() as u64)?;
-        let start = (length.len() + header.len()) as u64;
-        Ok((file, SignedHeader::decode_known(header.into(), stripe).map_err(io::Error::other)?, start))
+        let shards_offset = (length.len() + header.len()) as u64;
+        Ok((file, SignedHeader::decode_known(header.into(), stripe).map_err(io::Error::other)?, shards_offset))
     }
 
     /// Reads a stripe's header and data shards. Returns `None` if the file is missing or damaged.
     pub(crate) fn load(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
-        let (file, header, start) = self.open_stripe(stripe).ok()?;
+        let (file, header, shards_offset) = self.open_stripe(stripe).ok()?;
         let mut data = vec![0; header.scheme.k() * header.shard_len as usize];
-        file.read_exact_at(&mut data, start).ok()?;
+        file.read_exact_at(&mut data, shards_offset).ok()?;
         Self::is_intact(&header, &data).then(|| (header, data.into()))
     }
 
@@ -361,6 +364,11 @@ impl CopyFolder {
         Ok(None)
     }
 
+    /// Returns the last intact state.
+    pub(super) fn newest_state(&self) -> Result<Option<CopyState>, CopyError> {
+        self.last_state(u64::MAX)
+    }
+
     /// Returns whether a state file, intact or not, is later than `time_ms`.
     pub(super) fn has_state_after(&self, time_ms: u64) -> Result<bool, CopyError> {
         Ok(self.state_times()?.last() > Some(&time_ms))
@@ -377,7 +385,7 @@ impl CopyFolder {
         // A backup that runs concurrently with this update may have stored a stripe without syncing its folder yet.
         let folders = self.stripe_subfolders()?.into_iter().chain([self.path.join(STRIPES_FOLDER), self.path.clone()]);
         for folder in folders {
-            sync(&folder)?;
+            sync_folder(&folder)?;
         }
         durable::replace_public(&self.state_path(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
     }
@@ -385,10 +393,13 @@ impl CopyFolder {
     /// Deletes the states before the one that was current at `cutoff_ms`, and the stripes that only they needed.
     /// Returns the deleted stripes. Only the `candidates` are considered: the stripes that the vault no longer needs.
     ///
-    /// Nothing is deleted if that state or the newest one is incomplete, because the earlier ones may have its lost
-    /// data.
+    /// For example, with states of Monday, Wednesday and Friday and a cutoff on Thursday, Monday's state is deleted. So
+    /// is each candidate that has been a leftover since Wednesday's state.
+    ///
+    /// Nothing is deleted if the oldest state to be kept or the newest one lacks data that the cluster had lost,
+    /// because earlier states may still have that data.
     pub(crate) fn expire(&self, cutoff_ms: u64, candidates: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
-        let (Some(oldest_kept), Some(newest)) = (self.last_state(cutoff_ms)?, self.last_state(NO_TIME_LIMIT)?) else {
+        let (Some(oldest_kept), Some(newest)) = (self.last_state(cutoff_ms)?, self.newest_state()?) else {
             return Ok(Vec::new());
         };
         if oldest_kept.prevents_expiry() || newest.prevents_expiry() {
@@ -396,10 +407,10 @@ impl CopyFolder {
         }
 
         for superseded_ms in self.state_times()?.range(..oldest_kept.time_ms) {
-            remove(&self.state_path(*superseded_ms))?;
+            remove_file(&self.state_path(*superseded_ms))?;
         }
         // The states must be gone for good before their stripes are.
-        sync(&self.path.join(STATES_FOLDER))?;
+        sync_folder(&self.path.join(STATES_FOLDER))?;
 
         let expired_stripes = newest.unneeded_since(oldest_kept.time_ms, candidates);
         for stripe in &expired_stripes {
@@ -421,7 +432,7 @@ impl CopyFolder {
 
     /// Deletes a stripe, even if the last state needs it.
     pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        remove(&self.stripe_path(stripe))?;
+        remove_file(&self.stripe_path(stripe))?;
         self.remove_partial_flag(stripe)
     }
 }

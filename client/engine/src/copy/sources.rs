@@ -42,11 +42,12 @@ pub(crate) enum BlockTrust {
     Verified,
     /// Uses all blocks except those that an earlier verification found damaged.
     NotKnownDamaged,
-    /// Also uses blocks that fail verification, where a row cannot be obtained otherwise.
+    /// Uses blocks without checking them. `FolderSources::read` does so only for a row that has no k verified blocks.
     Any,
 }
 
-/// The location of a shard, and of its stripe's header, in a stopped node's segment file.
+/// The location of a shard in a stopped node's segment file. The file has the stripe's header, then the shard's block
+/// hashes, and then the shard's bytes from `start` on.
 struct SegmentShard {
     file: Arc<Path>,
     header: Range<u64>,
@@ -67,7 +68,7 @@ struct StoredShard {
 
 impl StoredShard {
     fn read(&self, range: &Range<u64>) -> Option<Bytes> {
-        read(&self.file, self.start + range.start..self.start + range.end)
+        read_file_range(&self.file, self.start + range.start..self.start + range.end)
     }
 
     /// Returns the rows in which this shard is damaged. Without valid block hashes, a damaged shard is damaged in all
@@ -78,15 +79,20 @@ impl StoredShard {
         if self.read(&(0..len)).is_some_and(|bytes| Digest::of(&bytes) == root) {
             return BTreeSet::new();
         }
-        let tree =
-            self.block_hashes_offset.and_then(|at| read(&self.file, at..at + block_count(len) * VALUE_LEN as u64));
-        let tree = tree.and_then(|bytes| BlockTree::from_bytes(&bytes, len).ok()).filter(|tree| tree.root() == root);
+        let tree = self.read_block_tree(len).filter(|tree| tree.root() == root);
         let is_intact = |row: u64| {
             let Some(tree) = &tree else { return false };
             self.read(&widen_to_blocks(row * BLOCK_LEN as u64, 1, len))
                 .is_some_and(|block| tree.check_block(row, &block).is_ok())
         };
         (0..block_count(len)).filter(|row| !is_intact(*row)).collect()
+    }
+
+    /// Reads the hashes of the shard's blocks, if they are stored and well-formed.
+    fn read_block_tree(&self, shard_len: u64) -> Option<BlockTree> {
+        let offset = self.block_hashes_offset?;
+        let bytes = read_file_range(&self.file, offset..offset + block_count(shard_len) * VALUE_LEN as u64)?;
+        BlockTree::from_bytes(&bytes, shard_len).ok()
     }
 }
 
@@ -111,7 +117,7 @@ pub struct FolderSources {
     located_stripes: Mutex<Lru<StripeId, Arc<LocalStripe>>>,
 }
 
-fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
+fn read_file_range(file: &Path, range: Range<u64>) -> Option<Bytes> {
     let mut bytes = POOL.take((range.end - range.start) as usize);
     File::open(file).and_then(|file| file.read_exact_at(&mut bytes, range.start)).ok()?;
     Some(bytes.freeze())
@@ -139,27 +145,27 @@ impl LocalStripe {
 
     /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards.
     fn read_by_rows(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
-        let mut parts = Vec::new();
-        let mut at = range.start;
-        while at < range.end {
-            let row = at..range.end.min((at + 1).next_multiple_of(BLOCK_LEN as u64));
-            parts.push(
+        let mut buffers = Vec::new();
+        let mut position = range.start;
+        while position < range.end {
+            let row = position..range.end.min((position + 1).next_multiple_of(BLOCK_LEN as u64));
+            buffers.push(
                 self.read_or_rebuild(index, &row, BlockTrust::Verified)
                     .or_else(|| self.read_or_rebuild(index, &row, trust))?,
             );
-            at = row.end;
+            position = row.end;
         }
-        Some(parts)
+        Some(buffers)
     }
 
     /// Rebuilds a range of shard `index` from the same range of k other shards.
     fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let scheme = self.header.scheme;
-        let others = (0..self.header.scheme.n()).filter(|other| *other != index);
-        let others = others.filter_map(|other| Some((other, self.read_shard_range(other, range, trust)?)));
-        let others = Vec::from_iter(others.take(scheme.k()));
-        let present = Vec::from_iter(others.iter().map(|(index, bytes)| (*index, &bytes[..])));
-        Some(Codec::new(scheme).rebuild(&present, &[index]).ok()?.pop()?.into())
+        let other_indexes = (0..scheme.n()).filter(|other_index| *other_index != index);
+        let read_shard = |other_index| Some((other_index, self.read_shard_range(other_index, range, trust)?));
+        let other_shards = Vec::from_iter(other_indexes.filter_map(read_shard).take(scheme.k()));
+        let inputs = Vec::from_iter(other_shards.iter().map(|(other_index, bytes)| (*other_index, &bytes[..])));
+        Some(Codec::new(scheme).rebuild(&inputs, &[index]).ok()?.pop()?.into())
     }
 }
 
@@ -183,12 +189,12 @@ impl FolderSources {
         if copy.vault() != self.vault {
             return Err(CopyError::OtherVault(copy.path().into()));
         }
-        let state = copy.last_state(u64::MAX)?.unwrap_or_default();
-        let is_last = !copy.has_state_after(state.time_ms)?;
+        let state = copy.newest_state()?.unwrap_or_default();
+        let is_newest_state_intact = !copy.has_state_after(state.time_ms)?;
         self.add_table(&state.table);
         self.copy_heads.lock().push(state.heads);
         self.copies.push(copy);
-        Ok(is_last)
+        Ok(is_newest_state_intact)
     }
 
     /// Adds the heads and the member table from a stopped node's data directory.
@@ -204,10 +210,10 @@ impl FolderSources {
     }
 
     fn add_table(&mut self, table: &wire::Table) {
-        let more = vault_entries(table, self.vault);
-        self.table.vaults.extend(more.vaults);
-        self.table.vault_policies.extend(more.vault_policies);
-        self.table.revocations.extend(more.revocations);
+        let entries = vault_entries(table, self.vault);
+        self.table.vaults.extend(entries.vaults);
+        self.table.vault_policies.extend(entries.vault_policies);
+        self.table.revocations.extend(entries.revocations);
     }
 
     /// Returns the vault's certificate, and the member table entries that concern the vault.
@@ -215,8 +221,10 @@ impl FolderSources {
         Some((VaultCert::decode(self.table.vaults.first()?).ok()?, &self.table))
     }
 
-    /// Returns the valid heads. As in a cluster, a revoked device's head must be in two folders, if there are that
-    /// many.
+    /// Returns the valid heads.
+    ///
+    /// A thief could sign a head with a revoked device's key, and plant it in one folder. So such a head counts only if
+    /// two folders have it, or if there is only one folder. The nodes apply the same rule.
     pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
         let folder_count = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
@@ -225,13 +233,17 @@ impl FolderSources {
                 || folder_count(head) >= folders.len().min(2)
         };
         let vault_heads = folders.iter().flatten().filter(|head| head.vault() == self.vault);
-        // A head counts only if the vault policy allows its live set, as on the nodes.
+        // A head names the live set of the last prune. It counts only if the vault policy permits that prune.
         vault_heads.filter(is_accepted).filter(|head| table.vault_states().allows_live_set(head)).cloned().collect()
     }
 
     /// Returns the times of all copies' states.
     pub(crate) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
-        self.copies.iter().try_fold(BTreeSet::new(), |all, copy| Ok(&all | &copy.state_times()?))
+        let mut times = BTreeSet::new();
+        for copy in &self.copies {
+            times.extend(copy.state_times()?);
+        }
+        Ok(times)
     }
 
     /// Selects each copy's heads from its last state up to `time_ms`. Later revocations still apply.
@@ -241,12 +253,16 @@ impl FolderSources {
         Ok(())
     }
 
-    /// Returns whether the folders appear to have a stripe with at least `bytes` bytes. For a copy it checks only the
-    /// file's length, because opening every file would take minutes on a spinning disk.
-    pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
-        let is_long_enough =
-            |copy: &CopyFolder| copy.stripe_path(stripe).metadata().is_ok_and(|file| file.len() > bytes);
-        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_flag_path(stripe).exists())
+    /// Returns whether the folders appear to have a whole stripe whose data is `data_len` bytes long. For a copy it
+    /// checks only the file's length, because opening every file would take minutes on a spinning disk.
+    pub(crate) fn has(&self, stripe: &StripeId, data_len: u64) -> bool {
+        let is_in_copy = |copy: &CopyFolder| {
+            // The file also has a header, so it is longer than the data.
+            let is_long_enough = copy.stripe_path(stripe).metadata().is_ok_and(|file| file.len() > data_len);
+            // A flag file says that some blocks were already lost when the stripe was copied.
+            is_long_enough && !copy.partial_flag_path(stripe).exists()
+        };
+        self.copies.iter().any(is_in_copy)
             || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
@@ -254,13 +270,13 @@ impl FolderSources {
     pub(crate) fn history(&self) -> Vec<(u64, SignedHead)> {
         let mut states = Vec::from_iter(self.copies.iter().flat_map(CopyFolder::states));
         states.sort_by_key(|state| state.time_ms);
-        let mut known = BTreeSet::new();
-        let mut all = Vec::new();
+        let mut seen_ids = BTreeSet::new();
+        let mut history = Vec::new();
         for state in states {
-            let new = state.heads.into_iter().filter(|head| head.vault() == self.vault && known.insert(head.id()));
-            all.extend(new.map(|head| (state.time_ms, head)));
+            let new = state.heads.into_iter().filter(|head| head.vault() == self.vault && seen_ids.insert(head.id()));
+            history.extend(new.map(|head| (state.time_ms, head)));
         }
-        all
+        history
     }
 
     /// Locates a stripe's header and shards in all folders, and caches the result.
@@ -271,7 +287,7 @@ impl FolderSources {
 
         let mut stripe_header = None;
         let mut shards = Vec::new();
-        let mut add = |index, file: &Arc<Path>, start, block_hashes_offset| {
+        let mut add_shard = |index, file: &Arc<Path>, start, block_hashes_offset| {
             shards.push(StoredShard {
                 index,
                 file: file.clone(),
@@ -285,14 +301,15 @@ impl FolderSources {
             let file = Arc::from(copy.stripe_path(id));
             let len = u64::from(header.shard_len);
             for index in 0..header.scheme.k() {
-                add(index, &file, start + index as u64 * len, None);
+                add_shard(index, &file, start + index as u64 * len, None);
             }
             stripe_header = Some(header);
         }
         for SegmentShard { file, header, start, index } in self.segment_shards.get(id).into_iter().flatten() {
             let decode = |bytes: Bytes| SignedHeader::decode_known(Bytes::copy_from_slice(&bytes), id).ok();
-            stripe_header = stripe_header.or_else(|| decode(read(file, header.clone())?));
-            add(usize::from(*index), file, *start, Some(header.end));
+            stripe_header = stripe_header.or_else(|| decode(read_file_range(file, header.clone())?));
+            let block_hashes_offset = Some(header.end);
+            add_shard(usize::from(*index), file, *start, block_hashes_offset);
         }
         let stripe = Arc::new(LocalStripe { header: stripe_header?, shards });
         self.located_stripes.lock().insert(*id, stripe.clone(), 1);
@@ -315,19 +332,20 @@ impl FolderSources {
     /// Reads a range of a stripe's data, as a sequence of buffers.
     pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
         let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
-        let mut parts = Vec::new();
-        let mut at = range.start;
-        while at < range.end {
-            let (index, offset) = stripe.header.locate(at);
-            let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
+        let mut buffers = Vec::new();
+        let mut position = range.start;
+        while position < range.end {
+            let (index, offset) = stripe.header.locate(position);
+            let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - position);
             // With `Any`, go row by row, so that each row tries verified blocks before it falls back to others.
-            let whole = if trust == BlockTrust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
-            match whole {
-                Some(bytes) => parts.push(bytes),
-                None => parts.extend(stripe.read_by_rows(index, &part, trust)?),
+            let bytes_in_one_read =
+                if trust == BlockTrust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
+            match bytes_in_one_read {
+                Some(bytes) => buffers.push(bytes),
+                None => buffers.extend(stripe.read_by_rows(index, &part, trust)?),
             }
-            at += part.end - part.start;
+            position += part.end - part.start;
         }
-        Some(parts)
+        Some(buffers)
     }
 }

@@ -1,17 +1,16 @@
 //! Turns a mount's uncommitted (*staged*) changes into operations on a vault `Writer`, without losing other devices'
-//! concurrent changes. Each upload *freezes* (copies) the changes, calls `PreparedCommit::prepare`, and then commits
-//! the writer. This file uploads the data and plans one `CommitStep` for each change; `writing` carries the steps out.
+//! concurrent changes. `PreparedCommit::prepare` works on a frozen copy of the changes. It uploads their data and plans
+//! one `CommitStep` for each changed key (path), and `writing` carries the steps out.
 //!
-//! A change applies to a *key*, a path in the vault. It either removes the key or *puts* a *draft* there: a stored
-//! entry (its *origin*) plus the ranges written over it. A *version* is a hash of a file's content.
+//! A changed file is a *draft*: a stored entry (its *origin*) plus the ranges written over it.
 //!
-//! Another device has changed a file too if the vault no longer has the version that the change was based on. The
-//! mount's version then keeps the name, since a program may still be writing to it, and the vault's version is renamed
-//! to a *conflict copy*. But if the mount has only removed the file or changed its metadata, the other device's edit
-//! wins. A change that cannot be stored now is *held*: it stays staged for a later commit (see `holding`).
+//! Another device has changed a file too if the vault no longer has the version (content hash) that the change was
+//! based on. The mount's version then keeps the name, since a program may still be writing to it, and the vault's
+//! version is renamed to a conflict copy. But if the mount has only removed the file or changed its metadata, the other
+//! device's edit wins.
 //!
-//! Keys are paths as the mount shows them, after its folder renames (*moves*). A *stored* key, such as an origin's, is
-//! the path in the vault before the moves.
+//! A change that cannot be stored now is *held*: it stays staged for a later commit. So do the changes that make no
+//! sense without it, such as the removal of a renamed file's old name.
 
 mod error;
 mod groups;
@@ -46,16 +45,18 @@ use crate::vault::merge::Conflict;
 pub(super) struct PreparedCommit {
     /// The version that the commit gives each key; `None` for a removal.
     versions: BTreeMap<Bytes, Option<ContentVersion>>,
-    /// The versions that the vault does not have at their keys yet. They are saved, so that a retry recognizes them.
+    /// The versions that the vault does not have at their keys yet. They are saved before the commit, so that a retry
+    /// does not take them for another device's edits.
     pub(super) new_versions: Vec<(Bytes, ContentVersion)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held_keys: BTreeSet<Bytes>,
-    /// The keys that are held because they failed or are outside the upload's scope, and not just as dependents.
+    /// The keys that are held for a reason of their own: they have failed, or the upload's `UploadScope` excludes them.
     pub(super) failed_keys: BTreeSet<Bytes>,
-    /// The drafts whose data is uploaded but not yet visible to other devices (see `unpublished_record_keys`).
+    /// The drafts that stay staged, for example because they are still being written, but whose data is already
+    /// uploaded.
     uploaded_drafts: Vec<UploadedDraft>,
-    /// The keys of all hidden records that keep such data in the vault after the commit.
+    /// The keys of the vault's records that protect such data from pruning. Other devices do not see them as files.
     unpublished_record_keys: BTreeSet<Bytes>,
     /// The file groups in which another device's version wins.
     groups_won_by_other_device: BTreeSet<FileGroup>,
@@ -67,7 +68,7 @@ pub(super) struct PreparedCommit {
 
 /// What one staged change does to the vault.
 enum CommitStep {
-    /// Nothing: another device's version stays.
+    /// Nothing: another device's version stays, or the file to be removed is already gone.
     KeepTheirs,
     Remove,
     /// The mount has renamed a file to this key, and another device has edited it under its old name. Stores that edit.
@@ -81,14 +82,24 @@ enum CommitStep {
     },
 }
 
+/// The result of planning one change.
+#[allow(clippy::large_enum_variant, reason = "it is only returned, and a box would cost what it saves")]
+enum StepPlan {
+    Ready(CommitStep),
+    /// The change needs data to be uploaded, which the upload's scope excludes.
+    OutOfScope,
+}
+
 /// The working state of `PreparedCommit::prepare`.
 struct CommitBuilder<'a> {
     commit: PreparedCommit,
     session: &'a Session,
     writer: &'a mut Writer,
-    /// The vault's current files, with the frozen moves applied but without the frozen changes.
+    /// Keys are paths after the mount's folder renames (moves). Only the tree's `stored` keys are those before them.
+    /// The vault's current files, without the frozen changes.
     vault_tree: MovedTree,
     frozen: &'a FrozenChanges,
+    /// Whether data may be uploaded, and whether zeros may replace lost bytes.
     scope: UploadScope,
     /// The new locations of the chunks that a prune has moved since the drafts were made.
     relocated_chunks: Arc<ChunkLocations>,
@@ -141,8 +152,9 @@ impl PreparedCommit {
         Ok(builder.commit)
     }
 
-    /// Looks up the committed drafts in `base`, the vault's state after the commit. A merge with a concurrent commit
-    /// may have displaced some of them.
+    /// Looks up the committed drafts in `base`, the vault's state after the commit, so that open files and later
+    /// changes can build on the stored entries. A draft is left out if a merge with a concurrent commit has displaced
+    /// it.
     pub(super) async fn into_outcome(
         self,
         session: &Session,
@@ -151,10 +163,11 @@ impl PreparedCommit {
     ) -> Result<CommitOutcome, SessionError> {
         let mut drafts = HashMap::new();
         for (key, change) in &frozen.changes {
+            let Some(draft) = &change.draft else { continue };
+            let Some(committed_version) = self.versions.get(key).copied().flatten() else { continue };
             // `storable_key` is the key itself, unless a move has made it too long for the vault.
-            if let (Some(draft), Some(Some(version))) = (&change.draft, self.versions.get(key))
-                && let Some(entry) = base.reader.get(&storable_key(key)).await?
-                && ContentVersion::of(&entry) == *version
+            if let Some(entry) = base.reader.get(&storable_key(key)).await?
+                && ContentVersion::of(&entry) == committed_version
             {
                 let origin = DraftOrigin { key: storable_key(key), live_set: base.state.live_set, entry };
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
@@ -179,7 +192,8 @@ impl PreparedCommit {
 }
 
 impl CommitBuilder<'_> {
-    /// Whether `entry`, the vault's file at `key`, was written by another device after `change` began.
+    /// Whether `entry`, the vault's file at `key`, was written by another device after `change` began. A version that
+    /// an earlier attempt of this mount has sent does not count.
     fn is_changed_by_other_device(&self, key: &Bytes, change: &StagedChange, entry: &Entry) -> bool {
         let version = ContentVersion::of(entry);
         entry.kind != EntryKind::Dir && Some(version) != change.base_version && !self.frozen.has_sent(key, version)
@@ -216,9 +230,8 @@ impl CommitBuilder<'_> {
                 continue;
             }
             match self.upload_and_plan(key, change).await {
-                Ok(Some(step)) => _ = steps.insert(key.clone(), step),
-                // The change needs data to be uploaded, which the scope excludes.
-                Ok(None) => _ = self.commit.failed_keys.insert(key.clone()),
+                Ok(StepPlan::Ready(step)) => _ = steps.insert(key.clone(), step),
+                Ok(StepPlan::OutOfScope) => _ = self.commit.failed_keys.insert(key.clone()),
                 Err(error) => self.record_failure(key, change.draft.as_deref(), error).await?,
             }
         }
@@ -228,43 +241,49 @@ impl CommitBuilder<'_> {
         Ok(steps)
     }
 
-    /// Decides what a change does to the vault, and uploads its data. Returns `None` if the scope excludes that data.
-    async fn upload_and_plan(
+    /// Decides what a change does to the vault, and uploads its data.
+    async fn upload_and_plan(&mut self, key: &Bytes, change: &StagedChange) -> Result<StepPlan, SessionError> {
+        let group_outcome = self.group_outcome_of(key);
+        if group_outcome == Some(GroupOutcome::Theirs) {
+            return Ok(StepPlan::Ready(CommitStep::KeepTheirs));
+        }
+        let vault_entry = self.vault_tree.get(key).await?;
+        // Conflicts in a file group are handled for the whole group, and not here.
+        let has_conflict = group_outcome.is_none()
+            && vault_entry.as_ref().is_some_and(|entry| self.is_changed_by_other_device(key, change, entry));
+
+        let Some(draft) = &change.draft else {
+            let can_remove = vault_entry.is_some() && !has_conflict;
+            return Ok(StepPlan::Ready(if can_remove { CommitStep::Remove } else { CommitStep::KeepTheirs }));
+        };
+        if has_conflict && changes_only_metadata(change, draft) {
+            return Ok(StepPlan::Ready(CommitStep::KeepTheirs));
+        }
+
+        let Some(new_entry) = self.reuse_or_upload(key, change, draft, vault_entry.as_ref()).await? else {
+            return Ok(StepPlan::OutOfScope);
+        };
+        let has_new_content = vault_entry.as_ref().map(ContentVersion::of) != Some(ContentVersion::of(&new_entry));
+        // If both devices have written the same content, there is no conflict.
+        let conflicting_entry = if has_conflict && has_new_content { vault_entry.map(Box::new) } else { None };
+        let entry = draft.metadata.apply_to(new_entry);
+        Ok(StepPlan::Ready(CommitStep::Put { entry, has_new_content, conflicting_entry }))
+    }
+
+    /// Like `upload_content`, but returns the `vault_entry` if an earlier attempt has already committed this content.
+    async fn reuse_or_upload(
         &mut self,
         key: &Bytes,
         change: &StagedChange,
-    ) -> Result<Option<CommitStep>, SessionError> {
-        let group_outcome = self.group_outcome_of(key);
-        if group_outcome == Some(GroupOutcome::Theirs) {
-            return Ok(Some(CommitStep::KeepTheirs));
+        draft: &Draft,
+        vault_entry: Option<&Entry>,
+    ) -> Result<Option<Entry>, SessionError> {
+        if let Some(entry) = vault_entry
+            && self.frozen.has_sent_latest(key, change, ContentVersion::of(entry))
+        {
+            return Ok(Some(entry.clone()));
         }
-        let vault_entry = self.vault_tree.get(key).await?;
-        let vault_version = vault_entry.as_ref().map(ContentVersion::of);
-        // Conflicts in a file group are handled for the whole group, and not here.
-        let is_conflicting =
-            |entry: &Entry| group_outcome.is_none() && self.is_changed_by_other_device(key, change, entry);
-        let conflicting_entry = vault_entry.clone().filter(is_conflicting).map(Box::new);
-
-        let Some(draft) = &change.draft else {
-            let can_remove = vault_entry.is_some() && conflicting_entry.is_none();
-            return Ok(Some(if can_remove { CommitStep::Remove } else { CommitStep::KeepTheirs }));
-        };
-        let changes_only_metadata =
-            || draft.has_original_content() && change.base_version == Some(ContentVersion::of(&draft.origin.entry));
-        if conflicting_entry.is_some() && changes_only_metadata() {
-            return Ok(Some(CommitStep::KeepTheirs));
-        }
-
-        let entry = match vault_entry {
-            // An earlier attempt has already committed this content.
-            Some(entry) if self.frozen.has_sent_latest(key, change, ContentVersion::of(&entry)) => Some(entry),
-            _ => self.upload_content(key, draft, vault_entry.as_ref()).await?,
-        };
-        let Some(entry) = entry else { return Ok(None) };
-        let has_new_content = vault_version != Some(ContentVersion::of(&entry));
-        // If both devices have written the same content, there is no conflict.
-        let conflicting_entry = if has_new_content { conflicting_entry } else { None };
-        Ok(Some(CommitStep::Put { entry: draft.metadata.apply_to(entry), has_new_content, conflicting_entry }))
+        self.upload_content(key, draft, vault_entry).await
     }
 
     /// Uploads a draft's new bytes and returns an entry with its content, or `None` if the scope excludes data.
@@ -282,6 +301,9 @@ impl CommitBuilder<'_> {
         if self.scope == UploadScope::NoData {
             return Ok(None);
         }
+        // Splicing combines the written ranges with the origin's chunks. It refers to chunks that are alive (not
+        // pruned) as they are. It must salvage the others: read them from wherever they still are, and upload them
+        // again.
         let origin_version = StoredVersion {
             entry: reusable_entry.as_ref().unwrap_or(&draft.origin.entry),
             is_alive: reusable_entry.is_some(),
@@ -322,4 +344,9 @@ impl CommitBuilder<'_> {
         let is_unpruned = origin.live_set.is_some() && origin.live_set == self.writer.base().live_set;
         Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.relocated_chunks.entry(&origin.entry) })
     }
+}
+
+/// Whether a change leaves the file's content at its key as it was.
+fn changes_only_metadata(change: &StagedChange, draft: &Draft) -> bool {
+    draft.has_original_content() && change.base_version == Some(ContentVersion::of(&draft.origin.entry))
 }

@@ -29,6 +29,20 @@ pub(super) struct PinnedBases {
     journal_position: u64,
 }
 
+impl PinnedBases {
+    /// Returns the base that the journal names, unless that is the mount's current base.
+    fn older_base_in_journal(&self, staging: &Staging, session: &Session) -> Option<Bytes> {
+        let Some(oldest_pinned) = self.states.first() else {
+            // This mount has just begun, so any changes are an earlier mount's. Empty heads stand for an unknown base.
+            return Some(staging.resumed_base(session).unwrap_or_default());
+        };
+        // A change since the last pinning would have recorded the current base.
+        let is_journal_unchanged = staging.position() == self.journal_position;
+        let has_changes = !staging.changes().is_empty();
+        (has_changes && is_journal_unchanged).then(|| oldest_pinned.clone())
+    }
+}
+
 impl Volume {
     /// Caches the tree of the newest known state. Returns immediately if it is cached already.
     pub async fn cache_tree(&self) -> Result<(), SessionError> {
@@ -38,22 +52,14 @@ impl Volume {
 
     /// Pins `next_base`, which may become the base, along with every base that the journal may refer to.
     ///
-    /// The journal records a new base only with the next change. Until then it names an older base, which a resumed
-    /// mount would need after a crash.
+    /// The journal records a new base only with the next change. Suppose that a file was written on base A, the mount
+    /// has since moved on to B, and `next_base` is C. The journal still names A, which the next mount would need after
+    /// a crash. So A, B and C are pinned.
     pub(super) fn pin_base(&self, next_base: &State) {
         let mut pinned = self.pinned.lock();
         let view = self.view();
         let Some(staging) = &view.overlay.staging else { return };
-        let mut states = Vec::new();
-        let is_first_call = pinned.states.is_empty();
-        if is_first_call {
-            // Pin the base of the changes that an earlier mount has left. The file has an empty entry if it is unknown.
-            states.push(staging.resumed_base(&self.session).unwrap_or_default());
-        } else if !staging.changes().is_empty() && staging.position() == pinned.journal_position {
-            // Nothing was staged since the last call, so the journal still refers to the oldest pinned base. Otherwise
-            // it has recorded the current one.
-            states.push(pinned.states[0].clone());
-        }
+        let mut states = Vec::from_iter(pinned.older_base_in_journal(staging, &self.session));
         states.extend([view.overlay.base.state.encoded_heads(), next_base.encoded_heads()]);
         states.dedup();
         pinned.journal_position = staging.position();
@@ -99,10 +105,9 @@ impl Volume {
     /// state includes all of this mount's commits. Returns whether the base has changed.
     pub(super) async fn fall_back_to_cached_state(&self) -> bool {
         let old_base = self.base();
-        if !self.connectivity.is_offline()
-            || self.settings.content != VolumeContent::Files
-            || old_base.state.is_cached()
-        {
+        // The cached state has the live files, so it is of no use to a mount of snapshots.
+        let shows_live_files = self.settings.content == VolumeContent::Files;
+        if !self.connectivity.is_offline() || !shows_live_files || old_base.state.is_cached() {
             return false;
         }
         let Some(state) = self.session.offline().last_state().await else { return false };

@@ -1,8 +1,8 @@
 //! Reads files from a mount. Ranges that were written locally come from the *journal*, the log of uncommitted changes
-//! on the local disk. All others are fetched from the file's *origin*, the vault entry that it was based on.
+//! on the local disk. All others are fetched from the file's *origin*, the vault entry that the file began as.
 //!
-//! The origin may be old, and a prune may have repacked its chunks into other stripes. A read then looks for them
-//! there.
+//! The origin may be old, and a prune may have repacked its chunks into other stripes. A read then looks for them in
+//! the *base*, the state of the vault that the mount shows now.
 
 use std::io::Read;
 use std::ops::Range;
@@ -28,16 +28,16 @@ impl Volume {
     /// Reads through the same open `handle` share their read-ahead.
     pub async fn read(&self, ino: u64, handle: Option<u64>, range: Range<u64>) -> Result<Bytes, VolumeError> {
         let (spans, origin) = self.with_view(|view| view.spans(ino, range.clone())).await?;
-        let stored = OriginReader { volume: self, handle, origin: &origin };
+        let origin_reader = OriginReader { volume: self, handle, origin: &origin };
         if let [FileSpan::Stored(range)] = &spans[..] {
-            return self.with_fetch_timeout(stored.fetch(range)).await;
+            return self.with_fetch_timeout(origin_reader.fetch(range)).await;
         }
         let mut bytes = Vec::new();
         for span in spans {
             let start = bytes.len();
             match span {
                 FileSpan::Stored(range) => {
-                    bytes.extend_from_slice(&self.with_fetch_timeout(stored.fetch(&range)).await?)
+                    bytes.extend_from_slice(&self.with_fetch_timeout(origin_reader.fetch(&range)).await?)
                 }
                 FileSpan::Zeros(len) => bytes.resize(start + len as usize, 0),
                 FileSpan::Local(mut data, len) => {
@@ -66,53 +66,73 @@ struct OriginReader<'a> {
 impl OriginReader<'_> {
     /// Reads a range of the origin, and waits for the cluster if necessary.
     async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, VolumeError> {
-        let Self { handle, origin, .. } = *self;
         let offset = range.start;
         let len = (range.end - range.start) as usize;
-        let existing = handle.and_then(|handle| {
-            let is_same = |reading: &&HandleReader| reading.origin.entry.content == origin.entry.content;
-            self.volume.readers.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
-        });
-        let reader = existing.unwrap_or_else(|| self.begin_reading(origin.entry.clone()));
-        let read = loop {
-            match reader.read_at(offset, len).await {
-                Err(error) if may_be_outage(&error) && Box::pin(self.volume.connectivity.wait_for_retry()).await => {}
-                read => break read,
-            }
-        };
-        let read = match read {
+        let reader = self.reader_of_handle().unwrap_or_else(|| self.begin_reading(self.origin.entry.clone()));
+        let result = match self.read_with_retries(&reader, offset, len).await {
             Err(error) if is_loss(&error) => Box::pin(self.fetch_moved(offset, len)).await.unwrap_or(Err(error)),
-            read => read,
+            result => result,
         };
-        read.map_err(|error| self.volume.report_io_error(self.volume.explain_revocation(error)))
+        result.map_err(|error| self.volume.report_io_error(self.volume.explain_revocation(error)))
+    }
+
+    /// Returns the reader that earlier reads through this handle have used, unless the origin has changed since.
+    fn reader_of_handle(&self) -> Option<Arc<ReadAhead>> {
+        let handle = self.handle?;
+        let readers = self.volume.readers.lock();
+        let handle_reader = readers.get(&handle)?;
+        let has_same_chunks = handle_reader.origin.entry.content == self.origin.entry.content;
+        has_same_chunks.then(|| handle_reader.reader.clone())
+    }
+
+    /// Reads a range. During a short outage, waits for the cluster and tries again.
+    async fn read_with_retries(&self, reader: &ReadAhead, offset: u64, len: usize) -> Result<Bytes, SessionError> {
+        loop {
+            let error = match reader.read_at(offset, len).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => error,
+            };
+            let should_retry = may_be_outage(&error) && Box::pin(self.volume.connectivity.wait_for_retry()).await;
+            if !should_retry {
+                return Err(error);
+            }
+        }
     }
 
     /// Retries a read after a prune may have moved the file's chunks. Returns `None` if they have not moved.
     async fn fetch_moved(&self, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
         let origin = self.origin;
         let base = self.volume.base();
-        let current = self
-            .volume
-            .with_view(|view| view.overlay.base_entry(&origin.key))
-            .await
-            .ok()
-            .flatten()
-            .map(|current| current.entry);
-        // Prefer the current entry at the same path, if its content is the same. Otherwise search the vault's trees.
-        let entry = match current.filter(|current| ContentVersion::of(current) == ContentVersion::of(&origin.entry)) {
-            Some(entry) => entry,
-            // The live set is unchanged, so no prune has run.
-            None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
-            None => {
-                let search = self.volume.view().read_search.clone();
-                let chunk_locations = search.find(&self.volume.session, &base.state, &[&origin.entry]).await.ok()?;
-                let Some(entry) = chunk_locations.entry(&origin.entry) else {
-                    return Some(chunk_locations.read(&base.reader, &origin.entry, offset, len).await);
-                };
-                entry
-            }
-        };
-        if entry.content == origin.entry.content {
+        if let Some(entry) = self.base_entry_with_same_bytes().await {
+            return self.read_if_relocated(entry, offset, len).await;
+        }
+        // Each prune publishes a new live set.
+        let is_unpruned = origin.live_set.is_some() && origin.live_set == base.state.live_set;
+        if is_unpruned {
+            return None;
+        }
+
+        // Search the vault's trees for other files with the same chunks.
+        let search = self.volume.view().read_search.clone();
+        let chunk_locations = search.find(&self.volume.session, &base.state, &[&origin.entry]).await.ok()?;
+        match chunk_locations.entry(&origin.entry) {
+            Some(entry) => self.read_if_relocated(entry, offset, len).await,
+            // Not all of the file's chunks were found, but those in this range may have been.
+            None => Some(chunk_locations.read(&base.reader, &origin.entry, offset, len).await),
+        }
+    }
+
+    /// Returns the base's entry at the origin's path, if it has the same bytes. Its chunks may be in other stripes.
+    async fn base_entry_with_same_bytes(&self) -> Option<Entry> {
+        let origin = self.origin;
+        let entry = self.volume.with_view(|view| view.overlay.base_entry(&origin.key)).await.ok()??.entry;
+        (ContentVersion::of(&entry) == ContentVersion::of(&origin.entry)).then_some(entry)
+    }
+
+    /// Reads from an `entry` with the origin's bytes. Returns `None` if its chunks are where the origin's were.
+    async fn read_if_relocated(&self, entry: Entry, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
+        let has_same_chunk_locations = entry.content == self.origin.entry.content;
+        if has_same_chunk_locations {
             return None;
         }
         Some(self.begin_reading(entry).read_at(offset, len).await)

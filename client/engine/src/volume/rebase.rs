@@ -7,10 +7,11 @@
 //! `db`, which corrupts the database. So before the switch, the old `db` is *pinned*: staged exactly as the mount has
 //! shown it. The group then stays whole, and the commit keeps the other device's version as a conflict copy.
 //!
-//! The pins of a database that is open but unchanged are *retained* instead: kept in memory, and not committed.
+//! The pins of a database that is open but unchanged are only kept in memory, and not committed. An ordinary file has a
+//! `FileGroup` too, with itself as the only member, but it gets no pins for that.
 //!
-//! `plan_rebase` finds the pins, and `RebasePlan::apply` stages or retains them. A *position* is an offset in the log
-//! of staged changes, and serves as a logical clock.
+//! `plan_rebase` finds the pins, and `RebasePlan::apply` carries them out. A position is an offset in the log of staged
+//! changes, and serves as a logical clock.
 
 mod comparison;
 mod moves;
@@ -30,8 +31,8 @@ use super::{UploadError, Volume};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, State, is_loss};
 
-/// How often a comparison is repeated for the files that programs have changed while it ran. Each round is much shorter
-/// than the previous one. Any later change is treated as if it had been made on the new base.
+/// How many times a comparison is repeated for the files that programs have changed while it ran. Each round is much
+/// shorter than the previous one. Any later change is treated as if it had been made on the new base.
 const MAX_COMPARISON_ROUNDS: usize = 4;
 
 /// The position from which on all staged changes are compared.
@@ -86,15 +87,15 @@ impl Volume {
 
 impl Rebaser<'_> {
     /// Compares the `old` and the `new` base, and returns what must be pinned. It covers the groups that are open or
-    /// have changed here since position `since`, and the folders that the mount has renamed. It also reports the
-    /// conflicts that renames have caused.
+    /// have changed here since position `since_position`, and the folders that the mount has renamed. It also reports
+    /// the conflicts that renames have caused.
     ///
     /// The caller must hold `rebase_lock`.
     pub(super) async fn plan_rebase(
         &self,
         old: OldBase<'_>,
         new: &State,
-        since: u64,
+        since_position: u64,
         if_unreadable: IfUnreadable,
     ) -> Result<RebasePlan, SessionError> {
         let old = match old {
@@ -107,9 +108,10 @@ impl Rebaser<'_> {
         let new = ComparedBase::new(self.volume, new);
         let mut comparison =
             Comparison { volume: self.volume, old, new, plan: RebasePlan::default(), missing_edited_files: Vec::new() };
-        self.compare_groups_in_use(&mut comparison, since, &error_policy).await?;
+        self.compare_groups_in_use(&mut comparison, since_position, &error_policy).await?;
 
-        // Pin the files that would be lost because the mount has renamed or trashed their folder.
+        // Pin the files that would be lost because the mount has renamed their folder, or moved it to the desktop's
+        // trash.
         let rescue_results =
             [Box::pin(comparison.rescue_removed_folders()).await, Box::pin(comparison.rescue_from_trash()).await];
         if let Some(error) =
@@ -124,60 +126,36 @@ impl Rebaser<'_> {
         Ok(comparison.plan)
     }
 
-    /// Compares the groups that are open or have changed since position `since`. Programs keep running meanwhile, so
-    /// further rounds compare the groups that they have begun to use.
+    /// Compares the groups that are open or have changed since position `since_position`. Programs keep running
+    /// meanwhile, so further rounds compare the groups that they have begun to use.
     async fn compare_groups_in_use(
         &self,
         comparison: &mut Comparison<'_>,
-        since: u64,
+        since_position: u64,
         error_policy: &ReadErrorPolicy<'_>,
     ) -> Result<(), SessionError> {
         let mut compared_groups = BTreeSet::new();
         for _ in 0..MAX_COMPARISON_ROUNDS {
-            let mut groups = self.groups_in_use(since, &mut comparison.plan);
+            let mut groups = self.groups_in_use(since_position, &mut comparison.plan);
 
-            // Apply the staged folder renames to both bases, so that their paths match the groups'.
-            let position = comparison.plan.position;
-            comparison.new.apply_moves(self.volume, position).await?;
-            if let Some(old) = &mut comparison.old
-                && let Err(error) = old.apply_moves(self.volume, position).await
-            {
-                if error_policy.is_fatal(&error) {
-                    return Err(error);
-                }
-                comparison.old = None;
-            }
+            apply_moves_to_both_bases(comparison, error_policy).await?;
 
             groups.retain(|group| !compared_groups.contains(group));
             if groups.is_empty() {
                 break;
             }
             compared_groups.extend(groups.iter().cloned());
-            // Skip the groups that are equal in both bases. A diff of the trees finds those, and is cheaper than
-            // looking up each group as long as it has fewer entries than there are groups.
-            let max_differences = groups.len();
-            if let Some(differing_groups) = comparison.differing_groups(max_differences).await {
-                groups.retain(|group| differing_groups.contains(group));
-            }
-            for group in &groups {
-                match comparison.compare(group).await {
-                    Ok(()) => {}
-                    // An ordinary file needs no pins, and the commit deals with its lost entry.
-                    Err(error) if is_loss(&error) && !comparison.may_be_group(group) => {}
-                    Err(error) if error_policy.is_fatal(&error) => return Err(error),
-                    Err(_) => comparison.assume_conflict(group).await,
-                }
-            }
+            compare_groups(comparison, groups, error_policy).await?;
         }
         Ok(())
     }
 
     /// Returns the groups to compare. Also updates the plan's paths for the folder renames that were staged meanwhile.
-    fn groups_in_use(&self, since: u64, plan: &mut RebasePlan) -> BTreeSet<FileGroup> {
+    fn groups_in_use(&self, since_position: u64, plan: &mut RebasePlan) -> BTreeSet<FileGroup> {
         let view = self.volume.view();
         let Some(staging) = &view.overlay.staging else { return BTreeSet::new() };
         plan.follow_moves(staging);
-        let mut groups = staging.groups_changed_since(since);
+        let mut groups = staging.groups_changed_since(since_position);
         groups.extend(view.open_groups());
         groups
     }
@@ -252,43 +230,84 @@ impl Rebaser<'_> {
         base: BaseState,
     ) -> io::Result<()> {
         let mut view = self.volume.view();
-        // Update all paths for the folder renames that were staged during the commit.
+        // 1. Update all paths for the folder renames that were staged during the commit.
         if let Some(staging) = &view.overlay.staging {
             plan.follow_moves(staging);
             for folder_move in staging.moves_since(frozen.position) {
                 outcome.follow_move(folder_move);
             }
         }
-
-        // Split the plan in two, because pins can only be retained once their group's changes have been dropped.
         let contested = ContestedGroups::classify(&view, &frozen, &outcome, &plan);
-        let retained_pins =
-            BTreeMap::from_iter(contested.to_retain.iter().filter_map(|group| plan.pins.remove_entry(group)));
-        let retaining_plan = RebasePlan { pins: retained_pins, position: plan.position, ..RebasePlan::default() };
-        plan.pins.retain(|group, _| contested.to_keep_staged.contains(group));
-        plan.uncertain_groups.retain(|group| contested.to_keep_staged.contains(group));
+        let (staging_plan, memory_plan) = contested.split(plan);
 
-        plan.apply(&mut view, self.volume.session.now_ms())?;
+        // 2. Complete the groups that stay staged, and treat them as if the commit had left them out (held them).
+        staging_plan.apply(&mut view, self.volume.session.now_ms())?;
         outcome.held_keys.extend(staged_members(&view, &contested.to_keep_staged));
-        outcome.retained_keys.extend(staged_members(&view, &contested.to_retain));
+        // 3. Drop the committed changes. Those of open databases move into memory.
+        outcome.retained_keys.extend(staged_members(&view, &contested.to_keep_in_memory));
         view.apply_commit(frozen, &outcome, base);
-        retaining_plan.apply(&mut view, self.volume.session.now_ms())
+        // 4. Complete the groups in memory. This comes last, as `apply` would stage the pins of a group with staged
+        //    changes.
+        memory_plan.apply(&mut view, self.volume.session.now_ms())
     }
+}
+
+/// Applies the staged folder renames to both bases, so that their paths match those of the mount's groups.
+async fn apply_moves_to_both_bases(
+    comparison: &mut Comparison<'_>,
+    error_policy: &ReadErrorPolicy<'_>,
+) -> Result<(), SessionError> {
+    let volume = comparison.volume;
+    let position = comparison.plan.position;
+    comparison.new.apply_moves(volume, position).await?;
+    if let Some(old) = &mut comparison.old
+        && let Err(error) = old.apply_moves(volume, position).await
+    {
+        if error_policy.is_fatal(&error) {
+            return Err(error);
+        }
+        comparison.old = None;
+    }
+    Ok(())
+}
+
+/// Compares these groups between the two bases, and adds the pins that they need to the plan.
+async fn compare_groups(
+    comparison: &mut Comparison<'_>,
+    mut groups: BTreeSet<FileGroup>,
+    error_policy: &ReadErrorPolicy<'_>,
+) -> Result<(), SessionError> {
+    // Skip the groups that are equal in both bases. A diff of the trees finds those, and is cheaper than looking up
+    // each group as long as it has fewer entries than there are groups.
+    let max_differences = groups.len();
+    if let Some(differing_groups) = comparison.differing_groups(max_differences).await {
+        groups.retain(|group| differing_groups.contains(group));
+    }
+    for group in &groups {
+        match comparison.compare(group).await {
+            Ok(()) => {}
+            // An ordinary file needs no pins, and the commit deals with its lost entry.
+            Err(error) if is_loss(&error) && !comparison.may_be_group(group) => {}
+            Err(error) if error_policy.is_fatal(&error) => return Err(error),
+            Err(_) => comparison.assume_conflict(group).await,
+        }
+    }
+    Ok(())
 }
 
 /// The groups for which the new base has, or may have, another device's version, while the mount still needs its own.
 struct ContestedGroups {
     /// The groups with a change that is not committed yet. All their members stay staged.
     to_keep_staged: BTreeSet<FileGroup>,
-    /// The other groups whose database is open. They are retained in memory.
-    to_retain: BTreeSet<FileGroup>,
+    /// The other groups whose database is open.
+    to_keep_in_memory: BTreeSet<FileGroup>,
 }
 
 impl ContestedGroups {
     /// Classifies the groups that another device has won in the commit, has changed since, or that could not be
     /// compared.
     fn classify(view: &View, frozen: &FrozenChanges, outcome: &CommitOutcome, plan: &RebasePlan) -> Self {
-        let mut contested = Self { to_keep_staged: BTreeSet::new(), to_retain: BTreeSet::new() };
+        let mut contested = Self { to_keep_staged: BTreeSet::new(), to_keep_in_memory: BTreeSet::new() };
         for group in outcome.groups_won_by_other_device.iter().chain(plan.pins.keys()).chain(&plan.uncertain_groups) {
             let members = group.members_in(view.overlay.changes());
             let has_uncommitted_change = members
@@ -297,10 +316,21 @@ impl ContestedGroups {
             if has_uncommitted_change {
                 contested.to_keep_staged.insert(group.clone());
             } else if view.is_open_group(group) {
-                contested.to_retain.insert(group.clone());
+                contested.to_keep_in_memory.insert(group.clone());
             }
         }
         contested
+    }
+
+    /// Splits a plan into the part for the groups that stay staged, and the part for those that stay in memory.
+    fn split(&self, mut plan: RebasePlan) -> (RebasePlan, RebasePlan) {
+        let memory_pins =
+            BTreeMap::from_iter(self.to_keep_in_memory.iter().filter_map(|group| plan.pins.remove_entry(group)));
+        let memory_plan = RebasePlan { pins: memory_pins, position: plan.position, ..RebasePlan::default() };
+        plan.pins.retain(|group, _| self.to_keep_staged.contains(group));
+        // The uncertain groups are those that could not be compared.
+        plan.uncertain_groups.retain(|group| self.to_keep_staged.contains(group));
+        (plan, memory_plan)
     }
 }
 

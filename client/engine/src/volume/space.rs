@@ -63,10 +63,11 @@ pub(super) struct SpaceEstimate {
     quota: Option<QuotaSpace>,
     /// The free space on the nodes' disks.
     node_space: u64,
-    /// The part of `node_space` that could only be used with reduced parity. Writes may use it, but `df` omits it.
-    with_reduced_parity: u64,
-    /// When `node_space` was estimated from the member records, which lag. `None` once the nodes have been asked.
-    rough_since: Option<Instant>,
+    /// The part of `node_space` that only stripes with fewer parity shards could use, because too few nodes have space.
+    /// Writes may use it, but `df` omits it.
+    reduced_parity_bytes: u64,
+    /// When `node_space` was first estimated from the member records, which lag. `None` once the nodes have been asked.
+    initial_estimate_at: Option<Instant>,
 }
 
 impl SpaceEstimate {
@@ -76,16 +77,15 @@ impl SpaceEstimate {
         let space = Self {
             quota: None,
             node_space,
-            with_reduced_parity: node_space.saturating_sub(session.capacity().free_with_full_parity()),
-            rough_since: None,
+            reduced_parity_bytes: node_space.saturating_sub(session.capacity().free_with_full_parity()),
+            initial_estimate_at: None,
         };
-        Self { rough_since: Some(Instant::now()), ..space.with_fresh_quota(session).await }
+        Self { initial_estimate_at: Some(Instant::now()), ..space.with_fresh_quota(session).await }
     }
 
     /// Returns this estimate with the quota that the nodes report now.
     async fn with_fresh_quota(self, session: &Session) -> Self {
-        let shard_bytes = 0;
-        self.after_upload(session, shard_bytes).await
+        Self { quota: query_quota(session, self.quota).await, ..self }
     }
 
     /// Returns the space that remains after `shard_bytes` have been uploaded. It also asks the nodes for the quota.
@@ -93,17 +93,8 @@ impl SpaceEstimate {
         let scheme = session.scheme();
         // Convert bytes of shards to bytes of files, by leaving out the parity.
         let file_bytes = shard_bytes / scheme.n() as u64 * scheme.k() as u64;
-        let quota = match session.capacity().quota().await {
-            Some(quota) => Some(QuotaSpace {
-                total: Quota { used: 0, ..quota }.free_bytes(scheme),
-                free: quota.free_bytes(scheme),
-            }),
-            // No node reported the usage, so subtract the upload from the last known figure.
-            None if session.capacity().has_quota() => {
-                self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(file_bytes), ..last })
-            }
-            None => None,
-        };
+        let estimated_quota = self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(file_bytes), ..last });
+        let quota = query_quota(session, estimated_quota).await;
         Self { quota, node_space: self.node_space.saturating_sub(file_bytes), ..self }
     }
 
@@ -113,7 +104,8 @@ impl SpaceEstimate {
 
     /// Whether staging this many bytes should wait until the nodes have replaced the initial estimate.
     fn must_wait_for_nodes(self, staged_bytes: u64) -> bool {
-        staged_bytes > MAX_BYTES_ON_ESTIMATE && self.rough_since.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
+        staged_bytes > MAX_BYTES_ON_ESTIMATE
+            && self.initial_estimate_at.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
     }
 
     /// Returns the free space in the quota or on the nodes, whichever is less.
@@ -126,6 +118,16 @@ impl SpaceEstimate {
         let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
         self.free_in_cluster().saturating_sub(staging.map_or(0, cost))
     }
+}
+
+/// Asks the nodes for the vault's quota. Returns `fallback` if none reports the usage, and `None` if there is no quota.
+async fn query_quota(session: &Session, fallback: Option<QuotaSpace>) -> Option<QuotaSpace> {
+    let scheme = session.scheme();
+    let Some(quota) = session.capacity().quota().await else {
+        return if session.capacity().has_quota() { fallback } else { None };
+    };
+    let unused_quota = Quota { used: 0, ..quota };
+    Some(QuotaSpace { total: unused_quota.free_bytes(scheme), free: quota.free_bytes(scheme) })
 }
 
 /// Adds the worst-case overhead of padding and encryption.
@@ -154,7 +156,7 @@ impl Volume {
     pub fn totals(&self) -> VolumeTotals {
         let space = *self.space.lock();
         self.space_monitor().totals_of(SpaceEstimate {
-            node_space: space.node_space.saturating_sub(space.with_reduced_parity),
+            node_space: space.node_space.saturating_sub(space.reduced_parity_bytes),
             ..space
         })
     }
@@ -181,7 +183,8 @@ impl Volume {
                     self.report_io_error(Box::pin(self.shortage_advisor.explain(self, cause)).await);
                     return Err(VolumeError::NoSpace);
                 }
-                // No upload will free space, but a checkpoint does, because it deletes the log's unused files.
+                // No upload will free space. But a checkpoint saves the list of changes, and deletes the log's unused
+                // files.
                 Admission::StagingFull if is_stuck && self.has_unused_segments() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
@@ -243,7 +246,7 @@ impl SpaceMonitor<'_> {
     /// Asks the nodes for their free space and for the quota, and stores the result.
     async fn query_space(&self) {
         if self.volume.session.cluster().members().disconnection().is_some() {
-            self.volume.space.lock().rough_since = None;
+            self.volume.space.lock().initial_estimate_at = None;
             return;
         }
         // During an upload, the same bytes would count as stored and as staged, so wait until it has ended.
@@ -255,8 +258,9 @@ impl SpaceMonitor<'_> {
             last_estimate.with_fresh_quota(&self.volume.session)
         );
         let node_space = self.volume.session.capacity().free_with_reduced_parity(Some(&nodes));
-        let with_reduced_parity = node_space.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
-        *self.volume.space.lock() = SpaceEstimate { node_space, with_reduced_parity, rough_since: None, ..space };
+        let reduced_parity_bytes = node_space.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
+        *self.volume.space.lock() =
+            SpaceEstimate { node_space, reduced_parity_bytes, initial_estimate_at: None, ..space };
     }
 
     /// Converts an estimate to the figures for `df`. Nothing is free while uploads fail for lack of space.
@@ -282,6 +286,7 @@ impl SpaceMonitor<'_> {
         if used_after_write <= limit && self.volume.space.lock().must_wait_for_nodes(used_after_write) {
             return Ok(Admission::Throttled);
         }
+        // Wake the task that syncs the log to the disk as it grows.
         self.volume.write_admitted.notify_one();
         if used_after_write <= limit / 2 {
             return Ok(Admission::Accepted);
@@ -302,20 +307,22 @@ impl SpaceMonitor<'_> {
         self.volume.view().overlay.staging.as_ref().is_some_and(Staging::is_over_memory_limit)
     }
 
-    /// Whether no upload is about to free space in the staging.
+    /// Whether no upload is about to free space in the staging. That is so in two cases:
+    ///
+    /// - Uploads have been failing for a while, and no retry has begun to read data.
+    /// - No upload is running, and the last one has already tried every staged change.
     fn is_stuck(&self) -> bool {
         let has_nothing_to_upload = self.volume.unhandled_position().is_none();
         let uploads = self.volume.uploads.lock();
         // If the last upload has failed only for some files, later uploads still commit the others.
         let is_partial_failure = uploads.held.is_some();
-        let has_failed_long = !is_partial_failure
-            && uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
+        let has_failed_long =
+            uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
         // During a short network outage, writes keep waiting for the cluster to return.
-        let is_failing = has_failed_long && !self.volume.connectivity.is_in_grace_period();
-        match uploads.bytes_read() {
-            // An upload is running. It counts as stuck only if it is a retry that has not read anything yet.
-            Some(bytes_read) => is_failing && bytes_read == 0,
-            None => is_failing || has_nothing_to_upload,
-        }
+        let is_failing = !is_partial_failure && has_failed_long && !self.volume.connectivity.is_in_grace_period();
+        let Some(bytes_read_by_running_upload) = uploads.bytes_read() else {
+            return is_failing || has_nothing_to_upload;
+        };
+        is_failing && bytes_read_by_running_upload == 0
     }
 }

@@ -1,17 +1,13 @@
 //! The *staging* keeps a mount's changes on the local disk until they are committed to the cluster.
 //!
-//! It is a write-ahead log, the *journal*, which consists of *segment* files. Every operation appends one *frame* of
+//! It is a write-ahead log, the *journal*, which is split into segment files. Every operation appends one *frame* of
 //! records, so after a crash the staging shows a consistent point in time. A *position* is a byte offset in the
-//! journal, and also serves as a logical clock.
+//! journal, and also serves as a logical clock. A *checkpoint* is a saved copy of all changes before one position,
+//! after which the segments without file data that is still needed can be deleted.
 //!
-//! A change applies to a *key*, a path in the vault. It removes the key or *puts* a *draft* there: a stored entry plus
-//! the ranges written over it. The *base* is the vault's committed state that the changes were made on. An *unfinished*
-//! file is new or truncated and still open for writing, and commits do not publish it yet.
-//!
-//! This file records changes. Their further life is in the submodules: `freezing` copies them for an upload and drops
-//! them after its commit, `checkpoint` then deletes the segments that held them, and `recovery` reads them back when
-//! the folder is opened again. Slow disk work is returned as a closure (a *job*), so that the caller can run it without
-//! holding the file system's lock.
+//! This file records changes; `requests` describes them. `freezing` copies them for an upload and drops them after its
+//! commit, and `recovery` reads them back when the folder is opened again. Slow disk work is returned as a closure (a
+//! job), so that the caller can run it without holding the file system's lock.
 
 mod changes;
 mod checkpoint;
@@ -24,7 +20,9 @@ mod groups;
 mod journal;
 mod moves;
 mod recovery;
+mod requests;
 mod sent;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,7 +31,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
-use serde::{Deserialize, Serialize};
 
 pub(super) use self::changes::StagedChange;
 use self::changes::{ChangeSet, JournalRecord};
@@ -46,8 +43,9 @@ use self::freezing::SmallSave;
 use self::journal::Journal;
 pub(super) use self::journal::JournalData;
 use self::moves::MoveAttempts;
+pub(super) use self::requests::{DraftEdit, StagedPut};
 pub(super) use self::sent::unpublished_key;
-use crate::human;
+pub use self::summary::{PendingChanges, PendingPath};
 use crate::vault::path;
 
 /// The file in which `Staging::sent` is saved.
@@ -93,101 +91,14 @@ pub enum StagingError {
     },
 }
 
-/// A summary of the changes that are staged but not yet committed, for `potluck mount --status`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingChanges {
-    /// The number of changed paths.
-    pub changes: u64,
-    /// Bytes that were written to them.
-    pub bytes: u64,
-    /// When the oldest change was made, in milliseconds since 1970.
-    pub since_ms: Option<u64>,
-    /// The first 100 changed paths.
-    pub paths: Vec<PendingPath>,
-    /// The first new or truncated files that are still open, and the file groups that they hold back.
-    #[serde(default)]
-    pub open_files: Vec<String>,
-    /// An upload is running.
-    pub uploading: bool,
-    /// An estimate of how many of the bytes the running upload has sent.
-    pub uploaded: u64,
-    /// Why the last upload failed.
-    pub why: Option<String>,
-}
-
-/// One path with a staged change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingPath {
-    /// Its name in the vault, safe to print.
-    pub path: String,
-    /// Bytes that were written to it.
-    pub bytes: u64,
-    /// When the change was staged, in milliseconds since 1970.
-    pub since_ms: u64,
-    /// The change is a removal.
-    pub removed: bool,
-}
-
-/// A change to one draft.
-pub(super) enum DraftEdit<'a> {
-    SetMetadata(DraftMetadata),
-    Write(RangeUpdate, &'a [u8]),
-    Zero(RangeUpdate),
-    /// A truncation that begins an unfinished file.
-    Replace(RangeUpdate),
-}
-
-impl<'a> DraftEdit<'a> {
-    /// Returns the journal record for this edit, and the data that follows it in the frame.
-    fn into_record_and_data(self) -> (JournalRecord, &'a [u8]) {
-        match self {
-            Self::SetMetadata(metadata) => (JournalRecord::SetMetadata(metadata), &[]),
-            Self::Write(update, bytes) => (JournalRecord::Write(update), bytes),
-            Self::Zero(update) | Self::Replace(update) => (JournalRecord::Zero(update), &[]),
-        }
-    }
-}
-
-/// A request to stage a draft at a key, or the key's removal if there is no draft.
-#[derive(Clone)]
-pub(super) struct StagedPut {
-    pub(super) key: Bytes,
-    /// The version (content hash) that the mount has shown at this key until now.
-    pub(super) previous_version: Option<ContentVersion>,
-    /// What a commit publishes. For an unfinished file, that is its old content.
-    pub(super) draft: Option<Arc<Draft>>,
-    /// The content that is still being written, if the file is unfinished.
-    pub(super) unfinished: Option<Arc<Draft>>,
-}
-
-impl StagedPut {
-    /// Creates a put without an unfinished file.
-    pub(super) fn new(key: Bytes, previous_version: Option<ContentVersion>, draft: Option<Arc<Draft>>) -> Self {
-        Self { key, previous_version, draft, unfinished: None }
-    }
-
-    /// Stages a draft at a key where the mount has shown nothing.
-    pub(super) fn creation(key: Bytes, draft: Arc<Draft>) -> Self {
-        Self::new(key, None, Some(draft))
-    }
-
-    /// Stages a draft at the key where the mount shows it already.
-    pub(super) fn update(key: Bytes, draft: Arc<Draft>) -> Self {
-        Self::new(key, Some(draft.original_version), Some(draft))
-    }
-
-    /// Stages the removal of a key. `previous_version` is what the mount has shown there, if anything.
-    pub(super) fn removal(key: Bytes, previous_version: Option<ContentVersion>) -> Self {
-        Self::new(key, previous_version, None)
-    }
-}
-
 /// A copy of the staged changes at one journal position, which one commit uploads.
 pub(super) struct FrozenChanges {
     pub(super) changes: BTreeMap<Bytes, StagedChange>,
     pub(super) moves: Vec<FolderMove>,
     pub(super) position: u64,
+    /// When the copy was made, in milliseconds since 1970.
     time_ms: u64,
+    /// What earlier attempts to commit these changes have sent.
     sent: SentVersions,
 }
 
@@ -222,9 +133,11 @@ pub struct Staging {
     has_unsettled_commit: bool,
     /// The memory used by the changes that the last commit has left out.
     held_memory: usize,
-    /// Whether the journal records the current base. If not, the next frame does.
+    /// Whether the journal names the current base, the vault's state that changes are made on. If not, the next frame
+    /// does.
     has_base_record: bool,
-    /// An earlier copy of the changes, which can be committed ahead of a large file. Every commit clears it.
+    /// The changes as they were before a large file began to grow. They can be committed first, so that a saved
+    /// document does not wait for a video. Every commit clears this.
     small_save: Option<SmallSave>,
     /// The maximum size in bytes.
     limit: u64,
@@ -241,30 +154,6 @@ impl Staging {
     #[must_use]
     pub fn torn_bytes(&self) -> u64 {
         self.torn_bytes
-    }
-
-    /// Summarizes the staged changes.
-    #[must_use]
-    pub fn pending_changes(&self) -> PendingChanges {
-        let paths = self.changes().iter().take(PATHS_SHOWN).map(|(key, change)| PendingPath {
-            path: human::name(key),
-            bytes: change.bytes(),
-            since_ms: change.since_ms,
-            removed: change.visible_draft().is_none(),
-        });
-        PendingChanges {
-            changes: self.changes().len() as u64,
-            bytes: self.bytes(),
-            since_ms: self.changes.since_ms,
-            open_files: self
-                .paths_blocked_by_open_files()
-                .iter()
-                .take(PATHS_SHOWN)
-                .map(|key| human::name(key))
-                .collect(),
-            paths: paths.collect(),
-            ..PendingChanges::default()
-        }
     }
 
     /// Sets the maximum size in bytes.
@@ -284,7 +173,9 @@ impl Staging {
 
     /// Sets the heads of the state that further changes are made on.
     pub(super) fn set_base(&mut self, heads: Bytes) {
-        self.has_base_record &= self.changes.base.as_ref() == Some(&heads);
+        if self.changes.base.as_ref() != Some(&heads) {
+            self.has_base_record = false;
+        }
         self.changes.base = Some(heads);
     }
 
@@ -412,6 +303,7 @@ impl Staging {
                 Arc::make_mut(draft).id = next_id;
                 next_id += 1;
             }
+            // A change is based on the version that the mount showed before the key's first staged change.
             let base_version = staged_change.map_or(previous_version, |change| change.base_version);
             let since_ms = since_ms.unwrap_or(now_ms);
             records.push((

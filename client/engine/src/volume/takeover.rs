@@ -2,14 +2,16 @@
 //! there from the old vault. This last step of the move is the *takeover*. `mount/leftovers.rs` in the client runs it
 //! for each *staging*, a local journal of uncommitted changes.
 //!
-//! The old vault is unreachable and the new one has different keys, so versions and chunks cannot be compared. Instead,
-//! the mount's view is compared with its base, and the differences are applied to the new vault, one file group at a
-//! time. Moving a vault preserves sizes, times and attributes, so a file counts as unchanged if those match. If a group
-//! has changed in the new vault, that version stays, and the mount's becomes a conflict copy.
+//! The mount's *view* (what it showed) is compared with its *base* (the old vault's state below its changes), and the
+//! differences are applied to the new vault. If a file has changed in the new vault too, that version stays, and the
+//! mount's becomes a conflict copy.
 //!
-//! The *view* is what the mount showed, and the *base* is the committed state below its changes. A *key* is a path, and
-//! a *draft* is a file in the view. A *file group* is one file, or several that are only valid together. Its
-//! *significant* members are all but those that mere reading creates, such as SQLite's `-shm` file.
+//! Content hashes (`ContentVersion`) depend on a vault's keys, so they are only compared within the old vault. Across
+//! the vaults, a file counts as unchanged if its size, times and attributes match, which a move preserves.
+//!
+//! Files are handled by *file group*: a database (the group's root) with its journals, a Git repository, or else a
+//! single file. A group's significant members are all but those that mere reading creates, such as SQLite's `-shm`
+//! file.
 
 mod contents;
 
@@ -61,14 +63,14 @@ impl TakeoverError {
     }
 }
 
-/// The mount's draft at each key where the view differs from its base; `None` for a removal.
+/// The mount's file (draft) at each key (path) where the view differs from its base; `None` for a removal.
 type Differences = BTreeMap<Bytes, Option<Arc<Draft>>>;
 
 /// The staged changes of a vault that has been moved, ready to be committed to the new vault.
 pub struct Takeover {
     volume: Arc<Volume>,
     differences: Differences,
-    /// The base's entries at the keys of the differences.
+    /// The base's entries at the keys of the differences. `contents` finds a renamed file's old path with them.
     replaced: BTreeMap<Bytes, Entry>,
 }
 
@@ -89,6 +91,35 @@ fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
 /// Whether a draft has not been written to, and has the same content as an `entry` of the old vault.
 fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
     draft.has_original_content() && ContentVersion::of(&draft.origin.entry) == ContentVersion::of(entry)
+}
+
+/// Whether a draft has the same content and metadata as an `entry` of the old vault.
+fn is_unchanged(draft: &Draft, entry: &Entry) -> bool {
+    has_content_of(draft, entry) && draft.metadata == Draft::new(entry.clone()).metadata
+}
+
+/// Lists all files and folders of a volume's view, in the order of their keys.
+struct ViewScan<'a> {
+    volume: &'a Volume,
+    resume_key: Bytes,
+}
+
+impl<'a> ViewScan<'a> {
+    fn new(volume: &'a Volume) -> Self {
+        // Start after the virtual folder of snapshots, whose key begins with a zero byte.
+        Self { volume, resume_key: Bytes::from_static(b"\x01") }
+    }
+
+    async fn next(&mut self) -> Result<Option<(Bytes, Arc<Draft>)>, TakeoverError> {
+        let top_folder = b"";
+        let result = self.volume.with_view(|view| view.overlay.first_draft(top_folder, self.resume_key.clone())).await;
+        let item = result.or(Err(TakeoverError::Unlisted))?;
+        if let Some((key, _)) = &item {
+            // Appending a zero byte gives the next possible key.
+            self.resume_key = [&key[..], b"\0"].concat().into();
+        }
+        Ok(item)
+    }
 }
 
 /// Returns the entry that a draft will get, without its content.
@@ -133,16 +164,15 @@ impl Takeover {
         self.volume.view().overlay.staging.take().ok_or(TakeoverError::Unlisted)
     }
 
-    /// Fills `differences` and `replaced` by merging scans of the view and of `base`. Fails if `base` is not cached.
+    /// Fills `differences` and `replaced`, by walking the view and `base` side by side in the order of their keys.
+    /// Fails if `base` is not cached.
     async fn compare_with(&mut self, base: &State) -> Result<(), TakeoverError> {
         let reader = self.volume.session.reader(base);
         let mut base_scan = reader.scan(Bytes::new());
         let mut base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
-        // Start after the virtual folder of snapshots, whose key begins with a zero byte.
-        let mut resume_key = Bytes::from_static(b"\x01");
+        let mut view_scan = ViewScan::new(&self.volume);
         loop {
-            let view_item = self.volume.with_view(|view| view.overlay.first_draft(b"", resume_key.clone())).await;
-            let view_item = view_item.or(Err(TakeoverError::Unlisted))?;
+            let view_item = view_scan.next().await?;
             // Entries of the base that come before the view's next key have been removed.
             let is_removed = |(base_key, _): &mut (Bytes, Entry)| {
                 view_item.as_ref().is_none_or(|(view_key, _)| *base_key < *view_key)
@@ -154,13 +184,10 @@ impl Takeover {
             }
 
             let Some((key, draft)) = view_item else { return Ok(()) };
-            // Appending a zero byte gives the next possible key.
-            resume_key = [&key[..], b"\0"].concat().into();
+            // If the base has the same key, the file is either unchanged or replaced. Otherwise it is new.
             if let Some((_, entry)) = base_item.take_if(|(base_key, _)| *base_key == key) {
                 base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
-                let is_unchanged =
-                    has_content_of(&draft, &entry) && draft.metadata == Draft::new(entry.clone()).metadata;
-                if is_unchanged {
+                if is_unchanged(&draft, &entry) {
                     continue;
                 }
                 self.replaced.insert(key.clone(), entry);
@@ -174,23 +201,27 @@ impl Takeover {
     pub async fn commit(&self, new: &Session, scope: UploadScope) -> Result<Vec<VolumeEvent>, TakeoverError> {
         let mut writer = new.writer().await?;
         let new_vault = new.reader(writer.base());
-        let mut plan =
-            TakeoverPlan { takeover: self, new_vault: &new_vault, steps: BTreeMap::new(), conflicts: Vec::new() };
+        let mut plan = TakeoverPlan {
+            takeover: self,
+            new_vault: &new_vault,
+            changes_to_apply: BTreeMap::new(),
+            conflicts: Vec::new(),
+        };
         for group in BTreeSet::from_iter(self.differences.keys().filter_map(FileGroup::of)) {
             plan.add_group(&group).await?;
         }
-        // Folders outside Git repositories belong to no group.
+        // Every file belongs to a group, but folders outside Git repositories do not.
         for (key, draft) in self.differences.iter().filter(|(key, _)| FileGroup::of(key).is_none()) {
-            plan.steps.insert(key.clone(), draft.clone());
+            plan.changes_to_apply.insert(key.clone(), draft.clone());
         }
-        let TakeoverPlan { steps, mut conflicts, .. } = plan;
+        let TakeoverPlan { changes_to_apply, mut conflicts, .. } = plan;
 
         // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
-        for (key, _) in steps.iter().rev().filter(|(_, draft)| draft.is_none()) {
+        for (key, _) in changes_to_apply.iter().rev().filter(|(_, draft)| draft.is_none()) {
             remove(&mut writer, key).await?;
         }
         let mut contents = ContentUploader::new(self, &new_vault, scope);
-        for (key, draft) in &steps {
+        for (key, draft) in &changes_to_apply {
             if let Some(draft) = draft
                 && let Some(entry) = contents.store(&mut writer, key, draft).await?
             {
@@ -219,18 +250,18 @@ struct TakeoverPlan<'a> {
     takeover: &'a Takeover,
     /// The new vault's current files.
     new_vault: &'a Reader,
-    steps: Differences,
+    changes_to_apply: Differences,
     conflicts: Vec<Conflict>,
 }
 
 /// The mount's version of a whole file group.
-struct MountedGroup {
+struct MountVersion {
     drafts: BTreeMap<Bytes, Arc<Draft>>,
     /// The mount has written, added or removed a significant member.
     is_edited: bool,
 }
 
-impl MountedGroup {
+impl MountVersion {
     /// Applies the mount's `differences` to the group's state in the `base`.
     fn assemble(base: &GroupState, differences: &Differences) -> Self {
         let mut drafts = BTreeMap::new();
@@ -261,13 +292,13 @@ impl TakeoverPlan<'_> {
         let theirs = self.new_vault.group_state(group).await?;
         if is_same_group(&base, &theirs) && self.is_based_on(&base) {
             let changes = group.members_in(&self.takeover.differences);
-            self.steps.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
+            self.changes_to_apply.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
             return Ok(());
         }
-        let mounted_group = MountedGroup::assemble(&base, &self.takeover.differences);
+        let mount_version = MountVersion::assemble(&base, &self.takeover.differences);
         // A change in the new vault wins over a removal, and over a change of metadata only.
-        if mounted_group.is_edited {
-            self.add_conflicting_group(mounted_group.drafts, &theirs).await?;
+        if mount_version.is_edited {
+            self.add_conflicting_group(mount_version.drafts, &theirs).await?;
         }
         Ok(())
     }
@@ -282,16 +313,19 @@ impl TakeoverPlan<'_> {
         let group = &theirs.group;
         let members = drafts.iter().map(|(key, draft)| (key.clone(), entry_without_content(draft))).collect();
         let ours = GroupState { group: group.clone(), members };
+        // An earlier attempt has already stored the mount's version.
         if is_same_group(&ours, theirs) {
             return Ok(());
         }
+        // The mount's version has no file that is worth keeping.
         let Some((_, newest)) = ours.newest() else { return Ok(()) };
         let root =
             if theirs.is_empty() { Some(group.root().clone()) } else { self.conflict_copy_root(&ours, newest).await? };
+        // An earlier attempt has already made the conflict copy.
         let Some(root) = root else { return Ok(()) };
         // Leave out the files that mere reading has created.
         drafts.retain(|key, draft| !group.is_reader_trace(key, draft.size));
-        self.steps.extend(drafts.into_iter().map(|(key, draft)| (group.relocate(&key, &root), Some(draft))));
+        self.changes_to_apply.extend(drafts.into_iter().map(|(key, draft)| (group.relocate(&key, &root), Some(draft))));
         if root != *group.root() {
             self.conflicts.push(Conflict { path: group.root().clone(), copy: root });
         }

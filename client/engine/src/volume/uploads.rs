@@ -3,7 +3,8 @@
 //! change.
 //!
 //! `scheduler` decides when to upload in the background, and `attempt` runs one upload. A change that an upload cannot
-//! store is *held*: it stays staged and is retried later, while the other changes are committed.
+//! store is *held*: it stays staged and is retried later, while the other changes are committed. So the position up to
+//! which changes have been *attempted* can be ahead of the one up to which all are committed.
 
 mod attempt;
 mod scheduler;
@@ -74,19 +75,18 @@ impl UploadStatus {
         self.running.upgrade().map(|progress| progress.bytes_read.load(Ordering::Relaxed))
     }
 
-    /// Estimates how many of the bytes read have been sent. On a slow link, reading is minutes ahead of sending.
-    fn bytes_sent(&self, session: &Session) -> Option<u64> {
+    /// Estimates how many bytes of files the running upload has sent. On a slow link, reading is minutes ahead of
+    /// sending.
+    fn file_bytes_sent(&self, session: &Session) -> Option<u64> {
         let progress = self.running.upgrade()?;
         let scheme = session.scheme();
-        let expected = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
+        let expected_shard_bytes =
+            progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
         // Nodes acknowledge in large steps. The traffic counter is finer, but omits closed connections.
-        let sent = session
-            .connection()
-            .traffic()
-            .saturating_sub(self.traffic_at_start)
-            .max(progress.bytes_sent.load(Ordering::Relaxed));
-        let fraction = sent as f64 / expected.max(1.0);
-        Some((self.bytes_read()? as f64 * fraction.min(1.0)) as u64)
+        let traffic_bytes = session.connection().traffic().saturating_sub(self.traffic_at_start);
+        let sent_shard_bytes = traffic_bytes.max(progress.bytes_sent.load(Ordering::Relaxed));
+        let sent_fraction = sent_shard_bytes as f64 / expected_shard_bytes.max(1.0);
+        Some((self.bytes_read()? as f64 * sent_fraction.min(1.0)) as u64)
     }
 }
 
@@ -96,9 +96,9 @@ impl Volume {
     pub fn pending_changes(&self) -> PendingChanges {
         let staged = self.view().overlay.staging.as_ref().map(Staging::pending_changes).unwrap_or_default();
         let uploads = self.uploads.lock();
-        let sent = uploads.bytes_sent(&self.session);
-        let uploading = sent.is_some();
-        let uploaded = sent.unwrap_or(0).min(staged.bytes);
+        let sent_bytes = uploads.file_bytes_sent(&self.session);
+        let uploading = sent_bytes.is_some();
+        let uploaded = sent_bytes.unwrap_or(0).min(staged.bytes);
         let why = uploads.failure.as_ref().map(|failure| failure.reason.clone());
         PendingChanges { uploading, uploaded, why, ..staged }
     }
@@ -138,17 +138,20 @@ impl Volume {
             return Err(self.report_io_error("the cluster is away, so the changes are only on this computer's disk"));
         }
         loop {
-            match self.flush().await {
-                Err(_) if self.has_stored(ino) => return Ok(()),
-                // The failure may be a short outage. Wait for the cluster, and try again.
-                Err(UploadError::Session(why)) if may_be_outage(&why) && self.connectivity.wait_for_retry().await => {}
-                flushed => return flushed.map_err(|error| self.report_io_error(error)),
+            let Err(error) = self.flush().await else { return Ok(()) };
+            if self.was_stored_despite_failure(ino) {
+                return Ok(());
+            }
+            // The failure may be a short outage. Wait for the cluster, and try again.
+            let is_outage = matches!(&error, UploadError::Session(cause) if may_be_outage(cause));
+            if !is_outage || !self.connectivity.wait_for_retry().await {
+                return Err(self.report_io_error(error));
             }
         }
     }
 
-    /// Whether the last upload, which has held some changes, has stored the file `ino`, or everything in that folder.
-    fn has_stored(&self, ino: u64) -> bool {
+    /// Whether the last upload has failed only for other files than `ino`, or only outside it if it is a folder.
+    fn was_stored_despite_failure(&self, ino: u64) -> bool {
         let Some(key) = self.view().key(ino) else { return false };
         let is_folder = key.is_empty() || key.ends_with(b"/");
         let uploads = self.uploads.lock();
@@ -166,7 +169,7 @@ impl Volume {
         self.flush_scope(UploadScope::All).await
     }
 
-    /// Like `flush`, for the changes in `scope`.
+    /// Like `flush`, but `scope` can exclude file data, or allow zeros in the place of lost bytes.
     pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
         let Some(position_at_call) = self.staged_position() else { return Ok(()) };
         // The upload lock also holds the position up to which all changes are committed.
@@ -195,7 +198,7 @@ impl Volume {
         self.view().overlay.staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
     }
 
-    /// Like `staged_position`, but `None` if the last upload has already dealt with every staged change.
+    /// Like `staged_position`, but `None` if the last upload has already attempted every staged change.
     pub(super) fn unhandled_position(&self) -> Option<u64> {
         let handled_position = self.uploads.lock().handled_position;
         self.staged_position().filter(|position| Some(*position) != handled_position)
@@ -214,8 +217,9 @@ impl Volume {
         run_blocking(move || {
             let _guard = guard;
             let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
-            let freed = job()?;
-            let closed_segments = view.lock().overlay.staging.as_mut().map(|staging| staging.release_segments(freed));
+            let deleted_segments = job()?;
+            let closed_segments =
+                view.lock().overlay.staging.as_mut().map(|staging| staging.release_segments(deleted_segments));
             // Closing the files can be slow, so it happens after the view has been unlocked.
             drop(closed_segments);
             Ok(())

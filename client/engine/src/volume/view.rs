@@ -2,8 +2,9 @@
 //!
 //! The `overlay` merges the *staged* (uncommitted) changes with the *base*, a committed state of the vault, by *key* (a
 //! path in the vault). The view adds inodes, open files and directory handles. Each file is represented by a *draft*: a
-//! stored entry plus the ranges written over it. An inode belongs to one *version* (content hash) of its file, so
-//! another device's edit gets a new inode.
+//! stored entry plus the ranges written over it. A draft's `original_version` is the hash of the content that it began
+//! with, and is `ContentVersion::FOLDER` for all folders. An inode belongs to one such version, so another device's
+//! edit gets a new inode. The old inode is then *detached* from its name, like a deleted file that is still open.
 //!
 //! Every operation runs under one lock and never waits for the network. If it needs a tree node (a page of the vault's
 //! tree) that is not loaded, it returns an `Interruption` before changing anything. `Volume::with_view` then fetches
@@ -54,16 +55,17 @@ type KeyedDraft = (Bytes, Arc<Draft>);
 /// The state of an inode that is open, or that was removed while the kernel still refers to it.
 #[derive(Default)]
 struct OpenFile {
-    /// The file's content. It is only used while no change is staged at the inode's key, and may be `None` otherwise.
+    /// The file's content while it has no staged change. Otherwise the staging has the content, and this may be `None`.
     draft: Option<Arc<Draft>>,
     handles: u64,
     /// The number of handles that can write.
     writers: u64,
     /// The file belongs to a snapshot.
     is_in_snapshot: bool,
-    /// The file was created write-only, so the kernel should not cache it until it is closed.
+    /// The file was created write-only. It bypasses the kernel's page cache until it is closed.
     is_write_only: bool,
-    /// The file is a database that was open for writing together with a journal, or is such a journal.
+    /// The file is a database that was open for writing together with a journal, or is such a journal. It is committed
+    /// even while it is open after a truncation.
     is_database: bool,
 }
 
@@ -72,7 +74,7 @@ pub struct View {
     pub(super) overlay: Overlay,
     /// The conflict copies that the running operation has made.
     pub(super) conflicts: Vec<Conflict>,
-    /// The last searches for chunks that a prune has moved. Reads and uploads look for different files.
+    /// Cache the new locations of chunks that a prune has moved. Reads and uploads look for different files.
     pub(super) read_search: Arc<ChunkSearch>,
     pub(super) upload_search: Arc<ChunkSearch>,
     settings: VolumeSettings,
@@ -81,7 +83,8 @@ pub struct View {
     open_files: HashMap<u64, OpenFile>,
     /// The positions of directory listings, by handle.
     cursors: HashMap<u64, ListCursor>,
-    /// How many more folders may be listed with the attributes of a full reply's names. `lookup` refills this budget.
+    /// How many more folders get a long first reply to `readdirplus`. Attributes make a listing slower, but save a
+    /// lookup for each name. So `lookup` refills this budget.
     full_listings_left: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
     root: Arc<Draft>,
@@ -110,7 +113,8 @@ impl View {
         self.inodes.key(if self.settings.content == VolumeContent::Snapshots { SNAPSHOTS_KEY } else { b"" }, ino)
     }
 
-    /// Returns an inode's key, if it still has one, and its draft. `Stale` makes the kernel look the name up again.
+    /// Returns an inode's key, if it still has one, and its draft. Detaches the inode if its key now has another file.
+    /// The error `Stale` makes the kernel look the name up again.
     fn resolve(&mut self, ino: u64) -> Result<(Option<Bytes>, Arc<Draft>), Interruption> {
         let key = self.key(ino);
         if ino == ROOT {
@@ -127,7 +131,7 @@ impl View {
             {
                 return Ok((Some(key), draft));
             }
-            // The key now has another file, or none. A folder stays attached, because it may reappear, and open files
+            // The key now has another file, or none. A folder keeps its name, because it may reappear, and open files
             // below it keep their paths.
             if version != ContentVersion::FOLDER {
                 self.inodes.detach_name(ino, NameStatus::Superseded);
@@ -177,25 +181,33 @@ impl View {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
         let Some(staging) = &mut self.overlay.staging else { return };
-        for (key, change) in staging.settle(frozen, outcome) {
-            // Another device's version has won, but the file belongs to an open database, so keep showing ours.
+        let committed_changes = staging.settle(frozen, outcome);
+        for (key, change) in committed_changes {
             if outcome.retained_keys.contains(&key) {
+                // Another device's version has won, but the file belongs to an open database, so keep showing ours.
                 self.retain_after_lost_conflict(key, change);
-                continue;
+            } else if let Some(draft) = change.draft {
+                self.rebind_inode(&key, draft, outcome);
             }
-            let (Some(draft), Some(ino)) = (change.draft, self.inodes.at(&key)) else { continue };
-            let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.original_version) else {
-                continue;
-            };
-            // The inode now stands for the committed file, if the vault has it.
-            let stored_draft = outcome.drafts.get(&draft.id).cloned();
-            match &stored_draft {
-                Some(stored_draft) => inode.version = stored_draft.original_version,
-                None if draft.original_version == ContentVersion::FOLDER => {}
-                // The vault has another device's version under this name.
-                None => self.inodes.detach_name(ino, NameStatus::Superseded),
-            }
-            self.open_files.entry(ino).and_modify(|open_file| open_file.draft = stored_draft.or(Some(draft)));
+        }
+    }
+
+    /// Lets the inode of a committed `draft` stand for the file that the vault now has.
+    fn rebind_inode(&mut self, key: &Bytes, draft: Arc<Draft>, outcome: &CommitOutcome) {
+        let Some(ino) = self.inodes.at(key) else { return };
+        let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.original_version) else {
+            return;
+        };
+        let stored_draft = outcome.drafts.get(&draft.id).cloned();
+        match &stored_draft {
+            Some(stored_draft) => inode.version = stored_draft.original_version,
+            None if draft.original_version == ContentVersion::FOLDER => {}
+            // The vault has another device's version under this name.
+            None => self.inodes.detach_name(ino, NameStatus::Superseded),
+        }
+        if let Some(open_file) = self.open_files.get_mut(&ino) {
+            // If the vault lacks the file, its open handles keep reading the local draft.
+            open_file.draft = Some(stored_draft.unwrap_or(draft));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The calls behind a read: finds the holders of a stripe's shards, and fetches a verified range from one of them.
 //!
-//! A *holder* is a pair of a shard's index and a node that has, or probably has, that shard. Shards are verified in
-//! *blocks* of 64 KiB; `damaged_blocks` lists the numbers of the blocks that fail.
+//! A shard is verified in blocks of 64 KiB. The blocks at the same offset in all shards of a stripe form a *row*, so a
+//! reply lists its damaged blocks by their row numbers.
 
 use std::time::Duration;
 
@@ -30,41 +30,61 @@ const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 /// Timeout for a holder's check of a shard that arrived damaged.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A shard's index, and a node that has or probably has that shard.
+type Holder = (usize, NodeId);
+
+/// Why a fetch has brought no usable reply.
+enum FetchError {
+    /// The call has failed, or the node has refused it.
+    Call(CallError),
+    /// The reply does not match the stripe's header, for this reason.
+    Invalid(String),
+    /// The reply was not verified, because the process is stopping.
+    Stopping,
+}
+
 impl<'c> StripeReader<'c> {
-    /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent a damaged
-    /// copy of the shard.
-    pub(super) fn likely_holders(self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
-        let known = self.cluster.cache.get(&header.id());
+    /// Returns the known holders and the homes of a stripe. Omits nodes that are not up, that seem unreachable, or that
+    /// have sent a damaged copy of the shard.
+    pub(super) fn likely_holders(self, header: &SignedHeader) -> Vec<Holder> {
+        let cached = self.cluster.cache.get(&header.id());
         let view = self.cluster.members().view();
-        let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
+        let known_holders = cached.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
         let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
         // Guess that the i-th home has shard i, unless it is known to have another one, as is common after the ring has
         // changed.
-        let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
-        let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
-        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.cluster.calls.seems_unreachable(node);
-        seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
+        let has_known_shard = |node: &NodeId| cached.holders.values().any(|nodes| nodes.contains(node));
+        let guessed_holders = homes.into_iter().enumerate().filter(|(_, node)| !has_known_shard(node));
+        let is_usable = |&(index, node): &Holder| {
+            view.up.contains(&node)
+                && !self.cluster.calls.seems_unreachable(&node)
+                && !cached.damaged.contains(&(index, node))
+        };
+        known_holders.chain(guessed_holders).filter(is_usable).collect()
     }
 
-    /// Keeps the `all_members` that are connected, or that are neither reported down nor seem unreachable.
-    pub(super) fn reachable(self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
+    /// Keeps the `holders` that are worth asking: those that are connected, or that are neither reported down nor seem
+    /// unreachable. Unlike `likely_holders`, it keeps a node whose last call has failed.
+    pub(super) fn reachable(self, holders: impl IntoIterator<Item = Holder>) -> Vec<Holder> {
         holders
             .into_iter()
             .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.seems_absent(node))
             .collect()
     }
 
-    /// Returns the reachable holders that earlier searches and reads have found.
-    pub(super) fn known_holders(self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
+    /// Returns the holders that earlier searches and reads have found, and that are worth asking.
+    pub(super) fn known_holders(self, stripe: &StripeId) -> Vec<Holder> {
         let holders = self.cluster.cache.get(stripe).holders.into_iter();
         self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
     /// Connects to the holders that have no connection yet. The read schedule would otherwise use only the connected
     /// ones.
-    pub(super) fn dial_holders(self, holders: &[(usize, NodeId)]) {
-        for (_, node) in holders.iter().filter(|(_, node)| self.cluster.calls.distance(node) == Distance::Unknown) {
-            if let Some(peer) = self.cluster.members().peer(node) {
+    pub(super) fn dial_holders(self, holders: &[Holder]) {
+        for (_, node) in holders {
+            // A node's distance is measured on its connection.
+            let is_unconnected = self.cluster.calls.distance(node) == Distance::Unknown;
+            if is_unconnected && let Some(peer) = self.cluster.members().peer(node) {
                 self.cluster.calls.dial(&peer);
             }
         }
@@ -72,85 +92,105 @@ impl<'c> StripeReader<'c> {
 
     /// Asks the nodes within `scope` which shards they hold, in the order of the preference list. Each item has the
     /// shards of one node, including damaged ones.
-    pub(super) fn search_holders(
-        self,
-        header: &'c SignedHeader,
-        scope: SearchScope,
-    ) -> BoxStream<'c, Vec<(usize, NodeId)>> {
-        let stripe = header.id();
-        let ask = move |node| async move {
-            let holding = self.holding_of(node, stripe).await.unwrap_or_default();
-            let mut found = Vec::new();
-            self.cluster.cache.update(&stripe, |known| {
-                for index in 0..header.scheme.n() {
-                    let number = index as u32;
-                    if holding.damaged.contains(&number) {
-                        known.damaged.insert((index, node));
-                    } else if holding.live.contains(&number) {
-                        known.holders.entry(index).or_default().insert(node);
-                    // A shard in the node's trash can still be read, but is not cached as a known holder.
-                    } else if !holding.trash.contains(&number) {
-                        continue;
-                    }
-                    found.push((index, node));
-                }
-            });
-            found
-        };
+    pub(super) fn search_holders(self, header: &'c SignedHeader, scope: SearchScope) -> BoxStream<'c, Vec<Holder>> {
         stream::iter(nodes_in_scope(&self.cluster.members().view(), header, scope))
-            .map(ask)
+            .map(move |node| self.ask_for_shards(header, node))
             .buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS)
             .boxed()
     }
 
-    /// Fetches a shard range from a node, and verifies each of its blocks.
+    /// Asks one node which shards of a stripe it has, and caches the answer.
+    async fn ask_for_shards(self, header: &SignedHeader, node: NodeId) -> Vec<Holder> {
+        let stripe = header.id();
+        let holding = self.holding_of(node, stripe).await.unwrap_or_default();
+        let mut holders = Vec::new();
+        self.cluster.cache.update(&stripe, |cached| {
+            for index in 0..header.scheme.n() {
+                let wire_index = index as u32;
+                if holding.damaged.contains(&wire_index) {
+                    cached.damaged.insert((index, node));
+                    holders.push((index, node));
+                } else if holding.live.contains(&wire_index) {
+                    cached.holders.entry(index).or_default().insert(node);
+                    holders.push((index, node));
+                } else if holding.trash.contains(&wire_index) {
+                    // A shard in the node's trash can still be read, but is not cached.
+                    holders.push((index, node));
+                }
+            }
+        });
+        holders
+    }
+
+    /// Fetches a verified shard range from a node, and caches what the result shows about that node's shard.
+    ///
+    /// Every failure of a node that has answered is `Refused`, including a reply that does not match the header.
     pub(super) async fn fetch_shard(
         self,
         header: &SignedHeader,
         request: &ShardRequest,
     ) -> Result<ShardReply, FetchFailure> {
-        let ShardRequest { stripe, index, node, range, expected } = request.clone();
-        let length = request.bytes();
-        let id = Bytes::copy_from_slice(stripe.as_bytes());
-        let call =
-            wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
-        let deadline =
-            FETCH_TIMEOUT + Duration::from_secs(length / SLOW_RATE) + MAX_TRANSFER_TIME.min(SLOWDOWN_FACTOR * expected);
-        let checked = match self.cluster.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
-            Ok((reply::Kind::GetShard(reply), payload)) => {
-                let header = header.clone();
-                let check = move || {
-                    let damaged_rows = verify::damaged_blocks(&header, index, &range, &reply, &payload);
-                    damaged_rows.map(|damaged_rows| ShardReply { bytes: payload, damaged_rows })
-                };
-                let checked =
-                    self.cluster.executor.run_sized(length as usize, check).await.map_err(|_| FetchFailure::Refused)?;
-                checked.map_err(|mismatch| mismatch.to_string())
-            }
-            Ok(_) => Err("not an answer to a get".into()),
-            Err(error) => {
-                tracing::debug!(stripe = %stripe.short(), index, node = %node.short(), %error, "no shard");
-                if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
-                    return Err(FetchFailure::Unreachable);
+        let &ShardRequest { stripe, index, node, .. } = request;
+        match self.fetch_and_verify(header, request).await {
+            Ok(reply) => {
+                if reply.damaged_rows.is_empty() {
+                    self.cluster.cache.update(&stripe, |cached| {
+                        cached.holders.entry(index).or_default().insert(node);
+                    });
+                } else {
+                    self.record_damage(stripe, index, node, &format!("{} blocks are wrong", reply.damaged_rows.len()));
                 }
-                // The node has answered without the shard, so it is no holder.
-                self.cluster.cache.update(&stripe, |known| {
-                    known.holders.entry(index).or_default().remove(&node);
-                    known.damaged.remove(&(index, node));
-                });
-                return Err(FetchFailure::Refused);
+                Ok(reply)
             }
-        };
-        match &checked {
-            Ok(answer) if !answer.damaged_rows.is_empty() => {
-                self.record_damage(stripe, index, node, &format!("{} blocks are wrong", answer.damaged_rows.len()));
+            Err(FetchError::Call(error)) => Err(self.record_failed_call(request, &error)),
+            Err(FetchError::Invalid(reason)) => {
+                self.record_damage(stripe, index, node, &reason);
+                Err(FetchFailure::Refused)
             }
-            Ok(_) => {
-                self.cluster.cache.update(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node))
-            }
-            Err(why) => self.record_damage(stripe, index, node, why),
+            Err(FetchError::Stopping) => Err(FetchFailure::Refused),
         }
-        checked.map_err(|_| FetchFailure::Refused)
+    }
+
+    /// Calls the node, and checks each block of its reply against the header.
+    async fn fetch_and_verify(self, header: &SignedHeader, request: &ShardRequest) -> Result<ShardReply, FetchError> {
+        let ShardRequest { stripe, index, node, range, expected: expected_duration } = request.clone();
+        let length = request.bytes();
+        let get_shard = request::Kind::GetShard(wire::GetShard {
+            stripe: Bytes::copy_from_slice(stripe.as_bytes()),
+            index: Some(index as u32),
+            offset: range.start,
+            length,
+            header_only: false,
+        });
+        let timeout = FETCH_TIMEOUT
+            + Duration::from_secs(length / SLOW_RATE)
+            + MAX_TRANSFER_TIME.min(SLOWDOWN_FACTOR * expected_duration);
+        let answer = self.cluster.calls.call(node, get_shard, Bytes::new(), timeout).await.map_err(FetchError::Call)?;
+        let (reply::Kind::GetShard(reply), bytes) = answer else {
+            return Err(FetchError::Invalid("not an answer to a get".into()));
+        };
+
+        let header = header.clone();
+        let verify_blocks = move || match verify::damaged_blocks(&header, index, &range, &reply, &bytes) {
+            Ok(damaged_rows) => Ok(ShardReply { bytes, damaged_rows }),
+            Err(mismatch) => Err(FetchError::Invalid(mismatch.to_string())),
+        };
+        self.cluster.executor.run_sized(length as usize, verify_blocks).await.map_err(|_| FetchError::Stopping)?
+    }
+
+    /// Classifies a failed call. A node that has answered without the shard is no longer cached as its holder.
+    fn record_failed_call(self, request: &ShardRequest, error: &CallError) -> FetchFailure {
+        let &ShardRequest { stripe, index, node, .. } = request;
+        tracing::debug!(stripe = %stripe.short(), index, node = %node.short(), %error, "no shard");
+        let has_answered = matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_));
+        if !has_answered {
+            return FetchFailure::Unreachable;
+        }
+        self.cluster.cache.update(&stripe, |cached| {
+            cached.holders.entry(index).or_default().remove(&node);
+            cached.damaged.remove(&(index, node));
+        });
+        FetchFailure::Refused
     }
 
     /// Records that a node sent a damaged shard, and notifies the node.
@@ -158,9 +198,9 @@ impl<'c> StripeReader<'c> {
         if !self.cluster.cache.damaged(&stripe).contains(&(index, node)) {
             tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
         }
-        self.cluster.cache.update(&stripe, |known| {
-            known.damaged.insert((index, node));
-            if let Some(holders) = known.holders.get_mut(&index) {
+        self.cluster.cache.update(&stripe, |cached| {
+            cached.damaged.insert((index, node));
+            if let Some(holders) = cached.holders.get_mut(&index) {
                 holders.remove(&node);
             }
         });
@@ -176,14 +216,21 @@ impl<'c> StripeReader<'c> {
 
 /// Returns the nodes that a search asks, in the order of the stripe's preference list.
 fn nodes_in_scope(view: &ClusterView, header: &SignedHeader, scope: SearchScope) -> Vec<NodeId> {
-    let walk = view.ring.stripe_preference_list(&header.id(), header.scheme);
-    let near = 2 * header.scheme.n();
-    let up = |node: &NodeId| view.up.contains(node);
+    let preference_list = view.ring.stripe_preference_list(&header.id(), header.scheme);
+    let is_up = |node: &NodeId| view.up.contains(node);
     match scope {
-        SearchScope::Preferred => walk.among(&view.ring.present(up)).take(near),
+        // The homes and as many fallback nodes, counting only the nodes that are up.
+        SearchScope::Preferred => {
+            let up_nodes = view.ring.present(is_up);
+            preference_list.among(&up_nodes).take(2 * header.scheme.n())
+        }
         SearchScope::Up | SearchScope::All => {
-            let leaving = view.all_members().into_iter().filter(|node| !view.ring.contains(node));
-            walk.iter().chain(leaving).filter(|node| scope == SearchScope::All || up(node)).collect()
+            let leaving_nodes = view.all_members().into_iter().filter(|node| !view.ring.contains(node));
+            preference_list
+                .iter()
+                .chain(leaving_nodes)
+                .filter(|node| scope == SearchScope::All || is_up(node))
+                .collect()
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Gets a vault policy accepted by a quorum of the vault's head replicas. Every later read of the heads then finds it.
 //!
-//! A policy has a *rank*, a version number, and the highest wins. An *issuer* (a device that has the recovery phrase)
-//! changes the policy in three *rounds* of calls to all replicas, much as in Paxos:
+//! A policy has a *rank*, a version number, and the highest wins. Its upper 32 bits are the epoch of the vault's keys,
+//! so epoch 2 has the ranks from `2 << 32` on. A device that has the recovery phrase changes the policy in three
+//! *rounds* of calls to all replicas, much as in Paxos:
 //!
 //! 1. *Share:* make sure that a quorum has the current policy, and learn of any newer one.
 //! 2. *Reserve* a higher rank. The replicas store a signed *promise* for it.
@@ -28,7 +29,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) enum PolicyVote {
     /// A quorum agrees.
     Accepted,
-    /// Too many replicas have promised a rank to another issuer, or have another policy. The value is the highest such
+    /// Too many replicas have promised a rank to another device, or have another policy. The value is the highest such
     /// promise.
     Outbid(u64),
 }
@@ -39,25 +40,78 @@ pub(crate) enum PolicyRound<'a> {
     /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one. It claims no rank,
     /// so it cannot be outbid.
     Share,
-    /// Asks a quorum to reserve the promise's rank. The number is the lowest conflicting rank: a replica disagrees if
-    /// it has already promised that rank or a higher one.
-    ///
-    /// That is usually the promise's own rank. For a new epoch it is the epoch's lowest rank, so that two attempts
-    /// never hand out the same new keys.
-    Reserve(&'a PrepareRequest, u64),
+    /// Asks a quorum to reserve the promise's rank.
+    Reserve {
+        promise: &'a PrepareRequest,
+        /// A replica disagrees if it has already promised this rank or a higher one. It is usually the promise's own
+        /// rank. For a new epoch it is the epoch's lowest rank, so that two attempts never hand out the same new keys.
+        lowest_conflicting_rank: u64,
+    },
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
     Publish(&'a PrepareRequest),
 }
 
+/// The ranks that one replica reports.
+#[derive(Clone, Copy)]
+struct ReplicaRanks {
+    /// The rank of the policy that the replica has.
+    policy: u64,
+    /// The rank that the replica has promised, or 0.
+    promised: u64,
+}
+
 impl PolicyRound<'_> {
-    /// Whether a replica agrees, given the ranks of its policy and of its stored promise. `known_rank` is that of this
-    /// client's policy.
-    fn is_agreed_by(self, policy_rank: u64, promised_rank: u64, known_rank: u64) -> bool {
+    /// Whether a replica with these ranks agrees to this round.
+    fn is_agreed_by(self, replica: ReplicaRanks, our_policy_rank: u64) -> bool {
         match self {
-            Self::Share => policy_rank >= known_rank,
-            Self::Reserve(_, conflicting_rank) => promised_rank < conflicting_rank && policy_rank <= known_rank,
-            Self::Publish(promise) => promised_rank <= promise.rank && policy_rank == promise.rank,
+            Self::Share => replica.policy >= our_policy_rank,
+            Self::Reserve { lowest_conflicting_rank, .. } => {
+                replica.promised < lowest_conflicting_rank && replica.policy <= our_policy_rank
+            }
+            Self::Publish(our_promise) => replica.promised <= our_promise.rank && replica.policy == our_promise.rank,
         }
+    }
+}
+
+/// Counts the replies to one round.
+#[derive(Default)]
+struct VoteTally {
+    replica_count: usize,
+    quorum: usize,
+    /// The replicas that are known to be down, and so will not vote.
+    down_count: usize,
+    agreed_count: usize,
+    refused_count: usize,
+    /// The highest rank that a refusing replica has promised.
+    highest_promised_rank: u64,
+}
+
+impl VoteTally {
+    fn is_accepted(&self) -> bool {
+        self.agreed_count >= self.quorum
+    }
+
+    fn has_quorum_of_replies(&self) -> bool {
+        self.agreed_count + self.refused_count >= self.quorum
+    }
+
+    /// Whether too few replicas are left for a quorum to agree.
+    fn is_acceptance_impossible(&self) -> bool {
+        self.refused_count + self.down_count > self.replica_count - self.quorum
+    }
+
+    /// Returns the result of a round that was not accepted. A single replica may lie, so `Outbid` needs replies from a
+    /// quorum. Otherwise the round fails like a read that too few replicas have answered, with refusals as non-answers.
+    fn failure(&self, round: PolicyRound<'_>) -> Result<PolicyVote, StaleReason> {
+        if self.has_quorum_of_replies() && !matches!(round, PolicyRound::Share) {
+            return Ok(PolicyVote::Outbid(self.highest_promised_rank));
+        }
+        Err(StaleReason::TooFew {
+            answered: self.agreed_count,
+            needed: self.quorum,
+            replicas: self.replica_count,
+            down: self.down_count,
+        })
     }
 }
 
@@ -70,14 +124,19 @@ fn promised_rank(reply: &wire::HeadsReply, vault: VaultId) -> u64 {
     }
 }
 
-/// Builds the request that a round sends to each replica. `known_rank` is the rank of this client's policy.
-fn round_request(vault: VaultId, round: PolicyRound<'_>, known_rank: u64) -> request::Kind {
+/// Builds the request that a round sends to each replica.
+fn round_request(vault: VaultId, round: PolicyRound<'_>, our_policy_rank: u64) -> request::Kind {
     let promise = match round {
         PolicyRound::Share => Bytes::new(),
-        PolicyRound::Reserve(promise, _) | PolicyRound::Publish(promise) => promise.bytes.clone(),
+        PolicyRound::Reserve { promise, .. } | PolicyRound::Publish(promise) => promise.bytes.clone(),
     };
     let vault = Bytes::copy_from_slice(vault.as_bytes());
-    request::Kind::ReadHeads(wire::ReadHeads { vault, vault_policy: Some(known_rank), promise, ..Default::default() })
+    request::Kind::ReadHeads(wire::ReadHeads {
+        vault,
+        vault_policy: Some(our_policy_rank),
+        promise,
+        ..Default::default()
+    })
 }
 
 impl HeadClient<'_> {
@@ -102,48 +161,41 @@ impl HeadClient<'_> {
         round: PolicyRound<'_>,
     ) -> Result<PolicyVote, StaleReason> {
         let replica_list = self.cluster.members().view().replica_list(&vault);
-        let known_rank = self.vault_policy_rank(vault);
-        let request = round_request(vault, round, known_rank);
+        let our_policy_rank = self.vault_policy_rank(vault);
+        let request = round_request(vault, round, our_policy_rank);
         let ask = async |node| {
             // The exchange delivers this client's policy.
-            if !matches!(round, PolicyRound::Reserve(..)) {
+            if !matches!(round, PolicyRound::Reserve { .. }) {
                 self.cluster.exchange_members(node).await?;
             }
             self.cluster.calls.call(node, request.clone(), Bytes::new(), REPLICA_TIMEOUT).await
         };
         let mut answers = FuturesUnordered::from_iter(replica_list.members().map(ask));
-        let down = replica_list.members().filter(|node| self.cluster.members().is_down(node)).count();
-        let needed = replica_list.quorum();
-        let replicas = replica_list.len();
-        let mut agreed_count = 0;
-        let mut refused_count = 0;
-        let mut highest_promise = 0;
+        let mut tally = VoteTally {
+            replica_count: replica_list.len(),
+            quorum: replica_list.quorum(),
+            down_count: replica_list.members().filter(|node| self.cluster.members().is_down(node)).count(),
+            ..VoteTally::default()
+        };
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.merge_vault_policy(&reply);
-            let Some(policy_rank) = reply.vault_policy_rank else { continue };
-            let promised = promised_rank(&reply, vault);
-            if round.is_agreed_by(policy_rank, promised, known_rank) {
-                agreed_count += 1;
+            let Some(policy) = reply.vault_policy_rank else { continue };
+            let replica = ReplicaRanks { policy, promised: promised_rank(&reply, vault) };
+            if round.is_agreed_by(replica, our_policy_rank) {
+                tally.agreed_count += 1;
             } else {
-                refused_count += 1;
-                highest_promise = highest_promise.max(promised);
+                tally.refused_count += 1;
+                tally.highest_promised_rank = tally.highest_promised_rank.max(replica.promised);
             }
 
-            if agreed_count >= needed {
+            if tally.is_accepted() {
                 return Ok(PolicyVote::Accepted);
             }
-            let is_quorum_impossible = refused_count + down > replicas - needed;
-            if agreed_count + refused_count >= needed && is_quorum_impossible {
+            if tally.has_quorum_of_replies() && tally.is_acceptance_impossible() {
                 break;
             }
         }
-
-        // A single replica may lie, so `Outbid` needs replies from a quorum.
-        if agreed_count + refused_count >= needed && !matches!(round, PolicyRound::Share) {
-            Ok(PolicyVote::Outbid(highest_promise))
-        } else {
-            Err(StaleReason::TooFew { answered: agreed_count, needed, replicas, down })
-        }
+        tally.failure(round)
     }
 }

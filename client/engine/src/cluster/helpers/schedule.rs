@@ -5,6 +5,12 @@
 //! *holders*. Stripes use the uplink one after another. Each goes to the helper that will finish forwarding it first,
 //! if that is soon enough to keep the uplink busy, and directly to its holders otherwise. To *recall* a stripe is to
 //! stop waiting for its helper, and to send the missing shards directly.
+//!
+//! For example, let a stripe take 10 s to send directly, and 6 s to hand over to a helper:
+//!
+//! - `is_useful`: a helper is considered only if it forwards a stripe in at most 3 × 10 s.
+//! - `helper_deadline`: it is chosen only if, after its other stripes, it should finish within 6 s + 30 s from now.
+//! - `time_limit`: once it has the stripe, it is given up after 1.5 × 30 s + 2 s.
 
 #[cfg(test)]
 mod tests;
@@ -21,8 +27,8 @@ const MAX_STRIPES_AT_HELPERS: usize = 4;
 /// A helper may take this many times as long as sending directly. Slower helpers would block the faster ones' slots.
 const MAX_HELPER_SLOWDOWN: u32 = 3;
 
-/// A helper is skipped for a while if handing a stripe over has taken this many times as long as sending directly,
-/// while a later stripe overtook it.
+/// A helper is skipped for a while if handing a stripe over to it has taken this many times as long as sending
+/// directly, and a later stripe has meanwhile left the uplink. That shows that the helper's downlink is the slow link.
 const MAX_SLOWDOWN_IF_OVERTAKEN: f64 = 1.5;
 
 /// The next stripe starts after this fraction of the previous one's time, which hides the round trips between them.
@@ -98,13 +104,16 @@ impl RateMeter {
         self.busy_time = if was_busy { self.busy_time + elapsed } else { Duration::ZERO };
     }
 
-    /// Ends a stripe's measurement. With `None`, the sample is discarded.
-    fn finish_sample(&mut self, bytes: Option<usize>) {
+    /// Ends the measurement of a stripe of `bytes`, and adds it to the moving average.
+    fn finish_sample(&mut self, bytes: usize) {
         let busy_time = std::mem::take(&mut self.busy_time).as_secs_f64().max(1e-3);
-        if let Some(bytes) = bytes {
-            self.bytes = self.bytes * HISTORY_WEIGHT + bytes as f64;
-            self.seconds = self.seconds * HISTORY_WEIGHT + busy_time;
-        }
+        self.bytes = self.bytes * HISTORY_WEIGHT + bytes as f64;
+        self.seconds = self.seconds * HISTORY_WEIGHT + busy_time;
+    }
+
+    /// Ends the measurement of a stripe without using it.
+    fn discard_sample(&mut self) {
+        self.busy_time = Duration::ZERO;
     }
 
     /// Estimates the time to send `bytes`. Returns `None` before the first sample.
@@ -117,13 +126,30 @@ impl RateMeter {
 #[derive(Debug, Default)]
 struct HelperStats {
     meter: RateMeter,
-    /// When the helper is expected to finish its stripes, or when it finished the last one.
-    due: Option<Instant>,
+    /// The end of the helper's work: an estimate while it has stripes, and afterwards the time at which it finished.
+    busy_until: Option<Instant>,
     /// The helper is skipped until this time.
     backoff_until: Option<Instant>,
-    failures: u32,
+    failure_count: u32,
 }
 
+impl HelperStats {
+    /// Records that all shards of a stripe were forwarded. Earlier failures are forgiven, unless the helper is still
+    /// being skipped for one.
+    fn record_success(&mut self, forwarded_bytes: usize, now: Instant) {
+        self.meter.finish_sample(forwarded_bytes);
+        if self.backoff_until.is_none_or(|until| until <= now) {
+            self.failure_count = 0;
+        }
+    }
+}
+
+/// Where a stripe is on its way to the holders.
+///
+/// ```text
+/// directly:       Waiting -> Uploading(None) -> Done
+/// with a helper:  Waiting -> Uploading(Some) -> AtHelper -> (RecalledEarly) -> (Resending) -> Done
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UploadStage {
     Waiting,
@@ -132,7 +158,7 @@ enum UploadStage {
     /// A helper has the stripe, and forwards its shards.
     AtHelper(HelperAssignment),
     /// The helper was given up before it was late, because the idle uplink would finish sooner.
-    Recalled(HelperAssignment),
+    RecalledEarly(HelperAssignment),
     /// The shards that a helper has not delivered are on the uplink.
     Resending,
     Done,
@@ -148,7 +174,7 @@ struct HelperAssignment {
 
 impl UploadStage {
     fn uses_uplink(self) -> bool {
-        matches!(self, Self::Uploading(_) | Self::Recalled(_) | Self::Resending)
+        matches!(self, Self::Uploading(_) | Self::RecalledEarly(_) | Self::Resending)
     }
 
     fn helper(self) -> Option<NodeId> {
@@ -163,10 +189,10 @@ impl UploadStage {
 struct ScheduledStripe {
     load: StripeLoad,
     stage: UploadStage,
-    since: Instant,
+    stage_began_at: Instant,
     /// The uplink was idle when the stripe was added. The uplink is then not the bottleneck, so a helper would save no
     /// time.
-    found_idle: bool,
+    was_uplink_idle: bool,
 }
 
 /// Identifies a stripe from `WriteSchedule::add` until `WriteSchedule::remove`.
@@ -180,7 +206,7 @@ pub(super) struct WriteSchedule {
     last_ticket: UploadTicket,
     /// The newest stripe that has finished using the uplink.
     newest_uploaded: UploadTicket,
-    /// The member table's limit bounds this.
+    /// Has at most one entry for each member.
     helpers: BTreeMap<NodeId, HelperStats>,
     uplink: RateMeter,
     /// When a stripe last changed its stage.
@@ -192,7 +218,12 @@ pub(super) struct WriteSchedule {
 impl WriteSchedule {
     /// Adds a stripe at the end of the queue.
     pub(super) fn add(&mut self, load: StripeLoad, now: Instant) -> UploadTicket {
-        let stripe = ScheduledStripe { load, stage: UploadStage::Waiting, since: now, found_idle: self.is_idle(now) };
+        let stripe = ScheduledStripe {
+            load,
+            stage: UploadStage::Waiting,
+            stage_began_at: now,
+            was_uplink_idle: self.is_idle(now),
+        };
         self.last_ticket += 1;
         self.stripes.insert(self.last_ticket, stripe);
         self.last_ticket
@@ -203,28 +234,35 @@ impl WriteSchedule {
     pub(super) fn may_start(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> bool {
         let Some(ScheduledStripe { load, .. }) = self.stripes.get(&ticket) else { return true };
         let is_first = self.stripes.range(..ticket).all(|(_, stripe)| stripe.stage != UploadStage::Waiting);
-        let is_free = match Vec::from_iter(self.stripes.values().filter(|stripe| stripe.stage.uses_uplink()))[..] {
-            [] => true,
-            [only] => {
-                let bytes = if only.stage.helper().is_some() { only.load.data_bytes } else { only.load.direct_bytes() };
-                self.uplink.time_for(bytes).is_some_and(|time| self.uplink_unchanged_for(now) >= time.mul_f64(OVERLAP))
-            }
-            _ => false,
-        };
-        (is_first && is_free) || !offers.iter().any(|offer| self.is_useful(offer, load, now))
+        if is_first && self.is_uplink_nearly_free(now) {
+            return true;
+        }
+        let could_use_helper = offers.iter().any(|offer| self.is_useful(offer, load, now));
+        !could_use_helper
+    }
+
+    /// Whether no stripe is on the uplink, or only one that should be almost through.
+    fn is_uplink_nearly_free(&self, now: Instant) -> bool {
+        let mut stripes_on_uplink = self.stripes.values().filter(|stripe| stripe.stage.uses_uplink());
+        let Some(stripe) = stripes_on_uplink.next() else { return true };
+        if stripes_on_uplink.next().is_some() {
+            return false;
+        }
+        let bytes = if stripe.stage.helper().is_some() { stripe.load.data_bytes } else { stripe.load.direct_bytes() };
+        self.uplink.time_for(bytes).is_some_and(|time| self.uplink_unchanged_for(now) >= time.mul_f64(OVERLAP))
     }
 
     /// Starts a stripe, and returns its helper if it gets one. Call it again if that helper declines.
     pub(super) fn start(&mut self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<NodeId> {
         self.set_stage(ticket, UploadStage::Uploading(None), now);
-        let (due, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
+        let (busy_until, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
         self.set_stage(ticket, UploadStage::Uploading(Some(HelperAssignment { node, shards })), now);
         let helper = self.helpers.entry(node).or_default();
         // Discard a rate that was measured long ago.
-        if helper.due.is_some_and(|due| due + RATE_EXPIRY < now) {
+        if helper.busy_until.is_some_and(|busy_until| busy_until + RATE_EXPIRY < now) {
             helper.meter = RateMeter::default();
         }
-        helper.due = Some(due);
+        helper.busy_until = Some(busy_until);
         Some(node)
     }
 
@@ -236,7 +274,7 @@ impl WriteSchedule {
 
     /// Records that most of a stripe's bytes have arrived: at its helper, or else at its holders.
     pub(super) fn on_uploaded(&mut self, ticket: UploadTicket, now: Instant) {
-        let Some(&ScheduledStripe { load, stage: UploadStage::Uploading(helper), since, .. }) =
+        let Some(&ScheduledStripe { load, stage: UploadStage::Uploading(helper), stage_began_at, .. }) =
             self.stripes.get(&ticket)
         else {
             return;
@@ -250,15 +288,15 @@ impl WriteSchedule {
         let was_overtaken = ticket < self.newest_uploaded;
         let max_slowdown = if was_overtaken { MAX_SLOWDOWN_IF_OVERTAKEN } else { MAX_HELPER_SLOWDOWN.into() };
         let direct_time = self.uplink.time_for(load.direct_bytes());
-        let is_slow = direct_time.is_some_and(|direct_time| now - since > direct_time.mul_f64(max_slowdown));
+        let is_slow = direct_time.is_some_and(|direct_time| now - stage_began_at > direct_time.mul_f64(max_slowdown));
         if is_slow && let Some(helper) = helper {
             self.back_off(helper.node, now);
         }
-        self.uplink.finish_sample(Some(if helper.is_some() { load.data_bytes } else { load.direct_bytes() }));
+        self.uplink.finish_sample(if helper.is_some() { load.data_bytes } else { load.direct_bytes() });
     }
 
-    /// Returns the longest time that a helper gets for a stripe: half as much again as the slowest acceptable helper
-    /// would need, plus `HELPER_SLACK`.
+    /// Returns the longest time that a helper gets for a stripe: 1.5 times what the slowest acceptable helper would
+    /// need, plus `HELPER_SLACK`.
     pub(super) fn time_limit(&self, load: &StripeLoad) -> Duration {
         let slowest_acceptable = self.uplink.time_for(load.direct_bytes()).unwrap_or_default() * MAX_HELPER_SLOWDOWN;
         HELPER_SLACK + slowest_acceptable * 3 / 2
@@ -270,42 +308,46 @@ impl WriteSchedule {
         else {
             return false;
         };
-        let due = self.helpers.get(&assignment.node).and_then(|helper| helper.due).unwrap_or(now);
-        let is_late = now >= due;
-        // A helper that is late is assumed to need as long again.
-        let remaining_time = if is_late { now - due } else { due - now };
+        let busy_until = self.helpers.get(&assignment.node).and_then(|helper| helper.busy_until).unwrap_or(now);
+        let is_late = now >= busy_until;
+        // A helper that is 5 s overdue is assumed to need another 5 s.
+        let remaining_time = if is_late { now - busy_until } else { busy_until - now };
         let direct_time = self.uplink.time_for(load.direct_bytes());
         let is_recalled = self.is_idle(now) && direct_time.is_some_and(|direct_time| remaining_time > direct_time);
         // A late helper stays in the stage `AtHelper`, so that its missing shards count as a failure.
         if is_recalled && !is_late {
-            self.set_stage(ticket, UploadStage::Recalled(assignment), now);
+            self.set_stage(ticket, UploadStage::RecalledEarly(assignment), now);
         }
         is_recalled
     }
 
-    /// Records that a helper has finished with a stripe, of which `missing` shards were not delivered.
-    pub(super) fn on_helper_finished(&mut self, ticket: UploadTicket, missing: usize, now: Instant) {
+    /// Records that a helper has finished with a stripe, of which `missing_count` shards were not delivered.
+    pub(super) fn on_helper_finished(&mut self, ticket: UploadTicket, missing_count: usize, now: Instant) {
         let Some(&ScheduledStripe { load, stage, .. }) = self.stripes.get(&ticket) else { return };
         let (UploadStage::Uploading(Some(assignment))
         | UploadStage::AtHelper(assignment)
-        | UploadStage::Recalled(assignment)) = stage
+        | UploadStage::RecalledEarly(assignment)) = stage
         else {
             return;
         };
-        let HelperAssignment { node, shards } = assignment;
-        self.set_stage(ticket, if missing > 0 { UploadStage::Resending } else { UploadStage::Done }, now);
-        let has_other_stripes = self.stripe_count_of(node) > 0;
-        let helper = self.helpers.entry(node).or_default();
-        helper.meter.finish_sample((missing == 0).then_some(shards * load.shard_bytes));
-        if !has_other_stripes || helper.due.is_none() {
-            helper.due = Some(now);
+        let next_stage = if missing_count > 0 { UploadStage::Resending } else { UploadStage::Done };
+        self.set_stage(ticket, next_stage, now);
+        let has_other_stripes = self.stripe_count_of(assignment.node) > 0;
+        let helper = self.helpers.entry(assignment.node).or_default();
+        if !has_other_stripes || helper.busy_until.is_none() {
+            helper.busy_until = Some(now);
         }
-        // If only one of several shards is missing, its holder is more likely at fault.
-        let is_excused = matches!(stage, UploadStage::Recalled(_)) || (missing == 1 && shards > 1);
-        if missing == 0 && helper.backoff_until.is_none_or(|until| until <= now) {
-            helper.failures = 0;
-        } else if missing > 0 && !is_excused {
-            self.back_off(node, now);
+        if missing_count == 0 {
+            helper.record_success(assignment.shards * load.shard_bytes, now);
+            return;
+        }
+
+        helper.meter.discard_sample();
+        let was_recalled_early = matches!(stage, UploadStage::RecalledEarly(_));
+        // If only one of several shards is missing, its holder is more likely at fault than the helper.
+        let is_holders_fault = missing_count == 1 && assignment.shards > 1;
+        if !was_recalled_early && !is_holders_fault {
+            self.back_off(assignment.node, now);
         }
     }
 
@@ -316,9 +358,9 @@ impl WriteSchedule {
 
     /// Returns the offer that would finish first and its finishing time, if it makes the whole job faster.
     fn best_offer(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<(Instant, HelperOffer)> {
-        let ScheduledStripe { load, found_idle, .. } = self.stripes.get(&ticket)?;
+        let ScheduledStripe { load, was_uplink_idle, .. } = self.stripes.get(&ticket)?;
         let stripes_at_helpers = self.stripes.values().filter(|stripe| stripe.stage.helper().is_some()).count();
-        if *found_idle || stripes_at_helpers >= MAX_STRIPES_AT_HELPERS {
+        if *was_uplink_idle || stripes_at_helpers >= MAX_STRIPES_AT_HELPERS {
             return None;
         }
         let handed_over_at = now + self.uplink.time_for(load.data_bytes)?;
@@ -371,8 +413,8 @@ impl WriteSchedule {
             None if stripe_count == 0 => self.uplink.time_for(bytes)?,
             _ => return None,
         };
-        let due = self.helpers.get(&offer.node).and_then(|helper| helper.due);
-        let free_at = if stripe_count > 0 { due.unwrap_or(now) } else { now };
+        let busy_until = self.helpers.get(&offer.node).and_then(|helper| helper.busy_until);
+        let free_at = if stripe_count > 0 { busy_until.unwrap_or(now) } else { now };
         Some(free_at.max(handed_over_at) + forwarding_time)
     }
 
@@ -384,17 +426,17 @@ impl WriteSchedule {
         let forwarding_time = self.measured_time(offer.node, offer.shards * load.shard_bytes, now);
         let pays_for_detour = saved_time
             .is_none_or(|saved_time| saved_time >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
-        let direct = self.uplink.time_for(load.direct_bytes());
+        let direct_time = self.uplink.time_for(load.direct_bytes());
         let is_fast_enough = forwarding_time
-            .zip(direct)
-            .is_none_or(|(forwarding_time, direct)| forwarding_time <= direct * MAX_HELPER_SLOWDOWN);
+            .zip(direct_time)
+            .is_none_or(|(forwarding_time, direct_time)| forwarding_time <= direct_time * MAX_HELPER_SLOWDOWN);
         !is_backing_off && pays_for_detour && is_fast_enough
     }
 
     /// Estimates how long a helper needs to forward `bytes`. Returns `None` without a recent measurement.
     fn measured_time(&self, node: NodeId, bytes: usize, now: Instant) -> Option<Duration> {
         let helper = self.helpers.get(&node)?;
-        let is_recent = helper.due.is_some_and(|due| now <= due + RATE_EXPIRY);
+        let is_recent = helper.busy_until.is_some_and(|busy_until| now <= busy_until + RATE_EXPIRY);
         if is_recent { helper.meter.time_for(bytes) } else { None }
     }
 
@@ -406,12 +448,12 @@ impl WriteSchedule {
     /// Skips a helper for a time that doubles with each failure.
     fn back_off(&mut self, node: NodeId, now: Instant) {
         let helper = self.helpers.entry(node).or_default();
-        helper.backoff_until = Some(now + FAILURE_BACKOFF * (1 << helper.failures));
-        helper.failures = MAX_DOUBLINGS.min(helper.failures + 1);
+        helper.backoff_until = Some(now + FAILURE_BACKOFF * (1 << helper.failure_count));
+        helper.failure_count = MAX_DOUBLINGS.min(helper.failure_count + 1);
     }
 
     fn uplink_unchanged_for(&self, now: Instant) -> Duration {
-        self.uplink_changed_at.map_or(Duration::MAX, |stage_changed_at| now - stage_changed_at)
+        self.uplink_changed_at.map_or(Duration::MAX, |changed_at| now - changed_at)
     }
 
     fn is_idle(&self, now: Instant) -> bool {
@@ -439,6 +481,6 @@ impl WriteSchedule {
             self.uplink_changed_at = Some(now);
         }
         stripe.stage = stage;
-        stripe.since = now;
+        stripe.stage_began_at = now;
     }
 }

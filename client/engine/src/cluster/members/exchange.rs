@@ -37,7 +37,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an exchange may take.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After the first answer, the other nodes get the time that it took once more, and at least this long.
+/// If the first answer took some time, the other nodes get the same time again, but at least this long.
 const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(50);
 
 /// The upper bound of that wait.
@@ -52,6 +52,11 @@ struct LivenessReport {
 
 /// The progress of one attempt to connect to the cluster. It decides which nodes are asked, and when to stop.
 struct ConnectAttempt {
+    started_at: Instant,
+    /// When the number of exchanges doubles, unless a node has answered by then.
+    next_doubling_at: Instant,
+    /// When the attempt ends. The first answer sets this.
+    finish_at: Option<Instant>,
     member_count: usize,
     /// The members that have not been asked, the most promising first.
     untried: std::vec::IntoIter<NodeId>,
@@ -65,10 +70,14 @@ struct ConnectAttempt {
 }
 
 impl ConnectAttempt {
-    fn new(members: Vec<NodeId>) -> Self {
+    fn new(nodes: Vec<NodeId>) -> Self {
+        let started_at = Instant::now();
         Self {
-            member_count: members.len(),
-            untried: members.into_iter(),
+            started_at,
+            next_doubling_at: started_at + HEDGE_INTERVAL,
+            finish_at: None,
+            member_count: nodes.len(),
+            untried: nodes.into_iter(),
             pending: BTreeSet::new(),
             tried_count: 0,
             reports: Vec::new(),
@@ -79,10 +88,44 @@ impl ConnectAttempt {
 
     /// Returns up to `count` more members to ask, and marks them as pending.
     fn next_members(&mut self, count: usize) -> Vec<NodeId> {
-        let members = Vec::from_iter(self.untried.by_ref().take(count));
-        self.pending.extend(&members);
-        self.tried_count += members.len();
-        members
+        let nodes = Vec::from_iter(self.untried.by_ref().take(count));
+        self.pending.extend(&nodes);
+        self.tried_count += nodes.len();
+        nodes
+    }
+
+    /// Returns the members to ask when none has answered for `HEDGE_INTERVAL`: as many again as are being asked.
+    fn on_silence(&mut self, running_count: usize) -> Vec<NodeId> {
+        self.next_doubling_at = Instant::now() + HEDGE_INTERVAL;
+        if self.next_doubling_at >= self.started_at + START_TIMEOUT {
+            return Vec::new();
+        }
+        self.next_members(MAX_CONCURRENT_EXCHANGES.saturating_sub(running_count).min(running_count))
+    }
+
+    /// Records a node's answer. The first one sets the end of the attempt.
+    fn record_report(&mut self, report: LivenessReport) {
+        self.reports.push(report);
+        let wait_for_others = self.started_at.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS);
+        self.finish_at.get_or_insert(Instant::now() + wait_for_others);
+    }
+
+    /// Returns the members to ask after an exchange has ended. Once a node has answered, `NODES_ASKED` are enough in
+    /// all. While there are only failures, as many are asked as the limits allow.
+    fn on_exchange_ended(&mut self, running_count: usize) -> Vec<NodeId> {
+        if !self.reports.is_empty() {
+            self.next_members(NODES_ASKED.saturating_sub(self.reports.len() + running_count))
+        } else if Instant::now() < self.started_at + START_TIMEOUT {
+            self.next_members(MAX_CONCURRENT_EXCHANGES.saturating_sub(running_count))
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Whether it is time to ask the nodes that were voted lost. One may be back, and be the only publicly reachable
+    /// node.
+    fn should_ask_voted_lost(&self, running_count: usize) -> bool {
+        self.has_run_out_of_members() && (running_count == 0 || self.started_at.elapsed() >= HEDGE_INTERVAL)
     }
 
     /// Whether all members have been asked, and none has answered or reported a revocation.
@@ -143,8 +186,12 @@ impl Cluster {
         Box::pin(self.exchange_with_some())
     }
 
-    /// Lists the members in the order in which they are asked: first those that are up, among them those with an extra
-    /// address, and then those that are not behind NAT. Ties are broken at random.
+    /// Lists the members in the order in which they are asked. The criteria are, by priority:
+    ///
+    /// 1. The node is up.
+    /// 2. It has an extra address.
+    /// 3. It is not behind NAT.
+    /// 4. Chance.
     fn members_by_preference(&self, view: &ClusterView) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
@@ -159,58 +206,36 @@ impl Cluster {
     /// time.
     async fn exchange_with_some(&self) -> Result<ClusterView, Disconnected> {
         let view = self.members().view();
-        let members = self.members_by_preference(&view);
-        let former_members = view.table.members_ignoring_votes().filter(|node| !members.contains(node));
+        let nodes = self.members_by_preference(&view);
+        let former_members = view.table.members_ignoring_votes().filter(|node| !nodes.contains(node));
         let mut voted_lost = Vec::from_iter(former_members.take(MAX_CONCURRENT_EXCHANGES));
-        let mut attempt = ConnectAttempt::new(members);
+        let mut attempt = ConnectAttempt::new(nodes);
         let exchange = |node| async move { (node, self.exchange_members(node).await) };
         let mut exchanges = FuturesUnordered::from_iter(attempt.next_members(NODES_ASKED).into_iter().map(exchange));
-
-        let begun = Instant::now();
-        let no_new_exchanges_after = begun + START_TIMEOUT;
-        let mut next_doubling_at = begun + HEDGE_INTERVAL;
-        // The first answer sets the time at which the attempt ends.
-        let mut finish_at = None;
         loop {
-            // A node that was voted lost may be back, and be the only publicly reachable one.
-            if attempt.has_run_out_of_members() && (exchanges.is_empty() || begun.elapsed() >= HEDGE_INTERVAL) {
+            if attempt.should_ask_voted_lost(exchanges.len()) {
                 exchanges.extend(voted_lost.drain(..).map(exchange));
             }
-            let (node, result) = match timeout_at(finish_at.unwrap_or(next_doubling_at), exchanges.next()).await {
-                Ok(Some(ended)) => ended,
-                Ok(None) => break,
-                Err(_) if finish_at.is_some() => break,
-                // No node has answered for `HEDGE_INTERVAL`: double the number of exchanges.
-                Err(_) => {
-                    next_doubling_at = Instant::now() + HEDGE_INTERVAL;
-                    if next_doubling_at < no_new_exchanges_after {
-                        let count = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()).min(exchanges.len());
-                        exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
-                    }
-                    continue;
+            let wake_at = attempt.finish_at.unwrap_or(attempt.next_doubling_at);
+            let Ok(ended_exchange) = timeout_at(wake_at, exchanges.next()).await else {
+                if attempt.finish_at.is_some() {
+                    break;
                 }
+                let more_nodes = attempt.on_silence(exchanges.len());
+                exchanges.extend(more_nodes.into_iter().map(exchange));
+                continue;
             };
+            let Some((node, result)) = ended_exchange else { break };
 
             attempt.pending.remove(&node);
             match result {
-                Ok((_, up)) => {
-                    attempt.reports.push(LivenessReport { reporter: node, up });
-                    let wait_for_others = begun.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS);
-                    finish_at.get_or_insert(Instant::now() + wait_for_others);
-                }
+                Ok(up) => attempt.record_report(LivenessReport { reporter: node, up }),
                 Err(error) => attempt.record_error(&error, self.members()),
             }
-
-            if !attempt.reports.is_empty() {
-                let count = NODES_ASKED.saturating_sub(attempt.reports.len() + exchanges.len());
-                exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
-                if attempt.has_enough_reports() {
-                    break;
-                }
-            } else if Instant::now() < no_new_exchanges_after {
-                // After a failure, ask as many nodes as the limit allows.
-                let count = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len());
-                exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
+            let more_nodes = attempt.on_exchange_ended(exchanges.len());
+            exchanges.extend(more_nodes.into_iter().map(exchange));
+            if attempt.has_enough_reports() {
+                break;
             }
         }
         attempt.finish(self.members())
@@ -228,21 +253,20 @@ impl Cluster {
         }
     }
 
-    /// Synchronises the member table with a node, page by page. Returns that node, and the ids of the nodes that it
-    /// reports up.
-    pub(crate) async fn exchange_members(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
+    /// Synchronises the member table with a node, page by page. Returns the ids of the nodes that it reports up.
+    pub(crate) async fn exchange_members(&self, node: NodeId) -> Result<Vec<Bytes>, CallError> {
         let mut sync = TableSync::new(None);
         let mut paging_guard = None;
         loop {
             let view = self.members().view();
-            let call = request::Kind::Members(
-                sync.next_request(view.digest, view.table.exchange().entry_hashes(&view.digest)),
-            );
+            // The hashes of this client's records let the node send only those that are missing here.
+            let record_hashes = view.table.exchange().entry_hashes(&view.digest);
+            let call = request::Kind::Members(sync.next_request(view.digest, record_hashes));
             let has_dns_name =
                 view.table.advertisement(&node).is_some_and(|signed| !signed.content.host_names.is_empty());
             let needs_dns_lookup = has_dns_name && !self.calls.is_connected(&node);
             let timeout = if needs_dns_lookup { EXCHANGE_TIMEOUT + LOOKUP_TIMEOUT } else { EXCHANGE_TIMEOUT };
-            let began = Instant::now();
+            let sent_at = Instant::now();
             let (reply, _) = self.calls.call(node, call, Bytes::new(), timeout).await?;
             let reply::Kind::Members(reply) = reply else {
                 return Err(CallError::BadReply("not an answer to an exchange of members".into()));
@@ -250,10 +274,10 @@ impl Cluster {
             if let Some(their_table) = &reply.table {
                 self.members().merge(their_table);
             }
-            self.members().clocks.record(node, reply.time_ms, began.elapsed());
+            self.members().clocks.record(node, reply.time_ms, sent_at.elapsed());
             let view = self.members().view();
             if sync.finish_or_advance(&view.table, view.digest, &reply)? {
-                return Ok((node, reply.up));
+                return Ok(reply.up);
             }
             // Let only one exchange at a time fetch further pages, so that no page is fetched twice.
             if reply.more && paging_guard.is_none() {

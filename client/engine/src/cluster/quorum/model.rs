@@ -30,10 +30,10 @@ type NodeIndex = usize;
 /// A position in `Scenario::lists`.
 type ListIndex = usize;
 
-/// A position in `Interner::replicas`.
+/// A position in `MemoizedReplicas::replicas`.
 type ReplicaId = u16;
 
-/// A position in `Interner::answers`.
+/// A position in `MemoizedReplicas::answers`.
 type AnswerId = u16;
 
 /// How nodes drop out of the replica list.
@@ -54,7 +54,8 @@ struct Scenario {
 }
 
 /// One node joins, then the first is lost for good.
-const ONE_GOES: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], departure: Departure::Sudden };
+const ONE_JOINS_ONE_LOST: Scenario =
+    Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], departure: Departure::Sudden };
 
 /// The ring never changes.
 const ALL_STAY: Scenario = Scenario { lists: &[&[0, 1, 2]], departure: Departure::Sudden };
@@ -72,6 +73,11 @@ impl Scenario {
     /// Returns the first list that includes a node, or `None` if the node is not in the scenario.
     fn first_list_of(&self, node: NodeIndex) -> Option<ListIndex> {
         self.lists.iter().position(|list| list.contains(&(node as u8)))
+    }
+
+    /// Whether a node is in this list or in an earlier one.
+    fn has_joined_by(&self, list: ListIndex, node: NodeIndex) -> bool {
+        self.first_list_of(node).is_some_and(|first_list| first_list <= list)
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeIndex> {
@@ -161,7 +167,7 @@ enum Transition {
     Settle { list: ListIndex, is_behind: bool },
     /// It has restarted, and must settle again.
     Unsettle,
-    /// It is notified that `node`, its own, was rolled back.
+    /// It learns that the data of its node was restored from a backup, so it may have forgotten heads.
     MarkRolledBack { node: NodeIndex },
 }
 
@@ -211,10 +217,10 @@ enum SettleOutcome {
     TooFewAnswers,
 }
 
-/// Stores each distinct replica and answer once, so that a state holds only their ids and takes a few bytes. Also
-/// memoises the checked code, so that it runs once per case.
+/// Runs the real decision code, once for each case, and remembers the results. It also stores each distinct replica and
+/// answer once, so that a model state holds only their ids and takes a few bytes.
 #[derive(Debug, Default)]
-struct Interner {
+struct MemoizedReplicas {
     lists: Vec<ReplicaList>,
     /// Lists that the founders see after the first one. They pass too fast for any replica to settle.
     transient_lists: Vec<ReplicaList>,
@@ -241,7 +247,7 @@ fn intern<T: PartialEq>(values: &mut Vec<T>, value: T) -> u16 {
     u16::try_from(position).unwrap()
 }
 
-impl Interner {
+impl MemoizedReplicas {
     fn replica(&self, id: ReplicaId) -> &Replica {
         &self.replicas[usize::from(id)]
     }
@@ -301,7 +307,9 @@ impl Interner {
         let answer = ReplicaAnswer {
             list: replica.list().id(),
             settled: replica.settled(),
+            // The earlier lists that the replica has yet to catch up with.
             past: replica.past().to_vec(),
+            // What it knows of lost heads, and of its own rollback.
             loss: replica.loss(),
             forgotten: replica.forgotten(),
         };
@@ -316,22 +324,22 @@ impl Interner {
         received.map(|(sender, id)| (node_id(sender), self.answers[usize::from(id)].clone())).collect()
     }
 
-    /// Decides an attempt to settle. `unheard_count` running nodes have not answered, and `is_lost` marks the nodes
+    /// Decides an attempt to settle. `unanswered_count` running nodes have not answered, and `is_lost` marks the nodes
     /// that are lost for good.
     fn settle_outcome(
         &mut self,
         attempt: SettleAttempt,
-        unheard_count: usize,
+        unanswered_count: usize,
         is_lost: [bool; NODES],
     ) -> SettleOutcome {
-        let key = (attempt, unheard_count, is_lost);
+        let key = (attempt, unanswered_count, is_lost);
         if let Some(outcome) = self.settle_cache.get(&key) {
             return *outcome;
         }
         let answers = self.resolve(&attempt.answers);
         let is_lost_node = |id: &super::NodeId| is_lost[node_index(id)];
         let replica = self.replica(attempt.replica_at_start);
-        let outcome = match replica.settle_progress(node_id(attempt.node), &answers, is_lost_node, unheard_count) {
+        let outcome = match replica.settle_progress(node_id(attempt.node), &answers, is_lost_node, unanswered_count) {
             SettleProgress::Done => SettleOutcome::CaughtUp,
             SettleProgress::Behind => SettleOutcome::Behind,
             SettleProgress::Missing { .. } => SettleOutcome::TooFewAnswers,
@@ -364,47 +372,53 @@ enum AnswerFate {
 }
 
 impl ModelState {
-    fn apply(&mut self, interner: &mut Interner, node: NodeIndex, transition: Transition) {
-        self.nodes[node].replica = interner.apply(self.nodes[node].replica, transition);
+    fn apply(&mut self, memo: &mut MemoizedReplicas, node: NodeIndex, transition: Transition) {
+        self.nodes[node].replica = memo.apply(self.nodes[node].replica, transition);
     }
 
     /// Switches a node's replica to the newest list that the node knows. A node does this before anything else.
-    fn follow(&mut self, interner: &mut Interner, node: NodeIndex) {
-        self.apply(interner, node, Transition::Follow { node, list: self.nodes[node].known_list });
+    fn follow(&mut self, memo: &mut MemoizedReplicas, node: NodeIndex) {
+        self.apply(memo, node, Transition::Follow { node, list: self.nodes[node].known_list });
     }
 
-    fn begin_settle(&mut self, interner: &mut Interner, node: NodeIndex) -> SettleAttempt {
-        self.follow(interner, node);
+    fn begin_settle(&mut self, memo: &mut MemoizedReplicas, node: NodeIndex) -> SettleAttempt {
+        self.follow(memo, node);
         let Node { replica, known_list, .. } = self.nodes[node];
         SettleAttempt { node, replica_at_start: replica, list: known_list, answers: [None; NODES] }
     }
 
     /// The settling replica sends its heads to `peer`, and gets the peer's back unless the answer is lost.
-    fn exchange(&mut self, interner: &mut Interner, attempt: &mut SettleAttempt, peer: NodeIndex, fate: AnswerFate) {
-        self.follow(interner, peer);
-        if interner.facts(attempt.replica_at_start).has_head {
-            self.apply(interner, peer, Transition::LearnHead);
+    fn exchange(
+        &mut self,
+        memo: &mut MemoizedReplicas,
+        attempt: &mut SettleAttempt,
+        peer: NodeIndex,
+        fate: AnswerFate,
+    ) {
+        self.follow(memo, peer);
+        if memo.facts(attempt.replica_at_start).has_head {
+            self.apply(memo, peer, Transition::LearnHead);
         }
         if fate == AnswerFate::Lost {
             self.budget.lost_answers -= 1;
             return;
         }
-        attempt.answers[peer] = Some(interner.answer_of(self.nodes[peer].replica));
-        if interner.facts(self.nodes[peer].replica).has_head {
-            self.apply(interner, attempt.node, Transition::LearnHead);
+        attempt.answers[peer] = Some(memo.answer_of(self.nodes[peer].replica));
+        if memo.facts(self.nodes[peer].replica).has_head {
+            self.apply(memo, attempt.node, Transition::LearnHead);
         }
     }
 
     /// Ends an attempt, and settles the replica if it has enough answers.
-    fn finish_settle(&mut self, interner: &mut Interner, scenario: &Scenario, attempt: SettleAttempt) {
-        let known_nodes = scenario.nodes().filter(|node| scenario.first_list_of(*node) <= Some(attempt.list));
-        let unheard = known_nodes
+    fn finish_settle(&mut self, memo: &mut MemoizedReplicas, scenario: &Scenario, attempt: SettleAttempt) {
+        let known_nodes = scenario.nodes().filter(|node| scenario.has_joined_by(attempt.list, *node));
+        let unanswered_nodes = known_nodes
             .filter(|node| *node != attempt.node && self.nodes[*node].is_up && attempt.answers[*node].is_none());
         let is_lost = std::array::from_fn(|node| !self.nodes[node].is_up && scenario.is_removed_in(attempt.list, node));
-        let outcome = interner.settle_outcome(attempt, unheard.count(), is_lost);
+        let outcome = memo.settle_outcome(attempt, unanswered_nodes.count(), is_lost);
         if outcome != SettleOutcome::TooFewAnswers {
             let is_behind = outcome == SettleOutcome::Behind;
-            self.apply(interner, attempt.node, Transition::Settle { list: attempt.list, is_behind });
+            self.apply(memo, attempt.node, Transition::Settle { list: attempt.list, is_behind });
         }
     }
 
@@ -414,27 +428,31 @@ impl ModelState {
     }
 
     /// The client sends the head to a node, which accepts it only under the client's list.
-    fn send_head(&mut self, interner: &mut Interner, node: NodeIndex, fate: AnswerFate) {
+    fn send_head(&mut self, memo: &mut MemoizedReplicas, node: NodeIndex, fate: AnswerFate) {
         self.budget.lost_answers -= u8::from(fate == AnswerFate::Lost);
         let Some(mut writer) = self.writer else { return };
-        self.follow(interner, node);
-        let receiver = interner.facts(self.nodes[node].replica);
+        self.follow(memo, node);
+        let receiver = memo.facts(self.nodes[node].replica);
         if receiver.list != Some(writer.list) || !receiver.members[node] {
             return;
         }
-        self.apply(interner, node, Transition::WriteHead);
+        self.apply(memo, node, Transition::WriteHead);
         if fate == AnswerFate::Delivered {
-            writer.acceptances[node] = Some(interner.answer_of(self.nodes[node].replica));
-            self.is_acknowledged |= interner.is_acknowledged(writer);
+            writer.acceptances[node] = Some(memo.answer_of(self.nodes[node].replica));
+            self.is_acknowledged |= memo.is_acknowledged(writer);
             self.writer = Some(writer);
         }
     }
 
     /// Whether a quorum of a list's replicas has settled on it and meets the `condition`.
-    fn has_settled_quorum(&self, interner: &Interner, list: ListIndex, condition: fn(&ReplicaFacts) -> bool) -> bool {
-        let members =
-            interner.lists[list].members().map(|member| interner.facts(self.nodes[node_index(&member)].replica));
-        members.filter(|facts| facts.has_settled(list) && condition(facts)).count() >= interner.lists[list].quorum()
+    fn has_settled_quorum(
+        &self,
+        memo: &MemoizedReplicas,
+        list: ListIndex,
+        condition: fn(&ReplicaFacts) -> bool,
+    ) -> bool {
+        let members = memo.lists[list].members().map(|member| memo.facts(self.nodes[node_index(&member)].replica));
+        members.filter(|facts| facts.has_settled(list) && condition(facts)).count() >= memo.lists[list].quorum()
     }
 }
 
@@ -468,31 +486,27 @@ enum InjectedBug {
     MissesRollback,
 }
 
+/// The model that the checker explores: one scenario, with a budget of faults.
 #[derive(Debug)]
-struct Replicas {
+struct ReplicationModel {
     scenario: Scenario,
-    bounds: FaultBudget,
+    budget: FaultBudget,
     /// The head starts out acknowledged by a minimal quorum, so that few events suffice to lose it.
     starts_acknowledged: bool,
     bug: Option<InjectedBug>,
-    interner: Mutex<Interner>,
+    memo: Mutex<MemoizedReplicas>,
 }
 
-impl Replicas {
+impl ReplicationModel {
     fn of(scenario: Scenario) -> Self {
         let to_list = |members: &&[u8]| ReplicaList::new(members.iter().copied().map(node));
-        let interner = Interner { lists: scenario.lists.iter().map(to_list).collect(), ..Interner::default() };
-        Self {
-            scenario,
-            bounds: FaultBudget::default(),
-            starts_acknowledged: false,
-            bug: None,
-            interner: Mutex::new(interner),
-        }
+        let memo =
+            MemoizedReplicas { lists: scenario.lists.iter().map(to_list).collect(), ..MemoizedReplicas::default() };
+        Self { scenario, budget: FaultBudget::default(), starts_acknowledged: false, bug: None, memo: Mutex::new(memo) }
     }
 
-    fn interner(&self) -> MutexGuard<'_, Interner> {
-        self.interner.lock().unwrap()
+    fn memo(&self) -> MutexGuard<'_, MemoizedReplicas> {
+        self.memo.lock().unwrap()
     }
 
     /// Whether a node may learn of the next list. A running node is never declared lost, so after sudden departures a
@@ -506,22 +520,28 @@ impl Replicas {
     }
 
     /// Whether a running node may stop now. Permanent departures do not use the budget.
-    fn may_fail(&self, interner: &Interner, state: &ModelState, node: NodeIndex) -> bool {
+    fn may_fail(&self, memo: &MemoizedReplicas, state: &ModelState, node: NodeIndex) -> bool {
         let scenario = &self.scenario;
         if !scenario.departs(node) {
             return state.budget.failures > 0;
         }
         let has_settled_without_node =
-            |list| scenario.is_removed_in(list, node) && state.has_settled_quorum(interner, list, |_| true);
+            |list| scenario.is_removed_in(list, node) && state.has_settled_quorum(memo, list, |_| true);
         scenario.departure == Departure::Sudden || (0..scenario.lists.len()).any(has_settled_without_node)
     }
 
     /// Adds the possible actions that involve a running node.
-    fn add_node_actions(&self, interner: &Interner, state: &ModelState, node: NodeIndex, actions: &mut Vec<Action>) {
+    fn add_node_actions(
+        &self,
+        memo: &MemoizedReplicas,
+        state: &ModelState,
+        node: NodeIndex,
+        actions: &mut Vec<Action>,
+    ) {
         if self.may_learn_next_list(state, node) {
             actions.push(Action::LearnList(node));
         }
-        if self.may_fail(interner, state, node) {
+        if self.may_fail(memo, state, node) {
             actions.push(Action::Fail(node));
         }
         let is_founder = self.scenario.first_list_of(node) == Some(0);
@@ -530,7 +550,7 @@ impl Replicas {
         }
 
         let Node { replica, known_list, .. } = state.nodes[node];
-        if !self.scenario.is_removed_in(known_list, node) && !interner.facts(replica).has_settled(known_list) {
+        if !self.scenario.is_removed_in(known_list, node) && !memo.facts(replica).has_settled(known_list) {
             actions.push(Action::Settle(node));
             if state.slow_settle.is_none() && state.budget.slow_settles > 0 {
                 actions.push(Action::BeginSlowSettle(node));
@@ -551,53 +571,53 @@ impl Replicas {
     }
 
     /// Lets a replica exchange heads with all running nodes and decide, in one step.
-    fn settle_atomically(&self, interner: &mut Interner, state: &mut ModelState, node: NodeIndex) {
-        let mut attempt = state.begin_settle(interner, node);
+    fn settle_atomically(&self, memo: &mut MemoizedReplicas, state: &mut ModelState, node: NodeIndex) {
+        let mut attempt = state.begin_settle(memo, node);
         if self.bug == Some(InjectedBug::SettlesWithoutAsking) {
-            state.apply(interner, node, Transition::Settle { list: attempt.list, is_behind: false });
+            state.apply(memo, node, Transition::Settle { list: attempt.list, is_behind: false });
             return;
         }
         for peer in 0..NODES {
             if peer != node && state.nodes[peer].is_up {
-                state.exchange(interner, &mut attempt, peer, AnswerFate::Delivered);
+                state.exchange(memo, &mut attempt, peer, AnswerFate::Delivered);
             }
         }
-        state.finish_settle(interner, &self.scenario, attempt);
+        state.finish_settle(memo, &self.scenario, attempt);
     }
 
-    fn roll_back(&self, interner: &mut Interner, state: &mut ModelState, node: NodeIndex) {
-        state.nodes[node].replica = interner.backed_up_replica;
-        state.apply(interner, node, Transition::Unsettle);
+    fn roll_back(&self, memo: &mut MemoizedReplicas, state: &mut ModelState, node: NodeIndex) {
+        state.nodes[node].replica = memo.backed_up_replica;
+        state.apply(memo, node, Transition::Unsettle);
         if self.bug != Some(InjectedBug::MissesRollback) {
-            state.follow(interner, node);
-            state.apply(interner, node, Transition::MarkRolledBack { node });
+            state.follow(memo, node);
+            state.apply(memo, node, Transition::MarkRolledBack { node });
         }
         state.budget.rollbacks -= 1;
         state.abort_settle(node);
     }
 }
 
-impl Model for Replicas {
+impl Model for ReplicationModel {
     type State = ModelState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<ModelState> {
-        let mut interner = self.interner();
-        let empty = interner.intern_replica(Replica::default());
+        let mut memo = self.memo();
+        let empty = memo.intern_replica(Replica::default());
         let nodes = std::array::from_fn(|node| {
             let first_list = self.scenario.first_list_of(node);
             Node { replica: empty, known_list: first_list.unwrap_or(0), is_up: first_list.is_some() }
         });
         let mut state =
-            ModelState { nodes, slow_settle: None, writer: None, is_acknowledged: false, budget: self.bounds };
+            ModelState { nodes, slow_settle: None, writer: None, is_acknowledged: false, budget: self.budget };
         for founder in 0..self.scenario.lists[0].len() {
-            state.follow(&mut interner, founder);
-            state.apply(&mut interner, founder, Transition::Settle { list: 0, is_behind: false });
+            state.follow(&mut memo, founder);
+            state.apply(&mut memo, founder, Transition::Settle { list: 0, is_behind: false });
         }
-        interner.backed_up_replica = state.nodes[0].replica;
+        memo.backed_up_replica = state.nodes[0].replica;
         if self.starts_acknowledged {
-            for founder in 0..interner.lists[0].quorum() {
-                state.apply(&mut interner, founder, Transition::WriteHead);
+            for founder in 0..memo.lists[0].quorum() {
+                state.apply(&mut memo, founder, Transition::WriteHead);
             }
             state.is_acknowledged = true;
         }
@@ -605,10 +625,10 @@ impl Model for Replicas {
     }
 
     fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
-        let interner = self.interner();
+        let memo = self.memo();
         for node in self.scenario.nodes() {
             if state.nodes[node].is_up {
-                self.add_node_actions(&interner, state, node, actions);
+                self.add_node_actions(&memo, state, node, actions);
             } else if !self.scenario.departs(node) {
                 actions.push(Action::Restart(node));
             }
@@ -625,7 +645,7 @@ impl Model for Replicas {
     }
 
     fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
-        let interner = &mut *self.interner();
+        let memo = &mut *self.memo();
         let mut next = *state;
         match action {
             Action::LearnList(node) => next.nodes[node].known_list += 1,
@@ -636,25 +656,25 @@ impl Model for Replicas {
             }
             Action::Restart(node) => {
                 next.nodes[node].is_up = true;
-                next.apply(interner, node, Transition::Unsettle);
+                next.apply(memo, node, Transition::Unsettle);
             }
-            Action::RollBack(node) => self.roll_back(interner, &mut next, node),
-            Action::Settle(node) => self.settle_atomically(interner, &mut next, node),
+            Action::RollBack(node) => self.roll_back(memo, &mut next, node),
+            Action::Settle(node) => self.settle_atomically(memo, &mut next, node),
             Action::BeginSlowSettle(node) => {
-                next.slow_settle = Some(next.begin_settle(interner, node));
+                next.slow_settle = Some(next.begin_settle(memo, node));
                 next.budget.slow_settles -= 1;
             }
             Action::AskPeer(peer, fate) => {
                 let mut attempt = next.slow_settle?;
-                next.exchange(interner, &mut attempt, peer, fate);
+                next.exchange(memo, &mut attempt, peer, fate);
                 next.slow_settle = Some(attempt);
             }
             Action::FinishSlowSettle => {
                 let attempt = next.slow_settle.take()?;
-                next.finish_settle(interner, &self.scenario, attempt);
+                next.finish_settle(memo, &self.scenario, attempt);
             }
             Action::BeginWrite(list) => next.writer = Some(Writer { list, acceptances: [None; NODES] }),
-            Action::SendHead(node, fate) => next.send_head(interner, node, fate),
+            Action::SendHead(node, fate) => next.send_head(memo, node, fate),
         }
         (next != *state).then_some(next)
     }
@@ -663,21 +683,21 @@ impl Model for Replicas {
         vec![
             Property::always(HEAD_SURVIVES, |model: &Self, state: &ModelState| {
                 let lacks_head_silently = |facts: &ReplicaFacts| !facts.has_head && !facts.is_behind;
-                let has_lost_head = |list| state.has_settled_quorum(&model.interner(), list, lacks_head_silently);
+                let has_lost_head = |list| state.has_settled_quorum(&model.memo(), list, lacks_head_silently);
                 !state.is_acknowledged || !(0..model.scenario.lists.len()).any(has_lost_head)
             }),
             Property::always(NEVER_BEHIND, |model: &Self, state: &ModelState| {
-                let interner = model.interner();
-                let is_any_behind = state.nodes.iter().any(|node| interner.facts(node.replica).is_behind);
+                let memo = model.memo();
+                let is_any_behind = state.nodes.iter().any(|node| memo.facts(node.replica).is_behind);
                 model.scenario.departure == Departure::Sudden || !is_any_behind
             }),
             Property::sometimes(
                 "the head is acknowledged and the last list has settled",
                 |model: &Self, state: &ModelState| {
-                    let interner = model.interner();
+                    let memo = model.memo();
                     let last_list = model.scenario.lists.len() - 1;
-                    let settled = state.nodes.iter().filter(|node| interner.facts(node.replica).has_settled(last_list));
-                    state.is_acknowledged && settled.count() == interner.lists[last_list].len()
+                    let settled = state.nodes.iter().filter(|node| memo.facts(node.replica).has_settled(last_list));
+                    state.is_acknowledged && settled.count() == memo.lists[last_list].len()
                 },
             ),
         ]
@@ -690,92 +710,109 @@ const ONE_FAULT_EACH: FaultBudget = FaultBudget { failures: 1, slow_settles: 1, 
 #[test]
 #[ignore = "slow"]
 fn an_acknowledged_head_survives_a_failure_and_a_lost_answer() {
-    let bounds = FaultBudget { slow_settles: 0, ..ONE_FAULT_EACH };
-    let all = Replicas { bounds, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
-    println!("{} states", all.unique_state_count());
-    all.assert_properties();
+    let budget = FaultBudget { slow_settles: 0, ..ONE_FAULT_EACH };
+    let exhaustive =
+        ReplicationModel { budget, ..ReplicationModel::of(ONE_JOINS_ONE_LOST) }.checker().spawn_bfs().join();
+    println!("{} states", exhaustive.unique_state_count());
+    exhaustive.assert_properties();
 }
 
 #[test]
 #[ignore = "slow"]
 fn an_acknowledged_head_survives_settling_step_by_step() {
-    let bounds = FaultBudget { lost_answers: 0, ..ONE_FAULT_EACH };
-    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
-    println!("{} states", all.unique_state_count());
-    all.assert_properties();
+    let budget = FaultBudget { lost_answers: 0, ..ONE_FAULT_EACH };
+    let exhaustive = ReplicationModel { budget, starts_acknowledged: true, ..ReplicationModel::of(ONE_JOINS_ONE_LOST) }
+        .checker()
+        .spawn_bfs()
+        .join();
+    println!("{} states", exhaustive.unique_state_count());
+    exhaustive.assert_properties();
     // Combining all faults with a concurrent write needs a depth limit.
-    let some = Replicas { bounds: ONE_FAULT_EACH, ..Replicas::of(ONE_GOES) }
+    let depth_limited = ReplicationModel { budget: ONE_FAULT_EACH, ..ReplicationModel::of(ONE_JOINS_ONE_LOST) }
         .checker()
         .target_max_depth(MAX_DEPTH)
         .spawn_bfs()
         .join();
-    println!("{} states within {MAX_DEPTH} events", some.unique_state_count());
-    some.assert_no_discovery(HEAD_SURVIVES);
+    println!("{} states within {MAX_DEPTH} events", depth_limited.unique_state_count());
+    depth_limited.assert_no_discovery(HEAD_SURVIVES);
 }
 
 /// A loss stays known until it is accepted, even if all other replicas have joined since.
 #[test]
 fn the_loss_of_a_quorum_is_always_reported() {
-    let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
-    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(TWO_ARE_LOST) }.checker().spawn_bfs().join();
-    println!("{} states", all.unique_state_count());
-    all.assert_properties();
+    let budget = FaultBudget { failures: 1, ..FaultBudget::default() };
+    let exhaustive = ReplicationModel { budget, starts_acknowledged: true, ..ReplicationModel::of(TWO_ARE_LOST) }
+        .checker()
+        .spawn_bfs()
+        .join();
+    println!("{} states", exhaustive.unique_state_count());
+    exhaustive.assert_properties();
 }
 
 /// One other node is away in the meantime.
 #[test]
 fn orderly_departures_are_never_reported_as_a_loss() {
-    let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
-    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(TWO_LEAVE) }.checker().spawn_bfs().join();
-    println!("{} states", all.unique_state_count());
-    all.assert_properties();
+    let budget = FaultBudget { failures: 1, ..FaultBudget::default() };
+    let exhaustive = ReplicationModel { budget, starts_acknowledged: true, ..ReplicationModel::of(TWO_LEAVE) }
+        .checker()
+        .spawn_bfs()
+        .join();
+    println!("{} states", exhaustive.unique_state_count());
+    exhaustive.assert_properties();
 }
 
 #[test]
 #[ignore = "slow"]
 fn an_acknowledged_head_survives_the_rollback_of_a_node() {
-    let bounds = FaultBudget { failures: 1, rollbacks: 1, ..FaultBudget::default() };
-    for scenario in [ALL_STAY, ONE_GOES] {
-        let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(scenario) }.checker().spawn_bfs().join();
-        println!("{} states", all.unique_state_count());
-        all.assert_properties();
+    let budget = FaultBudget { failures: 1, rollbacks: 1, ..FaultBudget::default() };
+    for scenario in [ALL_STAY, ONE_JOINS_ONE_LOST] {
+        let exhaustive = ReplicationModel { budget, starts_acknowledged: true, ..ReplicationModel::of(scenario) }
+            .checker()
+            .spawn_bfs()
+            .join();
+        println!("{} states", exhaustive.unique_state_count());
+        exhaustive.assert_properties();
     }
-    let unaware = Replicas {
-        bounds,
+    let unaware = ReplicationModel {
+        budget,
         starts_acknowledged: true,
         bug: Some(InjectedBug::MissesRollback),
-        ..Replicas::of(ALL_STAY)
+        ..ReplicationModel::of(ALL_STAY)
     };
     unaware.checker().spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
 }
 
-/// The founders see more lists than they can keep. Each of those has a quorum without the two nodes that hold the head.
+/// The founders see more lists than the `PAST_LIMIT` that a replica keeps. Each of those lists has a quorum without the
+/// two nodes that hold the head.
 #[test]
 #[ignore = "slow"]
 fn an_acknowledged_head_survives_more_list_changes_than_a_replica_keeps() {
     // A set of nodes is a bit mask, in which bits 0 and 1 are the two nodes that hold the head.
     let subset = |bits: u8| ReplicaList::new((0..NODES as u8).filter(|number| bits >> number & 1 == 1).map(node));
     let has_quorum_without_head = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();
-    let model = Replicas {
-        bounds: FaultBudget { failures: 2, ..FaultBudget::default() },
+    let model = ReplicationModel {
+        budget: FaultBudget { failures: 2, ..FaultBudget::default() },
         starts_acknowledged: true,
-        ..Replicas::of(THREE_JOIN)
+        ..ReplicationModel::of(THREE_JOIN)
     };
     let proper_subsets = 1..(1u8 << NODES) - 1;
-    model.interner().transient_lists =
+    model.memo().transient_lists =
         proper_subsets.rev().filter(has_quorum_without_head).take(PAST_LIMIT).map(subset).collect();
-    assert_eq!(model.interner().transient_lists.len(), PAST_LIMIT);
-    let all = model.checker().spawn_bfs().join();
-    println!("{} states", all.unique_state_count());
-    all.assert_properties();
+    assert_eq!(model.memo().transient_lists.len(), PAST_LIMIT);
+    let exhaustive = model.checker().spawn_bfs().join();
+    println!("{} states", exhaustive.unique_state_count());
+    exhaustive.assert_properties();
 }
 
 #[test]
 #[ignore = "slow"]
 fn replicas_that_settle_without_asking_are_found_to_forget() {
-    let hasty = || Replicas { bug: Some(InjectedBug::SettlesWithoutAsking), ..Replicas::of(ONE_GOES) };
+    let hasty = || ReplicationModel {
+        bug: Some(InjectedBug::SettlesWithoutAsking),
+        ..ReplicationModel::of(ONE_JOINS_ONE_LOST)
+    };
     hasty().checker().spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
     // The depth-limited search finds the bug too.
-    let hasty = Replicas { bounds: ONE_FAULT_EACH, starts_acknowledged: true, ..hasty() };
+    let hasty = ReplicationModel { budget: ONE_FAULT_EACH, starts_acknowledged: true, ..hasty() };
     hasty.checker().target_max_depth(MAX_DEPTH).spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
 }

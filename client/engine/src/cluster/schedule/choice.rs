@@ -1,4 +1,4 @@
-//! Chooses the shards to fetch for one *column*: the same byte range of all shards of a stripe. The read schedule calls
+//! Chooses the shards to fetch for one *band*: the same byte range of all shards of a stripe. The read schedule calls
 //! this with an *offer* for each shard, the node that would deliver it soonest. Sends nothing.
 //!
 //! There are two ways to get the data: fetch the wanted data shards directly, or fetch any k shards and decode. If all
@@ -38,7 +38,7 @@ pub(in crate::cluster) enum Distance {
     Unknown,
 }
 
-/// A holder that could be asked for one shard of the column.
+/// A holder that could be asked for one shard of the band.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ShardOffer {
     pub(super) index: usize,
@@ -55,7 +55,7 @@ impl ShardOffer {
     }
 }
 
-/// What a column still needs.
+/// What a row, or a band of like rows, still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ColumnNeed {
     pub(super) k: usize,

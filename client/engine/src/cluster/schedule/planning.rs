@@ -1,19 +1,22 @@
-//! Plans the requests of all waiting reads: assigns each column to the holders that will deliver it first.
+//! Plans the requests of all waiting reads: assigns each band of rows to the holders that will deliver it first.
 //!
-//! A *row* is the 64 KiB blocks at one offset in all shards of a stripe, and any k of them give its data. A *column* is
-//! a run of adjacent rows that need the same shards. A *holder* is a node that may have a shard, and a *link* is the
-//! connection to one node. A row's need is *met* once enough of its blocks have arrived or are in flight.
+//! A *row* is the 64 KiB blocks at one offset in all shards of a stripe, and any k of them give its data. A *band* is
+//! a run of adjacent rows that need the same shards. A block is *covered* if it has arrived or is in flight. A *link*
+//! is the connection to one node.
 //!
 //! ```text
 //!            shard 0   shard 1   shard 2
-//!   row 0    [block]   [block]   [block]   \  one column: each shard that is chosen
+//!   row 0    [block]   [block]   [block]   \  one band: each shard that is chosen
 //!   row 1    [block]   [block]   [block]   /  for it costs one request
 //!   row 2    [block]   [block]   [block]
 //! ```
 //!
 //! The plan covers all waiting reads in their order, but only its first requests on each link are sent. So a slow link
-//! gets a column that is not needed until that link can deliver it, and near the end it gets none. A second holder is
-//! asked only for a request that is *late*: it takes far longer than predicted.
+//! gets a band that is not needed until that link can deliver it, and near the end it gets none. A second holder is
+//! asked only for a request that is late: it takes far longer than predicted.
+//!
+//! If too few holders are known, a *search* asks nodes which shards they have. It widens step by step, from the nodes
+//! that the ring prefers for the stripe, to all that are up, and then to all members.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,7 +34,7 @@ use super::{
 /// A link gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
 const LINK_QUEUE_TIME: Duration = Duration::from_millis(300);
 
-/// Most requests to one node at a time. The node's other permits are left for other calls.
+/// Most requests to one node at a time. A node limits a client's concurrent calls, and other calls must still fit.
 const MAX_REQUESTS_PER_NODE: usize = 24;
 
 /// A plan ends after this many bytes that have arrived, are in flight or are planned. That bounds the reads' memory.
@@ -94,12 +97,23 @@ impl PlannedLink {
 }
 
 /// Neighbouring rows of a stripe that need the same shards.
-struct Column {
+struct Band {
     stripe: StripeId,
     rows: Range<u64>,
     /// The byte range that these rows cover in each shard.
     span: Range<u64>,
     need: ColumnNeed,
+}
+
+/// Whether the known holders could still complete a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prospect {
+    MaySucceed,
+    NeedsMoreHolders,
+}
+
+fn shard_count(shards: ShardSet) -> u64 {
+    u64::from(shards.count_ones())
 }
 
 /// One plan while it is being made.
@@ -150,6 +164,7 @@ impl ReadSchedule {
         let planned_links = planner.links;
         self.links.extend(planned_links.into_iter().map(|(node, link)| (node, link.estimate)));
         if self.reads.is_empty() {
+            // The last reads may have failed during this plan, and then no later plan would cancel their requests.
             self.cancel_unneeded(now);
         }
         std::mem::take(&mut self.actions)
@@ -162,10 +177,11 @@ impl ReadSchedule {
                 stripe.rows.range(rows_of(&request.range)).any(|(_, row)| row.is_awaited(stripe.layout.scheme.k()))
             })
         };
-        let unneeded = self.requests.iter().filter(|(_, sent)| !is_awaited(&sent.request)).map(|(call, _)| *call);
-        for call in Vec::from_iter(unneeded) {
-            self.end_request(call, Ending::Abandoned, now);
-            self.actions.push(ReadAction::Cancel(call));
+        let unneeded =
+            self.requests.iter().filter(|(_, sent)| !is_awaited(&sent.request)).map(|(request_id, _)| *request_id);
+        for request_id in Vec::from_iter(unneeded) {
+            self.end_request(request_id, Ending::Abandoned, now);
+            self.actions.push(ReadAction::Cancel(request_id));
         }
     }
 
@@ -224,27 +240,27 @@ impl Planner<'_> {
     fn plan_read(&mut self, ticket: ReadTicket) -> Result<(), TooFewShards> {
         let read = &self.schedule.reads[&ticket];
         let stripe = read.stripe;
-        let parts = read.parts.clone();
+        let shard_ranges = read.parts.clone();
         if self.schedule.stripes[&stripe].holders.are_outdated() {
             // The holders that are left may still be enough.
-            let may_succeed = true;
-            self.widen_search(ticket, stripe, may_succeed);
+            self.widen_search(ticket, stripe, Prospect::MaySucceed);
         }
         let mut rows_per_request = None;
-        for (index, part) in parts {
-            let mut rows = rows_of(&part);
-            while let Some(first) = self.first_unmet(stripe, rows.clone()) {
-                let rows_per_request = *rows_per_request.get_or_insert_with(|| self.survey_holders(stripe));
-                let column = self.column(stripe, first, rows_per_request);
-                rows.start = column.rows.end.min(rows.end);
-                self.plan_column(ticket, index, &column)?;
+        for (shard_index, shard_range) in shard_ranges {
+            let mut rows = rows_of(&shard_range);
+            while let Some(first_row) = self.skip_covered_rows(stripe, rows.clone()) {
+                let rows_per_request = *rows_per_request.get_or_insert_with(|| self.prepare_stripe(stripe));
+                let band = self.band_from(stripe, first_row, rows_per_request);
+                rows.start = band.rows.end.min(rows.end);
+                self.plan_band(ticket, shard_index, &band)?;
             }
         }
         Ok(())
     }
 
-    /// The first of these rows that needs more requests, and is not in this plan yet.
-    fn first_unmet(&mut self, stripe: StripeId, rows: Range<u64>) -> Option<u64> {
+    /// Returns the first of these rows that needs more requests and is not in this plan yet. The rows before it have
+    /// enough blocks covered, and are added to the plan as they are.
+    fn skip_covered_rows(&mut self, stripe: StripeId, rows: Range<u64>) -> Option<u64> {
         let stripe = self.schedule.stripes.get_mut(&stripe)?;
         let k = stripe.layout.scheme.k();
         for (row_number, row) in stripe.rows.range_mut(rows) {
@@ -256,162 +272,176 @@ impl Planner<'_> {
                 return Some(*row_number);
             }
             row.planned_in = Some(self.plan_number);
-            self.planned_bytes += u64::from(need.covered.count_ones()) * ROW_LEN;
+            self.planned_bytes += shard_count(need.covered) * ROW_LEN;
         }
         None
     }
 
-    /// Adds the links of a stripe's holders to this plan, and records whether all its data shards are on the LAN.
-    /// Returns the number of rows per request that suits the k fastest holders.
-    fn survey_holders(&mut self, id: StripeId) -> u64 {
-        let now = self.now;
-        let stripe = &self.schedule.stripes[&id];
-        let k = stripe.layout.scheme.k();
-        let mut rates = Vec::new();
-        let mut is_on_lan = vec![false; stripe.layout.scheme.n()];
-        for (index, node) in Vec::from_iter(stripe.holders.usable()) {
+    /// Adds the links of a stripe's holders to this plan, and returns the number of rows per request for the stripe.
+    fn prepare_stripe(&mut self, id: StripeId) -> u64 {
+        let holders = Vec::from_iter(self.schedule.stripes[&id].holders.usable());
+        self.update_is_data_on_lan(id, &holders);
+        self.rows_per_request(id, &holders)
+    }
+
+    /// Records whether each data shard of a stripe has a holder on the LAN that is not stalled.
+    fn update_is_data_on_lan(&mut self, id: StripeId, holders: &[(usize, NodeId)]) {
+        let scheme = self.schedule.stripes[&id].layout.scheme;
+        let mut is_on_lan = vec![false; scheme.n()];
+        for &(shard_index, node) in holders {
             let link = self.link(node);
-            rates.push(link.estimate.rate(now) as u64);
-            is_on_lan[index] |= link.connection.distance == Distance::Lan && !link.is_stalled;
+            is_on_lan[shard_index] |= link.connection.distance == Distance::Lan && !link.is_stalled;
         }
         if let Some(stripe) = self.schedule.stripes.get_mut(&id) {
-            stripe.is_data_on_lan = !is_on_lan[..k].contains(&false);
+            stripe.is_data_on_lan = !is_on_lan[..scheme.k()].contains(&false);
         }
+    }
+
+    /// Returns the number of rows per request that suits the k fastest of the `holders`.
+    fn rows_per_request(&self, id: StripeId, holders: &[(usize, NodeId)]) -> u64 {
+        let k = self.schedule.stripes[&id].layout.scheme.k();
+        let mut rates = Vec::from_iter(holders.iter().map(|(_, node)| self.links[node].estimate.rate(self.now) as u64));
         rates.sort_unstable();
         let kth_fastest_rate = rates.get(rates.len().saturating_sub(k)).copied().unwrap_or(0);
         let rate = kth_fastest_rate.min(self.schedule.download_limit.unwrap_or(u64::MAX));
         let rows = (rate as f64 * REQUEST_TIME.as_secs_f64()) as u64 / ROW_LEN;
-        // Powers of two keep the columns' edges in place while the rates change.
+        // Powers of two keep the bands' edges in place while the rates change.
         1 << rows.clamp(MIN_REQUEST_ROWS, MAX_REQUEST_ROWS).ilog2()
     }
 
-    /// Returns the column from the row `first` up to the next multiple of `rows_per_request`, or to the first row that
+    /// Returns the band from `first_row` up to the next multiple of `rows_per_request`, or to the first row that
     /// differs.
-    fn column(&self, id: StripeId, first: u64, rows_per_request: u64) -> Column {
+    fn band_from(&self, id: StripeId, first_row: u64, rows_per_request: u64) -> Band {
         let stripe = &self.schedule.stripes[&id];
         let k = stripe.layout.scheme.k();
-        let need = stripe.rows[&first].need(k);
-        let damaged = &stripe.rows[&first].damaged;
-        let mut rows = first..first;
-        for (row_number, row) in stripe.rows.range(first..(first + 1).next_multiple_of(rows_per_request)) {
+        let need = stripe.rows[&first_row].need(k);
+        let damaged = &stripe.rows[&first_row].damaged;
+        let mut rows = first_row..first_row;
+        for (row_number, row) in stripe.rows.range(first_row..(first_row + 1).next_multiple_of(rows_per_request)) {
             let is_alike = row.need(k) == need && row.damaged == *damaged;
             if *row_number != rows.end || row.planned_in == Some(self.plan_number) || !is_alike {
                 break;
             }
             rows.end += 1;
         }
-        Column { stripe: id, span: stripe.layout.span(&rows), rows, need }
+        Band { stripe: id, span: stripe.layout.span(&rows), rows, need }
     }
 
-    fn late_requests(&self, column: &Column) -> impl Iterator<Item = &ShardRequest> {
-        self.late.iter().filter(|late| late.stripe == column.stripe && overlap(&late.range, &column.span) > 0)
+    fn late_requests(&self, band: &Band) -> impl Iterator<Item = &ShardRequest> {
+        self.late.iter().filter(|late| late.stripe == band.stripe && overlap(&late.range, &band.span) > 0)
     }
 
-    /// The best holder of each shard that a column lacks.
-    fn offers(&self, column: &Column) -> Vec<ShardOffer> {
+    /// Returns the best holder of each shard that a band lacks.
+    fn offers(&self, band: &Band) -> Vec<ShardOffer> {
         let mut offers: Vec<ShardOffer> = Vec::new();
-        let stripe = &self.schedule.stripes[&column.stripe];
-        let damaged = &stripe.rows[&column.rows.start].damaged;
+        let stripe = &self.schedule.stripes[&band.stripe];
+        let damaged = &stripe.rows[&band.rows.start].damaged;
         for (index, node) in stripe.holders.usable().filter(|holder| !damaged.contains(holder)) {
-            let is_covered = has_shard(column.need.covered, index);
-            if is_covered || self.late_requests(column).any(|late| late.index == index && late.node == node) {
+            let is_covered = has_shard(band.need.covered, index);
+            if is_covered || self.late_requests(band).any(|late| late.index == index && late.node == node) {
                 continue;
             }
             let link = &self.links[&node];
-            let mut delay = link.delay(column.span.end - column.span.start, self.now);
+            let mut delay = link.delay(band.span.end - band.span.start, self.now);
             if stripe.holders.is_damaged(index, node) {
                 delay += DAMAGED_PENALTY;
             }
             let offer = ShardOffer { index, node, distance: link.connection.distance, delay };
-            match offers.iter_mut().find(|other| other.index == index) {
-                Some(other) => *other = std::cmp::min_by_key(*other, offer, ShardOffer::rank),
+            match offers.iter_mut().find(|best_offer| best_offer.index == index) {
+                Some(best_offer) => *best_offer = std::cmp::min_by_key(*best_offer, offer, ShardOffer::rank),
                 None => offers.push(offer),
             }
         }
         offers
     }
 
-    /// Plans a column for a read that wants its shard `index`. Searches for more holders if the known ones are too few,
-    /// and fails if nothing is left to wait for.
-    fn plan_column(&mut self, ticket: ReadTicket, index: usize, column: &Column) -> Result<(), TooFewShards> {
-        let awaits_search = self.schedule.stripes[&column.stripe].holders.is_worth_waiting(self.now);
-        let chosen = column.need.choose(self.offers(column), awaits_search);
-        let sent_shards = self.assign_all(ticket, column, &chosen);
-        let has_candidates = !chosen.is_empty() || self.late_requests(column).next().is_some();
-        let Some(may_succeed) = self.mark_rows(column, sent_shards, has_candidates) else { return Ok(()) };
+    /// Plans a band for a read that wants the shard `wanted_index`. Searches for more holders if the known ones are too
+    /// few, and fails if nothing is left to wait for.
+    fn plan_band(&mut self, ticket: ReadTicket, wanted_index: usize, band: &Band) -> Result<(), TooFewShards> {
+        // A running search may soon find a better holder than those that are known.
+        let awaits_search = self.schedule.stripes[&band.stripe].holders.is_worth_waiting(self.now);
+        let chosen_offers = band.need.choose(self.offers(band), awaits_search);
+        let sent_shards = self.assign_all(ticket, band, &chosen_offers);
+        let has_candidates = !chosen_offers.is_empty() || self.late_requests(band).next().is_some();
+        let initial_prospect = if has_candidates { Prospect::MaySucceed } else { Prospect::NeedsMoreHolders };
+        let Some(prospect) = self.mark_rows(band, sent_shards, initial_prospect) else { return Ok(()) };
 
         // A stalled node is a last resort, so other holders are looked for meanwhile.
-        let relies_on_stalled_node = chosen.iter().any(|offer| offer.delay >= STALLED_PENALTY);
-        if column.need.is_met_by(&chosen) && !relies_on_stalled_node {
+        if band.need.is_met_by(&chosen_offers) && !chosen_offers.iter().any(has_stalled_penalty) {
             return Ok(());
         }
-        let is_searching = self.widen_search(ticket, column.stripe, may_succeed);
-        if may_succeed || is_searching || has_shard(column.need.covered, index) {
+        let is_searching = self.widen_search(ticket, band.stripe, prospect);
+        if prospect == Prospect::MaySucceed || is_searching || has_shard(band.need.covered, wanted_index) {
             return Ok(());
         }
-        Err(TooFewShards { reachable: column.need.covered.count_ones() as usize })
+        Err(TooFewShards { reachable: shard_count(band.need.covered) as usize })
     }
 
-    /// Assigns the `chosen` shards of a column to their links. Returns those whose requests are sent now.
-    fn assign_all(&mut self, ticket: ReadTicket, column: &Column, chosen: &[ShardOffer]) -> ShardSet {
-        let shard_count = u64::from(column.need.covered.count_ones()) + chosen.len() as u64;
-        self.planned_bytes += shard_count * (column.span.end - column.span.start);
+    /// Assigns the chosen shards of a band to their links. Returns those whose requests are sent now, as a bit mask.
+    fn assign_all(&mut self, ticket: ReadTicket, band: &Band, chosen_offers: &[ShardOffer]) -> ShardSet {
+        let total_shards = shard_count(band.need.covered) + chosen_offers.len() as u64;
+        self.planned_bytes += total_shards * (band.span.end - band.span.start);
         let mut sent_shards = 0;
-        for offer in chosen {
-            if self.assign(ticket, column, offer) {
+        for offer in chosen_offers {
+            if self.assign(ticket, band, offer) {
                 sent_shards |= 1 << offer.index;
             }
         }
         sent_shards
     }
 
-    /// Marks a column's rows as planned, with `sent_shards` in flight. `has_candidates` says that a holder was chosen,
-    /// or that a late request is running. Returns whether any block may still arrive, or `None` if the stripe is no
-    /// longer being read.
-    fn mark_rows(&mut self, column: &Column, sent_shards: ShardSet, has_candidates: bool) -> Option<bool> {
-        let stripe = self.schedule.stripes.get_mut(&column.stripe)?;
-        let mut may_succeed = has_candidates;
-        for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
+    /// Marks a band's rows as planned, with `sent_shards` in flight. Returns the `prospect`, which improves if a block
+    /// is in flight, or `None` if the stripe is no longer being read.
+    fn mark_rows(&mut self, band: &Band, sent_shards: ShardSet, mut prospect: Prospect) -> Option<Prospect> {
+        let stripe = self.schedule.stripes.get_mut(&band.stripe)?;
+        for (_, row) in stripe.rows.range_mut(band.rows.clone()) {
             row.in_flight |= sent_shards;
-            may_succeed |= row.in_flight != 0;
+            if row.in_flight != 0 {
+                prospect = Prospect::MaySucceed;
+            }
             // Leave a row without holders unmarked, so that every read that needs it is planned and fails.
-            row.planned_in = may_succeed.then_some(self.plan_number);
+            row.planned_in = (prospect == Prospect::MaySucceed).then_some(self.plan_number);
         }
-        Some(may_succeed)
+        Some(prospect)
     }
 
-    /// Assigns one shard of a column to a link. Returns whether its request is sent now.
-    fn assign(&mut self, ticket: ReadTicket, column: &Column, &ShardOffer { index, node, .. }: &ShardOffer) -> bool {
+    /// Assigns one shard of a band to a link. Returns whether its request is sent now.
+    fn assign(&mut self, ticket: ReadTicket, band: &Band, &ShardOffer { index, node, .. }: &ShardOffer) -> bool {
         let now = self.now;
-        let bytes = column.span.end - column.span.start;
+        let bytes = band.span.end - band.span.start;
         if !self.link(node).has_capacity(now) || !self.schedule.charge_download_limit(bytes, now) {
             self.link(node).queued_bytes += bytes;
             return false;
         }
         let link = self.link(node);
         let expected = link.estimate.delivery_time(bytes, now);
-        let allowed = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / NEVER_LATE_RATE));
-        let timeliness = Timeliness::OnTimeUntil(now + link.connection.usual_latency + allowed);
+        let allowed_time = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / NEVER_LATE_RATE));
+        let timeliness = Timeliness::OnTimeUntil(now + link.connection.usual_latency + allowed_time);
         link.estimate.on_request(bytes, now);
         link.requests += 1;
-        let request = ShardRequest { stripe: column.stripe, index, node, range: column.span.clone(), expected };
-        let call = self.schedule.next_number();
-        self.schedule.requests.insert(call, SentRequest { request: request.clone(), timeliness });
-        self.schedule.actions.push(ReadAction::Fetch(call, ticket, request));
+        let request = ShardRequest { stripe: band.stripe, index, node, range: band.span.clone(), expected };
+        let request_id = self.schedule.next_number();
+        self.schedule.requests.insert(request_id, SentRequest { request: request.clone(), timeliness });
+        self.schedule.actions.push(ReadAction::Fetch(request_id, ticket, request));
         true
     }
 
-    /// Widens the search for a stripe's holders if it can. `may_succeed` says that pending requests could still
-    /// complete the read. Returns whether a search is running.
-    fn widen_search(&mut self, ticket: ReadTicket, id: StripeId, may_succeed: bool) -> bool {
-        let call = self.schedule.next_number();
+    /// Widens the search for a stripe's holders if it can. Nodes that seem to be down are asked only if the read
+    /// `NeedsMoreHolders`. Returns whether a search is running.
+    fn widen_search(&mut self, ticket: ReadTicket, id: StripeId, prospect: Prospect) -> bool {
+        let request_id = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };
         if self.schedule.reads[&ticket].may_search
-            && let Some(scope) = stripe.holders.widen(may_succeed, self.now)
+            && let Some(scope) = stripe.holders.widen(prospect == Prospect::MaySucceed, self.now)
         {
-            self.schedule.searches.insert(call, id);
-            self.schedule.actions.push(ReadAction::Search(call, ticket, scope));
+            self.schedule.searches.insert(request_id, id);
+            self.schedule.actions.push(ReadAction::Search(request_id, ticket, scope));
         }
         stripe.holders.is_searching()
     }
+}
+
+/// Whether an offer comes from a stalled link, whose delay includes `STALLED_PENALTY`.
+fn has_stalled_penalty(offer: &ShardOffer) -> bool {
+    offer.delay >= STALLED_PENALTY
 }

@@ -2,6 +2,8 @@
 //! all its shards. Any k blocks of a row give all its data, whichever read has fetched them.
 //!
 //! A `ShardSet` is a bit mask with one bit for each shard index. A request is *late* once it has taken far longer than
+//!
+//! A stripe's data is cut into k consecutive parts: data shard i has the bytes from `i * shard_len` on.
 //! predicted, and a *planning pass* is one run of `planning` over all waiting reads.
 
 use std::collections::BTreeSet;
@@ -30,14 +32,17 @@ impl StripeLayout {
         Self { scheme: header.scheme, shard_len: header.shard_len.into(), data_len: header.data_len.into() }
     }
 
-    /// The ranges of data shards that hold these bytes of data, in order.
-    pub(in crate::cluster) fn parts(self, range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
-        let shards = range.start / self.shard_len..range.end.div_ceil(self.shard_len);
-        let part = |shard: u64| {
-            let start = shard * self.shard_len;
-            (shard as usize, range.start.saturating_sub(start)..self.shard_len.min(range.end - start))
-        };
-        shards.map(part).collect()
+    /// Splits a range of the stripe's data by the data shards that hold it. Returns each shard's index, and the range
+    /// within that shard.
+    pub(in crate::cluster) fn parts(self, data_range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
+        let mut shard_ranges = Vec::new();
+        for shard_index in data_range.start / self.shard_len..data_range.end.div_ceil(self.shard_len) {
+            let shard_start = shard_index * self.shard_len;
+            let start = data_range.start.saturating_sub(shard_start);
+            let end = self.shard_len.min(data_range.end - shard_start);
+            shard_ranges.push((shard_index as usize, start..end));
+        }
+        shard_ranges
     }
 
     /// The range of each shard that these rows cover.
@@ -47,15 +52,15 @@ impl StripeLayout {
 
     /// The bytes of data in a row, without the last shards' padding.
     pub(super) fn data_in(self, row: u64) -> u64 {
-        let span = self.span(&(row..row + 1));
-        let of_shard = |shard: u64| overlap(&span, &(0..self.data_len.saturating_sub(shard * self.shard_len)));
-        (0..self.scheme.k() as u64).map(of_shard).sum()
+        let row_range = self.span(&(row..row + 1));
+        let data_len_of = |shard_index: u64| self.data_len.saturating_sub(shard_index * self.shard_len);
+        (0..self.scheme.k() as u64).map(|shard_index| overlap(&row_range, &(0..data_len_of(shard_index)))).sum()
     }
 }
 
 /// Returns how many bytes two ranges share.
-pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> u64 {
-    one.end.min(other.end).saturating_sub(one.start.max(other.start))
+pub(super) fn overlap(left: &Range<u64>, right: &Range<u64>) -> u64 {
+    left.end.min(right.end).saturating_sub(left.start.max(right.start))
 }
 
 /// The rows that a range of a shard touches.
@@ -87,7 +92,7 @@ impl ShardSlice {
 #[derive(Debug)]
 pub(in crate::cluster) enum DataSegment {
     Fetched(Bytes),
-    /// The same range of k other shards, each with its index.
+    /// The range of shard `index` must be decoded from the same range of k other shards, each given with its index.
     Coded {
         index: usize,
         other_shards: Vec<(usize, Bytes)>,
@@ -104,9 +109,9 @@ pub(super) struct Row {
     pub(super) in_flight: ShardSet,
     /// The holders whose block in this row is damaged, each with the index of its shard.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
-    /// A shard's index for each read that waits for it.
+    /// One entry for each waiting read: the index of the shard that it wants.
     pub(super) wanted: Vec<usize>,
-    /// The bytes of data that reads have taken.
+    /// The bytes of data that reads have taken. They show whether the row has data left that a later read may want.
     pub(super) served_bytes: u64,
     /// The number of the last planning pass that has dealt with the row, so that each pass does so only once.
     pub(super) planned_in: Option<u64>,
@@ -147,8 +152,8 @@ impl Row {
         self.served_bytes += served_bytes;
     }
 
-    /// Forgets the requests in flight, and also the damage, because repair may replace those blocks before the next
-    /// read.
+    /// Prepares a row that no read waits for to be kept for later reads. Forgets the requests in flight, and also the
+    /// damage, because repair may replace those blocks before the next read.
     pub(super) fn reset_for_cache(&mut self) {
         self.in_flight = 0;
         self.damaged.clear();

@@ -1,13 +1,12 @@
-//! The part of commit preparation that uploads files which must not be published yet: unfinished files (new or
-//! truncated, and still open for writing), and the other members of their file groups.
+//! The part of a mount's commit that uploads files which other devices must not see yet.
 //!
-//! An *unpublished upload* is a record in the vault that keeps such data alive without showing it to other devices.
-//! It lets a file grow larger than the *staging*, the mount's local log of uncommitted changes, and makes publishing
-//! the file later instantaneous.
+//! Suppose that a program copies a 50 GB file into the mount. The file is *unfinished* until it is closed, so commits
+//! must leave it out. But the staging, the mount's local log of changes, is too small for it. So each commit uploads
+//! the data so far, and stores an *unpublished upload*: a record in the vault that protects the data from pruning,
+//! without giving it a path. Once the file is closed, only its last part remains to be uploaded.
 //!
-//! To *publish* a file is to commit it under its path (its *key*). The *frozen* changes are those that this commit
-//! works on, and a *held* change is one that it leaves out. A *draft* is a changed file, and its *origin* is the stored
-//! entry that it builds on.
+//! A *draft* is a changed file: a stored entry (its origin) plus the ranges written over it. A staged change can have
+//! two: `draft` is what a commit may show to other devices, and `unfinished` is what is still being written.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -34,7 +33,7 @@ impl CommitBuilder<'_> {
     pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
         let mut groups = HashSet::new();
         for (key, change) in self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some()) {
-            // `self.groups` has only the real groups, and not ordinary files with similar names.
+            // Every file has a `FileGroup`. `group_outcomes` lists only those that are databases or Git repositories.
             let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group)) else {
                 continue;
             };
@@ -52,28 +51,35 @@ impl CommitBuilder<'_> {
         let mut added_records = Vec::new();
         let mut needed_versions = BTreeSet::new();
         for (key, change) in &frozen.changes {
+            // A held change is one that this commit leaves out.
             let held_draft = if self.commit.held_keys.contains(key) { change.draft.as_ref() } else { None };
             for draft in held_draft.into_iter().chain(&change.unfinished) {
                 // If uploading this file has just failed, it would fail again.
                 let needs_upload = draft.has_data() && !self.commit.failed_keys.contains(key);
-                if needs_upload && let Some(record) = self.upload_draft(key, draft).await? {
-                    added_records.push(record);
-                } else {
+                let new_record = if needs_upload { self.upload_draft(key, draft).await? } else { None };
+                match new_record {
+                    Some(record) => added_records.push(record),
                     // Nothing was uploaded, so the draft may still build on an earlier unpublished upload.
-                    needed_versions.insert(ContentVersion::of(&draft.origin.entry));
+                    None => _ = needed_versions.insert(ContentVersion::of(&draft.origin.entry)),
                 }
             }
         }
-        // Keep the records of earlier commits only if a draft still builds on them.
+        let obsolete_record_keys = self.keep_needed_records(&needed_versions);
+        Ok(unpublished::change_unpublished(self.writer, added_records, obsolete_record_keys).await?)
+    }
+
+    /// Keeps the records of earlier commits whose content is among the `needed_versions`. Returns the keys of the
+    /// others.
+    fn keep_needed_records(&mut self, needed_versions: &BTreeSet<ContentVersion>) -> Vec<Bytes> {
         let mut obsolete_record_keys = Vec::new();
-        for (record_key, version) in frozen.unpublished() {
+        for (record_key, version) in self.frozen.unpublished() {
             if needed_versions.contains(&version) {
                 self.commit.unpublished_record_keys.insert(record_key);
             } else {
                 obsolete_record_keys.push(record_key);
             }
         }
-        Ok(unpublished::change_unpublished(self.writer, added_records, obsolete_record_keys).await?)
+        obsolete_record_keys
     }
 
     /// Uploads one draft. Returns its new record, or `None` if the data cannot be uploaded and stays in the staging.
@@ -81,7 +87,8 @@ impl CommitBuilder<'_> {
         let vault_entry = self.vault_tree.get(key).await.ok().flatten();
         let entry = match self.upload_content(key, draft, vault_entry.as_ref()).await {
             Ok(Some(entry)) => draft.metadata.apply_to(entry),
-            // This upload's scope excludes data.
+            // This upload sends no data, because the vault is out of space. The key counts as failed, so that it is
+            // retried.
             Ok(None) => {
                 self.commit.failed_keys.insert(key.clone());
                 return Ok(None);
@@ -94,6 +101,7 @@ impl CommitBuilder<'_> {
         // distinguishes it from a file.
         self.commit.new_versions.push((unpublished_key(&record.key), version));
         self.commit.unpublished_record_keys.insert(record.key.clone());
+        // The origin's path is from before the mount's folder renames, so apply those.
         let original_key = self.vault_tree.shown_key(&draft.origin.key);
         self.commit.uploaded_drafts.push(UploadedDraft { id: draft.id, original_key, record_key: record.key.clone() });
         Ok(Some(record))

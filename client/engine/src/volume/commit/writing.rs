@@ -5,9 +5,8 @@
 //! of a file that the mount has changed too is renamed to a *conflict copy*. If a file and a folder have the same name,
 //! the file becomes the conflict copy.
 //!
-//! The *frozen* changes are the mount's changes that this commit uploads; one without a *draft* is a removal. A *held*
-//! change is left for a later commit. `self.commit` collects what was written, with each file's *version* (content
-//! hash).
+//! `self.vault_tree` has the vault's files before this commit, and `self.writer` has them with the steps so far.
+//! `self.commit` collects the results: each key's version (content hash), and the conflicts.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -29,27 +28,35 @@ impl CommitBuilder<'_> {
     pub(super) async fn apply_removals(&mut self, steps: &BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
         let mut removed_keys = HashSet::new();
         let frozen = self.frozen;
-        for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
+        let is_removal = |key: &Bytes| frozen.changes[key].draft.is_none();
+        for (key, step) in steps.iter().rev().filter(|(key, _)| is_removal(key)) {
             let is_folder = key.ends_with(b"/");
-            // A folder's removal is held while any change inside the folder is held.
-            if is_folder
-                && self.commit.held_keys.range(key.clone()..).next().is_some_and(|held_key| held_key.starts_with(key))
-            {
+            // A folder's removal waits for a later commit (is held) as long as any change inside the folder does.
+            if is_folder && self.has_held_change_in(key) {
                 self.commit.held_keys.insert(key.clone());
                 continue;
             }
             if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?) {
                 self.writer.remove_entry(storable_key(key)).await?;
                 removed_keys.insert(key.clone());
-                // For a member of a file group, a retry must be able to recognize the removal as this mount's own.
+                // A missing journal counts as a change of its database. So a retry must recognize this removal as the
+                // mount's own, and the pseudo-version `ABSENT` is recorded as sent.
                 let is_group_member = self.group_outcome_of(key).is_some();
                 if is_group_member {
                     self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
                 }
             }
+            // Even if the entry stays in the vault, the mount has shown no file here, and later changes are based on
+            // that.
             self.commit.versions.insert(key.clone(), None);
         }
         Ok(())
+    }
+
+    fn has_held_change_in(&self, folder: &Bytes) -> bool {
+        // The keys in a folder sort right after the folder's own.
+        let first_held_key = self.commit.held_keys.range(folder.clone()..).next();
+        first_held_key.is_some_and(|held_key| held_key.starts_with(folder))
     }
 
     /// Writes the new entries to the writer, along with any missing parent folders and conflict copies.
@@ -69,8 +76,8 @@ impl CommitBuilder<'_> {
                     }
                     self.put_entry(&key, entry).await?;
                 }
-                // This is another device's content. It is not added to `versions`, because open files and later
-                // changes must not be based on it.
+                // The mount has renamed a file that another device has edited, so that edit goes under the new name. It
+                // is not added to `versions`, because open files and later changes must not be based on it.
                 CommitStep::FollowRename(their_entry) => self.put_entry(&key, their_entry).await?,
                 CommitStep::KeepTheirs | CommitStep::Remove => {}
             }

@@ -1,14 +1,15 @@
-//! Finds the files that a mount must preserve before it switches to a newer *base*, the committed state of the vault
-//! below its *staged* (uncommitted) changes. The result is a `RebasePlan`.
+//! Compares a mount's old and new *base* (the committed state of the vault below its uncommitted changes), and finds
+//! the files that the mount must preserve before it switches. The result is a `RebasePlan`.
 //!
-//! A *file group* is a set of files (*members*) that are only valid together, such as a SQLite database (the group's
-//! *root*) and its journals. Any other file is a group of one. Suppose that a program has `db` open here, and another
-//! device commits a new `db` and `db-wal`. After the switch, the program would combine its old database with the new
-//! journal. To prevent that, the group is *pinned*: each member keeps its state from the old base. A group needs pins
-//! if the mount is using it, another device has changed it, and it really is a group.
+//! Suppose that a program has the SQLite database `db` open here, and another device commits a new `db` and `db-wal`.
+//! After the switch, the program would combine its old database with the new journal. To prevent that, the whole *file
+//! group* is *pinned*: the main file (the group's root) and its journals keep their state from the old base.
 //!
-//! A *key* is a path. Its *stored* form is the vault's, and its *shown* form includes the mount's staged folder renames
-//! (*moves*). A *version* is a content hash, and a *draft* is a file as the mount shows it.
+//! Every file has a `FileGroup`, since any name could be a database's. It is a *real group* only if the root has a size
+//! that a database can have, and some member is named like a journal. A group needs pins if it is real, the mount is
+//! using it, and another device has changed it.
+//!
+//! The comparison also reports the files that were edited here and that another device has renamed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,7 +85,8 @@ impl Comparison<'_> {
         None
     }
 
-    /// Compares one group, and adds its pins to the plan if it needs any.
+    /// Compares one group, and adds its pins to the plan if it needs any. If the group was edited here and is gone from
+    /// the new base, adds its files to `missing_edited_files`.
     pub(super) async fn compare(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let Some(old_base) = &self.old else {
             self.assume_conflict(group).await;
@@ -95,8 +97,9 @@ impl Comparison<'_> {
         let findings = self.examine(&old, &new);
         if findings.is_edited_on_both_sides && new.is_empty() {
             // The other device has removed or renamed the group. `report_renames` looks for its new name.
+            let members_with_data = old.significant();
             self.missing_edited_files
-                .extend(old.significant().map(|(key, entry)| (key.clone(), ContentVersion::of(entry))));
+                .extend(members_with_data.map(|(key, entry)| (key.clone(), ContentVersion::of(entry))));
         }
         let needs_pins = match findings.pin_need {
             PinNeed::No => false,
@@ -119,9 +122,9 @@ impl Comparison<'_> {
         }
         let group = &old.group;
         let changes = group.members_in(view.overlay.changes());
-        let is_edited_here =
+        let is_edited_on_both_sides =
             changes.iter().any(|(key, change)| change.draft.is_some() && change.alters_group(group, key));
-        GroupFindings { is_edited_on_both_sides: is_edited_here, pin_need: pin_need(&view, old, new) }
+        GroupFindings { is_edited_on_both_sides, pin_need: pin_need(&view, old, new) }
     }
 
     /// Whether another device has changed a group between the `old` and the `new` base in a way that matters here.
@@ -132,7 +135,9 @@ impl Comparison<'_> {
         let is_from_other_device = |key: &Bytes| {
             view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version_in(new, key)))
         };
-        let has_new_data = old.differing_keys(new, self.new.tree.stored.keys()).into_iter().any(is_from_other_device);
+        let cipher_keys = self.new.tree.stored.keys();
+        let differing_paths = old.differing_keys(new, cipher_keys);
+        let has_new_data = differing_paths.into_iter().any(is_from_other_device);
         // A program that merely reads the database on another computer may replace or delete an empty journal. That
         // changes no data, but a database that is open here still needs the file.
         let has_replaced_member =
@@ -140,8 +145,8 @@ impl Comparison<'_> {
         has_new_data || (has_replaced_member && view.is_open_group(&old.group))
     }
 
-    /// Whether the staged members may be more than an ordinary file: one is named like a group's member (`db-wal`), or
-    /// has a size that a database can have.
+    /// Whether the staged members may form a real group: one is named like a journal (`db-wal`), or has a size that a
+    /// database can have.
     pub(super) fn may_be_group(&self, group: &FileGroup) -> bool {
         group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
             group.is_implied_by(key) || change.drafts().any(|root| group.allows_root_size(root.size))
@@ -150,10 +155,10 @@ impl Comparison<'_> {
 
     /// Plans for a group that cannot be compared. It is marked as uncertain, so that the commit keeps both versions.
     pub(super) async fn assume_conflict(&mut self, group: &FileGroup) {
-        let has_staged_group_name =
+        let has_staged_journal_name =
             group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, _)| group.is_implied_by(key));
         let new = self.new.tree.group_state(group).await.ok();
-        let is_real_group = has_staged_group_name || new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new]));
+        let is_real_group = has_staged_journal_name || new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new]));
         if !is_real_group {
             return;
         }
@@ -181,10 +186,10 @@ impl Comparison<'_> {
         loop {
             match differences.next().await {
                 Ok(Some(difference)) => {
-                    if let (None, Some(added)) = (&difference.left, &difference.right)
-                        && added.kind != EntryKind::Dir
+                    if let (None, Some(added_keys)) = (&difference.left, &difference.right)
+                        && added_keys.kind != EntryKind::Dir
                     {
-                        search.offer(&self.new.tree.shown_key(&difference.key), ContentVersion::of(added));
+                        search.offer(&self.new.tree.shown_key(&difference.key), ContentVersion::of(added_keys));
                     }
                 }
                 Err(_) if differences.skip().is_some() => {}
@@ -207,11 +212,11 @@ fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
     let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
         || old.has_plausible_root()
         || new.has_plausible_root();
-    let has_group_name = group.members_in(changes).iter().any(|(key, _)| group.is_implied_by(key))
+    let has_journal_name = group.members_in(changes).iter().any(|(key, _)| group.is_implied_by(key))
         || old.has_group_only_name()
         || new.has_group_only_name();
-    let is_real_group = has_plausible_root && has_group_name;
-    // An earlier rebase may have kept the group's pins in memory, because its database is open.
+    let is_real_group = has_plausible_root && has_journal_name;
+    // An earlier switch may have kept the group's pins in memory, because its database is open.
     let is_already_pinned = view.overlay.retains(group);
 
     if is_real_group || is_already_pinned {
@@ -234,8 +239,8 @@ async fn is_database(reader: &Reader, state: &GroupState) -> bool {
 
 /// Returns the pins that preserve the `old` state of a group: its members, and removals of those added in `new`.
 fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<StagedPut> {
-    let added = new.members.keys().filter(|key| !old.members.contains_key(*key));
-    let mut pins = Vec::from_iter(added.map(|key| StagedPut::removal(key.clone(), None)));
+    let added_keys = new.members.keys().filter(|key| !old.members.contains_key(*key));
+    let mut pins = Vec::from_iter(added_keys.map(|key| StagedPut::removal(key.clone(), None)));
     pins.extend(old.members.into_iter().map(|(key, entry)| base.pin(key, entry)));
     pins
 }

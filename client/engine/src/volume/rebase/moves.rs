@@ -1,14 +1,16 @@
-//! Carries a mount's uncommitted folder *moves* (renames) over to a new *base*, the committed state of the vault below
-//! the mount's changes. A `Comparison` has the `old` and the `new` base, both with the moves applied. Its `old` is
-//! `None` if that base is unknown or unreadable, and then nothing can be rescued.
+//! Prevents data loss when a mount has renamed (*moved*) a folder without committing that yet, and another device has
+//! changed the folder meanwhile. It runs when the mount switches from its `old` to a `new` *base*, the committed state
+//! of the vault below its changes.
 //!
-//! Another device's changes in a moved folder follow the move, with two exceptions that prevent data loss. If that
-//! device has removed all files in the folder, they are kept, because a move counts as a change. If the folder was
-//! moved into a desktop trash folder, the other device's edits also stay under their old names.
+//! The other device's changes normally follow the move. There are two exceptions:
 //!
-//! Both are done by *pinning*: the file is added to the mount's *staged* (uncommitted) changes as it is, so that the
-//! next commit stores it again. A *position* is an offset in the log of those changes. A *stored* key is a path before
-//! the moves, and a *shown* key the path after them.
+//! - If that device has removed all files in the folder, they are kept, because a move counts as a change.
+//! - If the folder was moved into a desktop's trash folder, that device's edits also stay under their old names.
+//!
+//! Both are done by *pinning*: the file is added to the mount's uncommitted changes as it is, so that the next commit
+//! stores it again. Nothing can be pinned if the old base is unknown or unreadable.
+//!
+//! A base's `tree` has the paths as the mount shows them, after the moves. `tree.stored` has those before the moves.
 
 use std::collections::BTreeSet;
 
@@ -32,19 +34,21 @@ impl<'a> ComparedBase<'a> {
         Self { state, tree: MovedTree::new(volume.session.reader(state)), moves_applied_until }
     }
 
-    /// Applies the staged moves that come before `position` and have not been applied yet.
+    /// Applies the moves that come before the offset `position` in the log of changes, and have not been applied yet.
     pub(super) async fn apply_moves(&mut self, volume: &Volume, position: u64) -> Result<(), SessionError> {
         let moves: Vec<FolderMove> = {
             let view = volume.view();
-            let later = view.overlay.staging.iter().flat_map(|staging| staging.moves_since(self.moves_applied_until));
-            later.take_while(|folder_move| folder_move.position < position).cloned().collect()
+            let unapplied_moves =
+                view.overlay.staging.iter().flat_map(|staging| staging.moves_since(self.moves_applied_until));
+            unapplied_moves.take_while(|folder_move| folder_move.position < position).cloned().collect()
         };
         self.moves_applied_until = self.moves_applied_until.max(position);
         if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
     }
 
-    /// If the `new` base has none of the files that this base has in the folder moved from `source` to `target`,
-    /// returns the pins for the missing entries. Returns no pins if any file remains.
+    /// Returns the pins that restore a moved folder which the `new` base has emptied. For example, this base has `a/x`
+    /// and `a/y`, and the mount has moved `a/` to `b/`. If `new` lacks both, they are pinned at `b/x` and `b/y`. If
+    /// `new` still has either, there are no pins.
     async fn pins_if_emptied(
         &self,
         new: &ComparedBase<'_>,
@@ -92,7 +96,8 @@ impl Comparison<'_> {
         if !new.moved_folders().iter().any(|(source, target)| is_trashed(source, target)) {
             return Ok(());
         }
-        // Collect the edits by file group, so that a database is rescued together with its journals.
+        // Collect the edits by file group, so that a database stays with its journals. An ordinary file is a group of
+        // one.
         let mut groups = BTreeSet::new();
         let mut differences = old.tree.stored.differences(&new.stored);
         while let Some(difference) = differences.next().await? {
@@ -103,12 +108,12 @@ impl Comparison<'_> {
         }
         for group in groups {
             for (key, entry) in new.stored.group_state(&group).await?.members {
-                let pin = self.new.pin(new.shown_key(&key), entry);
+                let draft = self.new.pin(new.shown_key(&key), entry).draft;
                 // Stage the entry as a new file at its old path, in addition to the one that follows the move.
                 let previous_version = None;
-                self.plan.rescued_files.push(StagedPut::new(key, previous_version, pin.draft));
+                self.plan.rescued_files.push(StagedPut::new(key, previous_version, draft));
             }
-            // The file in the trash counts as the original, and the rescued one at the old path as its conflict copy.
+            // The file in the trash counts as the original, and the pinned one at the old path as its conflict copy.
             let conflict = Conflict { path: new.shown_key(group.root()), copy: group.root().clone() };
             self.volume.notifier.report_conflict(conflict);
         }

@@ -3,6 +3,10 @@
 //! The changes are appended to the *journal*, a write-ahead log that consists of *segment* files. A *position* is an
 //! offset in it. A *checkpoint* saves the list of all changes before one position, so that a recovery need not replay
 //! that part. The segments that hold no change's data can then be deleted, which is how the staging frees disk space.
+//!
+//! Two other kinds of files describe commits whose outcome is unknown, and a checkpoint deletes them once they are
+//! obsolete. The file `sent` lists the content hashes that such commits have sent, so that a retry does not take them
+//! for another device's edits. Further files record their folder renames, so that none is applied twice.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,33 +40,36 @@ struct PendingCheckpoint {
     encoded_changes: Vec<u8>,
     /// The name of the `.done` file that can stand for this checkpoint; `None` if there are changes.
     done_file: Option<String>,
-    /// The content versions that commits with an unknown outcome have sent (see `sent`); `None` if there are none.
-    encoded_sent: Option<Vec<u8>>,
+    /// The contents of the file `sent`; `None` if it would be empty.
+    sent_file_contents: Option<Vec<u8>>,
     /// The recovery could not replay the journal to its end.
     was_journal_truncated: bool,
-    /// The files that record commits of folder renames (see `moves`), and that are no longer needed.
-    obsolete_attempt_files: Vec<String>,
+    /// The files that record commits of folder renames, and that are no longer needed.
+    obsolete_rename_files: Vec<String>,
     /// The start positions of the segments to delete.
     unused_segments: Vec<u64>,
 }
 
 impl Staging {
     /// Returns a job that writes a checkpoint and deletes unused segments. Pass its result to
-    /// [`Staging::release_segments`]. `record_sent` must not be called in between.
+    /// [`Staging::release_segments`]. `record_sent` must not be called in between, since the job may delete the file
+    /// `sent`.
     pub(in crate::volume) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused_segments = self.journal.close_unused_segments();
         // A checkpoint without changes does not say which state of the vault they are based on, so the next
         // operation must record that again.
-        self.has_base_record &= !self.changes().is_empty();
+        if self.changes().is_empty() {
+            self.has_base_record = false;
+        }
         let sync_journal = self.sync_without(&unused_segments);
         let position = self.journal.end;
         let checkpoint = PendingCheckpoint {
             position,
             encoded_changes: format::encode_checkpoint(position, &self.changes),
             done_file: self.changes().is_empty().then(|| format!("{position:016x}{DONE_SUFFIX}")),
-            encoded_sent: (!self.sent.is_empty()).then(|| format::encode_sent(position, &self.sent)),
-            was_journal_truncated: self.torn_bytes > 0,
-            obsolete_attempt_files: self.move_attempts.remove_obsolete(&self.changes.moves),
+            sent_file_contents: (!self.sent.is_empty()).then(|| format::encode_sent(position, &self.sent)),
+            was_journal_truncated: self.torn_bytes() > 0,
+            obsolete_rename_files: self.move_attempts.remove_obsolete(&self.changes.moves),
             unused_segments,
         };
         let disk = self.journal.disk.clone();
@@ -102,6 +109,7 @@ impl PendingCheckpoint {
             return Ok(Vec::new());
         }
         sync_journal()?;
+        // Only a recovery truncates the journal, so the first checkpoint after it puts the file `sent` right.
         let is_first_checkpoint = last_position == 0;
         if self.was_journal_truncated && is_first_checkpoint {
             self.rewrite_sent_file(disk)?;
@@ -110,9 +118,9 @@ impl PendingCheckpoint {
         let mut obsolete_files = self.save_changes(disk)?;
         checkpoints.last_position.store(self.position, Ordering::Release);
 
-        obsolete_files.extend(self.obsolete_attempt_files);
+        obsolete_files.extend(self.obsolete_rename_files);
         obsolete_files.extend(self.unused_segments.iter().copied().map(segment_name));
-        if self.encoded_sent.is_none() {
+        if self.sent_file_contents.is_none() {
             obsolete_files.push(SENT_FILE.into());
         }
         obsolete_files.iter().try_for_each(|name| disk.remove(name))?;
@@ -121,8 +129,8 @@ impl PendingCheckpoint {
 
     /// Replaces the file `sent`, which may list versions that the truncated journal has lost.
     fn rewrite_sent_file(&self, disk: &dyn Disk) -> io::Result<()> {
-        if let Some(encoded_sent) = &self.encoded_sent {
-            return disk.replace(SENT_FILE, encoded_sent);
+        if let Some(sent_file_contents) = &self.sent_file_contents {
+            return disk.replace(SENT_FILE, sent_file_contents);
         }
         disk.remove(SENT_FILE)?;
         disk.sync()
@@ -135,6 +143,7 @@ impl PendingCheckpoint {
             // Space is only freed by deleting the segments afterwards, but an empty file needs none.
             (Err(error), Some(done_file)) if is_full(&error) => {
                 disk.replace(done_file, &[])?;
+                // The names are positions with a fixed number of digits, so this keeps the older files.
                 superseded_files.retain(|name| name < done_file);
             }
             (result, _) => result?,

@@ -1,14 +1,13 @@
 //! Encodes and decodes the files of the *staging*, in which a mount keeps its uncommitted changes. LOCAL-STATE.md,
 //! "Staging", specifies the layout.
 //!
-//! - The *journal* is a write-ahead log, with one *frame* of records per operation. A *position* is an offset in it.
-//! - The file `state` is a *checkpoint*: all changes up to one position.
-//! - The file `sent` lists the *versions* (content hashes) that commits have sent, so that a retry recognizes them.
+//! - The *journal* is a write-ahead log. Each operation appends a *frame*: its records, followed by any bytes that it
+//!   has written to a file. A *position* is an offset in the journal.
+//! - The file `state` is a checkpoint: all changes up to one position.
+//! - The file `sent` lists the content hashes that commits have sent. If a commit's outcome is unknown, the retry would
+//!   otherwise take them for another device's edits, and make conflict copies.
 //!
-//! A *key* is a path in the vault. A *draft* is a changed file: a stored entry (its *origin*) plus written ranges
-//! (*extents*). An *unfinished* file is new or truncated and still open for writing, and has a second draft for its new
-//! content. A *move* is a folder's rename. The *base* is the vault's state that the changes were made on, and is
-//! identified by its heads.
+//! A *draft* is a changed file: a stored entry (its origin) plus the written ranges (extents).
 //!
 //! The strings that are passed to the decoder name the field in an error message.
 
@@ -29,13 +28,21 @@ use crate::vault::pointer::{PlaceholderTarget, StripeRef};
 const FORMAT_VERSION: u16 = 2;
 
 // The tags of the records.
+/// Stages a draft at a key (path), or the key's removal.
 const SET: u8 = 1;
+/// Changes a draft's mode, times or owner.
 const SET_METADATA: u8 = 2;
+/// Writes the frame's bytes to a range of a draft.
 const WRITE: u8 = 3;
+/// Zeroes a range of a draft, and sets its size.
 const ZERO: u8 = 4;
+/// Names the heads of the vault's state that further changes are made on.
 const BASE: u8 = 5;
+/// Like `SET`, with a second draft for content that is still being written and must not be committed yet.
 const SET_UNFINISHED: u8 = 6;
+/// Lets that second draft be committed.
 const FINISH: u8 = 7;
+/// Renames a folder.
 const MOVE: u8 = 8;
 
 /// The versions that commits have sent, by key.
@@ -45,7 +52,7 @@ pub(super) type SentVersions = BTreeMap<Bytes, Vec<SentVersion>>;
 #[derive(Clone, Copy)]
 pub(super) struct SentVersion {
     pub(super) version: ContentVersion,
-    /// The journal position at which that commit copied the changes.
+    /// The end of the journal when that commit began. The commit has all changes before it.
     pub(super) commit_position: u64,
 }
 
@@ -88,8 +95,10 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
             SET_METADATA => JournalRecord::SetMetadata(DraftMetadata::of(&decode_entry(input)?)),
             WRITE => {
                 let update = decode_update(input)?;
+                // The written bytes are the rest of the frame.
                 let data_len = frame.end - frame.data.at;
-                if update.range.end.checked_sub(update.range.start) != Some(data_len) {
+                let range_len = update.range.end.checked_sub(update.range.start);
+                if range_len != Some(data_len) {
                     return Err(invalid("written range"));
                 }
                 JournalRecord::Write(update)
@@ -98,6 +107,7 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
             BASE => JournalRecord::Base(decode_heads(input)?),
             _ => return Err(invalid("record")),
         };
+        // This fails if the record edits a file that is not staged.
         changes.apply(key, record, frame_position, Some(&frame.data)).map_err(|_| invalid("edited file"))?;
     }
     Ok(())
@@ -107,6 +117,7 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
 pub(super) fn encode_checkpoint(position: u64, changes: &ChangeSet) -> Vec<u8> {
     with_checksum(|out| {
         out.varint(position);
+        // The base is left out if there are no changes.
         encode_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
         out.varint(changes.moves.len() as u64);
         for folder_move in &changes.moves {
@@ -143,10 +154,10 @@ pub(super) fn decode_checkpoint_position(bytes: &[u8]) -> Decoded<u64> {
     decode_position(input)
 }
 
-/// Encodes the sent versions. Their keys reflect the folder moves before journal position `keys_position`.
-pub(super) fn encode_sent(keys_position: u64, sent: &SentVersions) -> Vec<u8> {
+/// Encodes the sent versions. Their keys reflect the folder moves before journal position `moves_applied_until`.
+pub(super) fn encode_sent(moves_applied_until: u64, sent: &SentVersions) -> Vec<u8> {
     with_checksum(|out| {
-        out.varint(keys_position);
+        out.varint(moves_applied_until);
         for (key, versions) in sent {
             for SentVersion { version, commit_position } in versions {
                 out.bytes(key).u64(version.0).varint(*commit_position);
@@ -158,28 +169,29 @@ pub(super) fn encode_sent(keys_position: u64, sent: &SentVersions) -> Vec<u8> {
 /// Decodes the sent versions, and the position at which their keys were valid.
 pub(super) fn decode_sent(bytes: &[u8]) -> Decoded<(u64, SentVersions)> {
     let (format_version, input) = &mut open_checked(bytes)?;
-    let keys_position = if *format_version >= 2 { decode_position(input)? } else { 0 };
+    let moves_applied_until = if *format_version >= 2 { decode_position(input)? } else { 0 };
     let mut sent = SentVersions::new();
     while input.left() > 0 {
         let key = decode_key(input)?;
         let sent_version = SentVersion { version: decode_version(input)?, commit_position: decode_position(input)? };
         sent.entry(key).or_default().push(sent_version);
     }
-    Ok((keys_position, sent))
+    Ok((moves_applied_until, sent))
 }
 
 /// Encodes a file: the format version, the body, and a CRC-32.
 pub(super) fn with_checksum(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut out = Encoder::new();
     body(out.u16(FORMAT_VERSION));
-    let sum = crc32fast::hash(out.as_slice());
-    out.raw(&sum.to_le_bytes());
+    let checksum = crc32fast::hash(out.as_slice());
+    out.raw(&checksum.to_le_bytes());
     out.into_bytes()
 }
 
 /// Verifies a file's checksum. Returns its format version and a decoder for the body.
 fn open_checked(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
-    let verified = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_le_bytes() == **sum);
+    let verified =
+        bytes.split_last_chunk().filter(|(body, checksum)| crc32fast::hash(body).to_le_bytes() == **checksum);
     let (body, _) = verified.ok_or(DecodeError::Invalid { field: "checksum", why: "wrong" })?;
     let mut input = Decoder::new(body);
     Ok((input.version("staging", FORMAT_VERSION)?, input))
@@ -241,6 +253,7 @@ fn encode_draft(out: &mut Encoder, draft: &Draft) {
 fn decode_draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
     let origin = DraftOrigin {
         key: decode_key(input)?,
+        // "sweep" is the stored formats' name for a live set.
         live_set: decode_optional(input, |input| input.id("sweep"))?,
         entry: decode_entry(input)?,
     };
@@ -271,12 +284,12 @@ fn decode_update(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
 }
 
 fn encode_entry(out: &mut Encoder, entry: &Entry) {
-    // This cannot fail, because `PlaceholderTarget` resolves every stripe reference.
+    // This cannot fail, because `PlaceholderTarget` has an id for every stripe that an entry may refer to.
     out.bytes(&entry.encode(&PlaceholderTarget).unwrap_or_default());
 }
 
 fn decode_entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
-    // New times and an owner can take a stored entry past its limit.
+    // New times and an owner can take a stored entry past its limit. `Open(0)` stands in for the entry's own stripe.
     Entry::decode(input.bytes("entry", 2 * ENTRY_LIMIT)?, StripeRef::Open(0))
 }
 

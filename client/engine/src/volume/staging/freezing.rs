@@ -1,12 +1,14 @@
 //! Hands a mount's uncommitted (*staged*) changes to an upload, and drops them once they are committed.
 //!
-//! Programs keep writing during an upload, so the upload works on a *frozen* copy of the changes. After the commit, the
-//! staging is *settled*. For example, files `a` and `b` are frozen at position 100 of the *journal*, the log of staged
-//! changes, and a program appends to `b` at position 120. Settling drops `a`. It keeps `b`, but only with the appended
-//! range, on top of the version that has just been committed.
+//! Programs keep writing during an upload, so the upload works on a *frozen* copy of the changes. For example, files
+//! `a` and `b` are frozen at position 100 of the journal, the log of staged changes, and a program appends to `b` at
+//! position
+//! 120. After the commit, `a` is dropped. `b` stays, but only with the appended range, on top of the committed version.
 //!
-//! A *key* is a path in the vault. A *draft* is a stored entry (its *origin*) plus the ranges written over it. An
-//! *unfinished* file is new or truncated and still open for writing, and commits do not publish it yet.
+//! A copy is also taken just before a file grows large, so that earlier small changes can be committed ahead of it.
+//!
+//! A *draft* is a stored entry (its origin) plus the ranges written over it. An *unfinished* file is new or truncated
+//! and still open for writing, and commits do not publish it yet.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,9 +19,14 @@ use super::changes::ChangeSet;
 use super::{ContentVersion, Draft, FolderMove, FrozenChanges, StagedChange, Staging};
 use crate::file_group::FileGroup;
 
-/// A `SmallSave` is taken when the staged bytes exceed this size, unless there are more changes than this.
-const SMALL_SAVE_MAX_BYTES: u64 = 1 << 20;
-const SMALL_SAVE_MAX_CHANGES: usize = 1000;
+/// A write that takes the staged bytes past this size may be the beginning of a large file.
+const SMALL_CHANGES_MAX_BYTES: u64 = 1 << 20;
+
+/// More changes than this are not worth a commit ahead of a large file.
+const SMALL_CHANGES_MAX_COUNT: usize = 1000;
+
+/// A commit ends the journal's current file if it is at least `1 / SEGMENT_END_DIVISOR` full.
+const SEGMENT_END_DIVISOR: u64 = 4;
 
 /// The staged changes just before a new file grew large. They can be committed first, so that a saved document does
 /// not wait for the upload of a video that a program began to write after it.
@@ -41,7 +48,8 @@ pub(in crate::volume) struct CommitOutcome {
     pub(in crate::volume) held_keys: BTreeSet<Bytes>,
     /// The file groups whose changes were dropped in favour of another device's.
     pub(in crate::volume) groups_won_by_other_device: BTreeSet<FileGroup>,
-    /// The keys at which the mount keeps showing its own version from memory, because their database is open.
+    /// The keys of databases that a program has open, and for which another device's version has won. Their changes are
+    /// dropped, but the mount shows its own version from memory until the database is closed.
     pub(in crate::volume) retained_keys: BTreeSet<Bytes>,
     /// The keys of the hidden records in the vault that keep the uploaded data of this mount's unfinished files.
     pub(in crate::volume) unpublished_record_keys: BTreeSet<Bytes>,
@@ -55,33 +63,54 @@ impl CommitOutcome {
         self.groups_won_by_other_device =
             self.groups_won_by_other_device.iter().map(|group| folder_move.moved_group(group)).collect();
     }
+
+    /// Updates a change that went on during the commit, so that what remains of it applies to the committed version.
+    fn base_on_committed_version(&self, key: &Bytes, change: &mut StagedChange, frozen: &FrozenChanges) {
+        if let Some(committed_version) = self.versions.get(key) {
+            change.base_version = *committed_version;
+        }
+        // Everything before the freeze is committed, except for an unfinished file, which has been waiting all along.
+        if change.unfinished.is_none() {
+            change.since_ms = change.since_ms.max(frozen.time_ms);
+        }
+    }
+
+    /// Lets a change's drafts refer to the vault for the ranges that were uploaded, and no longer to the journal.
+    fn drop_uploaded_ranges(&self, change: &mut StagedChange, frozen: &FrozenChanges) {
+        for draft in change.draft.iter_mut().chain(&mut change.unfinished) {
+            if let Some(stored_draft) = self.drafts.get(&draft.id) {
+                Arc::make_mut(draft).rebase(stored_draft.origin.clone(), frozen.position);
+            }
+        }
+    }
 }
 
 impl Staging {
     /// Called before `write_len` bytes are written to `key`. If the write takes the staged bytes past
-    /// `SMALL_SAVE_MAX_BYTES`, remembers the current changes as a small save.
+    /// `SMALL_CHANGES_MAX_BYTES`, remembers the current changes.
     pub(super) fn remember_small_save(&mut self, key: &Bytes, write_len: u64) {
-        let crosses_limit = self.bytes() <= SMALL_SAVE_MAX_BYTES && self.bytes() + write_len > SMALL_SAVE_MAX_BYTES;
+        let crosses_limit =
+            self.bytes() <= SMALL_CHANGES_MAX_BYTES && self.bytes() + write_len > SMALL_CHANGES_MAX_BYTES;
         if !crosses_limit {
             return;
         }
         let changes = self.changes();
         let is_other_file = |changed_key: &Bytes| changed_key != key && !changed_key.ends_with(b"/");
-        // The growing file must be unfinished, or committing the small save would publish its first part.
+        // The growing file must be unfinished, or committing these changes would publish its first part.
         let is_useful = self.unfinished().contains(key)
-            && changes.len() <= SMALL_SAVE_MAX_CHANGES
+            && changes.len() <= SMALL_CHANGES_MAX_COUNT
             && changes.keys().any(is_other_file);
         let position = self.journal.end;
         self.small_save = is_useful.then(|| SmallSave { changes: changes.clone(), position, growing_key: key.clone() });
     }
 
-    /// Whether there is a small save, and the file after it has grown to at least `min_bytes`.
+    /// Whether changes were remembered before a file that has since grown to at least `min_bytes`.
     pub(in crate::volume) fn has_small_save_before(&self, min_bytes: u64) -> bool {
-        let growing_file = self.small_save.as_ref().and_then(|save| self.changes().get(&save.growing_key));
+        let growing_file = self.small_save.as_ref().and_then(|snapshot| self.changes().get(&snapshot.growing_key));
         growing_file.is_some_and(|change| change.bytes() >= min_bytes)
     }
 
-    /// Freezes only the changes of the `SmallSave`, or all changes if there is none.
+    /// Freezes only the changes before a large file, or all changes if none were remembered.
     pub(in crate::volume) fn freeze_small_save(&mut self, time_ms: u64) -> FrozenChanges {
         match self.small_save.take() {
             Some(SmallSave { changes, position, .. }) => self.begin_commit(changes, position, time_ms),
@@ -94,7 +123,7 @@ impl Staging {
         self.small_save = None;
         // A file of the journal is only deleted as a whole. Begin a new one, so that later writes do not keep much of
         // the uploaded data on the disk.
-        self.journal.end_segment_if_at_least(self.journal.segment_len / 4);
+        self.journal.end_segment_if_at_least(self.journal.segment_len / SEGMENT_END_DIVISOR);
         self.begin_commit(self.changes().clone(), self.journal.end, time_ms)
     }
 
@@ -121,26 +150,20 @@ impl Staging {
 
         let mut committed_changes = Vec::new();
         for (key, mut change) in by_key {
-            if outcome.held_keys.contains(&key) {
-                self.held_memory += change.memory();
-            } else if change.stays_staged_after(&frozen) {
-                // What remains of the change now applies to the committed version.
-                change.base_version = outcome.versions.get(&key).copied().unwrap_or(change.base_version);
-                if change.unfinished.is_none() {
-                    change.since_ms = change.since_ms.max(frozen.time_ms);
-                }
-            } else {
+            let is_left_out = outcome.held_keys.contains(&key);
+            if !is_left_out && !change.stays_staged_after(&frozen) {
                 committed_changes.push((key, change));
                 continue;
             }
-            // The vault now has the ranges that were uploaded, so the drafts no longer need them in the journal.
-            for draft in change.draft.iter_mut().chain(&mut change.unfinished) {
-                if let Some(stored_draft) = outcome.drafts.get(&draft.id) {
-                    Arc::make_mut(draft).rebase(stored_draft.origin.clone(), frozen.position);
-                }
+            if is_left_out {
+                self.held_memory += change.memory();
+            } else {
+                outcome.base_on_committed_version(&key, &mut change, &frozen);
             }
+            outcome.drop_uploaded_ranges(&mut change, &frozen);
             self.changes.insert(key, change);
         }
+        // The commit's outcome is known now, so no retry needs to recognize what it has sent.
         self.forget_sent_after_commit(&outcome.held_keys, &outcome.unpublished_record_keys);
         committed_changes
     }

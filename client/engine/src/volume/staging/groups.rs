@@ -1,5 +1,6 @@
-//! Operations on file groups in the *staging*, a mount's uncommitted changes. A *file group* is a set of files that are
-//! only valid together, such as a database (the group's *root*) and its journals. Any other file is a group of one.
+//! Operations on file groups in the *staging*, the log of a mount's uncommitted changes. A *file group* is a set of
+//! files that are only valid together, such as a database (the group's *root*) and its `-wal` file. Any other file is a
+//! group of one.
 //!
 //! An *unfinished* file is new or truncated and still open for writing. Commits leave out its whole group meanwhile.
 
@@ -13,13 +14,11 @@ use super::{ContentVersion, PATHS_SHOWN, StagedChange, StagedPut, Staging};
 use crate::file_group::FileGroup;
 
 impl Staging {
-    /// Returns the groups with an unfinished file, or with a change at or after the journal offset `position`.
+    /// Returns the groups with an unfinished file, or with a change at or after the offset `position` in the log.
     pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
-        let changed = self
-            .changes()
-            .iter()
-            .filter(|(_, change)| change.frame_position >= position || change.unfinished.is_some());
-        changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
+        let is_recent = |change: &StagedChange| change.frame_position >= position || change.unfinished.is_some();
+        let recent_changes = self.changes().iter().filter(|(_, change)| is_recent(change));
+        recent_changes.filter_map(|(key, _)| FileGroup::of(key)).collect()
     }
 
     /// Returns the paths of the first unfinished files, to show to the user, and the roots of their groups. Files that
@@ -40,23 +39,29 @@ impl Staging {
         if pins.is_empty() {
             return Ok(());
         }
-        // `small_save`, an earlier copy of the changes, lacks the pins, so it must not be committed on its own.
-        self.small_save = None;
+        self.forbid_partial_commit();
         self.put(pins, now_ms)
     }
 
-    /// Makes the commit keep the vault's version of a group as a conflict copy, if the mount has changed the group.
+    /// Makes the commit keep the vault's version of a group as a conflict copy, if the mount has changed the group's
+    /// data. It marks only one member, because a commit decides a conflict for the whole group.
     pub(in crate::volume) fn force_conflict(&mut self, group: &FileGroup) -> io::Result<()> {
         let members = group.members_in(self.changes());
         let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters_group(group, key)) else {
             return Ok(());
         };
-        // No stored version equals `UNKNOWN`, so the commit sees a conflict.
-        let record = (
-            key.clone(),
-            JournalRecord::Set(StagedChange { base_version: Some(ContentVersion::UNKNOWN), ..change.clone() }),
-        );
+        // A commit sees a conflict if the vault's version is not the one that a change is based on. None equals
+        // `UNKNOWN`.
+        let marked_change = StagedChange { base_version: Some(ContentVersion::UNKNOWN), ..change.clone() };
+        let record = (key.clone(), JournalRecord::Set(marked_change));
+        self.forbid_partial_commit();
+        let file_data = &[];
+        self.append(vec![record], file_data)
+    }
+
+    /// Discards the copy of the changes that would be committed ahead of a large file. It lacks the protection that is
+    /// about to be staged, so committing it could tear a group apart.
+    fn forbid_partial_commit(&mut self) {
         self.small_save = None;
-        self.append(vec![record], &[])
     }
 }

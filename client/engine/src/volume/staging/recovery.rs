@@ -3,8 +3,10 @@
 //!
 //! The *journal* is a write-ahead log with one *frame* for each operation, and a *position* is an offset in it. A
 //! *checkpoint* is a file with all changes before one position. Recovery loads the last checkpoint, and replays the
-//! frames after it until one is incomplete or damaged. It also loads the records of what earlier commits have sent
-//! (see `sent` and `moves`), so that a retry recognizes that work as its own.
+//! frames after it until one is incomplete or damaged.
+//!
+//! The last commit before a crash may or may not have succeeded. So recovery also loads the content hashes (*versions*)
+//! and the folder renames that commits have sent. A retry then recognizes them as its own work.
 
 use std::io;
 use std::path::Path;
@@ -35,8 +37,8 @@ impl Staging {
         let mut journal = Journal::open(disk.clone(), segment_len).map_err(io_error(path))?;
         let (replay_end, changes) = load_changes(&journal, path)?;
 
-        let sent_file = disk.read(SENT_FILE).map_err(io_error(path))?;
-        let (sent_keys_position, mut sent) = match sent_file {
+        let sent_file_contents = disk.read(SENT_FILE).map_err(io_error(path))?;
+        let (moves_applied_until, mut sent) = match sent_file_contents {
             Some(bytes) => format::decode_sent(&bytes).map_err(damage_error(path))?,
             None => (0, SentVersions::new()),
         };
@@ -44,7 +46,8 @@ impl Staging {
 
         let torn_bytes = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
-        // Continue after every position that a commit has seen, so that no position is used twice.
+        // Continue after every position that a commit has seen, so that no position is used twice. That can leave a gap
+        // in the journal, where a replay would stop. So a checkpoint must precede the next frame.
         let commit_positions = sent.values().flatten().map(|sent_version| sent_version.commit_position);
         journal.resume_after(commit_positions.chain(move_attempts.last_position()).fold(replay_end, u64::max));
         forget_versions_sent_after(&mut sent, replay_end);
@@ -64,7 +67,8 @@ impl Staging {
             torn_bytes,
             checkpoints: Arc::default(),
         };
-        staging.rekey_sent(sent_keys_position);
+        // The file has the paths as they were when it was written, so apply the later folder renames.
+        staging.rekey_sent(moves_applied_until);
         // A full disk must not prevent the upload that frees space. The next write tries the checkpoint again.
         match staging.checkpoint_after_gap() {
             Err(error) if !is_full(&error) => Err(io_error(path)(error)),
@@ -88,7 +92,8 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
     let checkpoint = journal.disk.read(CHECKPOINT_FILE).map_err(io_error(path))?;
     let checkpoint_position =
         checkpoint.as_deref().map(format::decode_checkpoint_position).transpose().map_err(damage_error(path))?;
-    // A `.done` file is a checkpoint without changes that was written on a full disk. It counts unless it is older.
+    // If the disk was too full for a checkpoint without changes, an empty `.done` file stands for it, as that needs no
+    // space. It counts unless it is older.
     let last_done_position = done_files(&*journal.disk).map_err(io_error(path))?.into_keys().next_back();
     if let Some(done_position) = last_done_position
         && Some(done_position) >= checkpoint_position
@@ -103,7 +108,8 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
 }
 
 /// Forgets the versions that were sent after `replay_end`. There are some only if damage has truncated the journal.
-/// They are newer than the recovered changes, so the next commit must treat them as another device's and keep them.
+/// They are newer than the recovered changes. Once they are forgotten, the next commit takes them for another device's,
+/// and so saves them as conflict copies instead of overwriting them.
 fn forget_versions_sent_after(sent: &mut SentVersions, replay_end: u64) {
     sent.retain(|_, versions| {
         versions.retain(|sent_version| sent_version.commit_position <= replay_end);

@@ -7,7 +7,8 @@
 //! *position* (offset in the journal) at which that commit took its copy of the changes, the `FrozenChanges`.
 //!
 //! The same map lists this mount's *unpublished uploads*: hidden records in the vault that keep the data of files which
-//! are still being written. A later commit must know them in order to remove them.
+//! are still being written. They share the map because they too must be on disk before the commit is sent, and a later
+//! commit must know them in order to remove them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +22,8 @@ use crate::local::home::is_full;
 /// The prefix of an unpublished upload's key in [`SentVersions`]. No file's key begins with it.
 const UNPUBLISHED_PREFIX: &[u8] = b"\0";
 
-/// Returns the key in [`SentVersions`] of an unpublished upload. It stays there until a commit has removed the upload.
+/// Returns the key under which [`SentVersions`] lists an unpublished upload, given its record's key in the vault. It
+/// stays listed until a commit has removed the upload.
 pub(in crate::volume) fn unpublished_key(record_key: &[u8]) -> Bytes {
     [UNPUBLISHED_PREFIX, record_key].concat().into()
 }
@@ -38,7 +40,7 @@ impl FrozenChanges {
         commit_position_of(&self.sent, key, version).is_some()
     }
 
-    /// Whether an earlier attempt has sent this version, and it is the latest content of `change`.
+    /// Whether an earlier attempt has sent this version, and `change` has not been modified since that attempt began.
     pub(in crate::volume) fn has_sent_latest(
         &self,
         key: &Bytes,
@@ -74,13 +76,14 @@ impl Staging {
         frozen: &FrozenChanges,
         versions: Vec<(Bytes, ContentVersion)>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
-        // Start from the frozen copy, whose keys match `versions`. Later folder renames are applied below.
+        // `versions` has the paths as they were when the commit began, so start from the copy of that time.
         self.sent.clone_from(&frozen.sent);
         for (key, version) in versions {
             if !self.has_sent(&key, version) {
                 self.sent.entry(key).or_default().push(SentVersion { version, commit_position: frozen.position });
             }
         }
+        // The file gets those old paths with their position, from which a recovery applies the later folder renames.
         let bytes = format::encode_sent(frozen.position, &self.sent);
         self.rekey_sent(frozen.position);
         let disk = self.journal.disk.clone();
@@ -90,7 +93,7 @@ impl Staging {
         }
     }
 
-    /// Updates the keys, which were valid at `position`, for the folder moves since then.
+    /// Updates the paths, which were valid at `position`, for the folder renames since then.
     pub(super) fn rekey_sent(&mut self, position: u64) {
         let mut sent = std::mem::take(&mut self.sent);
         for folder_move in self.moves_since(position) {
@@ -99,12 +102,16 @@ impl Staging {
         self.sent = sent;
     }
 
-    /// Called after a commit. Forgets all versions except those of the `held` keys, which the commit has left out, and
-    /// the `unpublished` uploads that the vault still has.
-    pub(super) fn forget_sent_after_commit(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
+    /// Called after a commit. Forgets all versions, except those of the changes that the commit has left out, and of
+    /// the unpublished uploads that the vault still has.
+    pub(super) fn forget_sent_after_commit(
+        &mut self,
+        left_out_keys: &BTreeSet<Bytes>,
+        remaining_record_keys: &BTreeSet<Bytes>,
+    ) {
         self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
-            Some(record_key) => unpublished.contains(record_key),
-            None => held.contains(key),
+            Some(record_key) => remaining_record_keys.contains(record_key),
+            None => left_out_keys.contains(key),
         });
     }
 }

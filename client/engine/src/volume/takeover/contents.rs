@@ -5,7 +5,8 @@
 //! written ranges are on the local disk, and the old vault is unreachable. So the other ranges come from the new
 //! vault's copy of the origin, or else from this computer's read cache.
 //!
-//! A *span* is one such range, a *key* is a path, and the *base* is the old vault's state that the mount showed.
+//! `splice` builds the file's new content from such ranges (*spans*): it uploads the local ones, and refers to the
+//! chunks of a stored entry for the others. The *base* is the old vault's state that the mount showed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,11 +29,14 @@ use crate::volume::staging::{ContentVersion, Draft, UploadScope};
 
 type LocalSpan = FileSpan<Box<dyn Read + Send>>;
 
+/// `splice` can deduplicate against the entry that a file replaces. A takeover offers none.
+const NO_REPLACED_ENTRY: Option<&Entry> = None;
+
 pub(super) struct ContentUploader<'a> {
     takeover: &'a Takeover,
     /// The new vault's files.
     new_vault: &'a Reader,
-    /// The base's keys of the files that the mount has changed or removed, by content. It finds a renamed file's old
+    /// The old paths of the files that the mount has changed or removed, by content hash. It finds a renamed file's old
     /// path, where the new vault has its copy.
     old_keys_by_content: BTreeMap<ContentVersion, Vec<&'a Bytes>>,
     /// Whether the user has agreed to zeros in the place of bytes that cannot be found.
@@ -73,42 +77,54 @@ impl<'a> ContentUploader<'a> {
         key: &Bytes,
         draft: &Draft,
     ) -> Result<Option<Entry>, TakeoverError> {
-        let progress = &Progress::default();
-        let spans = draft.spans(0..draft.size);
-        // No existing entry is offered for deduplication.
-        let replaced_entry = None;
         let (size, content) = match self.copy_of_origin(draft).await? {
             Some(copy) if draft.has_original_content() => (copy.size, copy.content),
             Some(copy) => {
                 // The copy is in the new vault's current tree, so its chunks can be referred to as they are.
                 let stored_version = StoredVersion { entry: &copy, is_alive: true };
-                splice::splice(writer, stored_version, spans, replaced_entry, progress).await?
+                splice::splice(
+                    writer,
+                    stored_version,
+                    draft.spans(0..draft.size),
+                    NO_REPLACED_ENTRY,
+                    &Progress::default(),
+                )
+                .await?
             }
             None => {
-                let spooled = self.spool(draft).await?;
-                if spooled.lost_bytes > 0 {
-                    // The mount has written nothing to this file, and the new vault lacks its origin, so another device
-                    // has changed or removed it. That change wins.
-                    if draft.has_original_content() && self.is_single_file(key) {
-                        return Ok(None);
-                    }
-                    if !self.accepts_loss {
-                        return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
-                    }
-                    self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost_bytes));
-                }
-                // `splice` needs a stored version, but no span refers to it any more, so any entry will do.
+                let Some(spans) = self.spans_from_cache(key, draft).await? else { return Ok(None) };
+                // `splice` needs a stored version, but all spans are local, so any entry will do.
                 let placeholder = StoredVersion { entry: &Entry::dir(), is_alive: true };
-                splice::splice(writer, placeholder, spooled.spans, replaced_entry, progress).await?
+                splice::splice(writer, placeholder, spans, NO_REPLACED_ENTRY, &Progress::default()).await?
             }
         };
         Ok(Some(draft.metadata.apply_to(Entry { size, content, ..draft.origin.entry.clone() })))
     }
 
+    /// Returns the spans of a draft whose origin the new vault lacks, with the origin's ranges from the read cache.
+    /// Returns `None` if the draft should be dropped.
+    async fn spans_from_cache(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<Vec<LocalSpan>>, TakeoverError> {
+        let spooled = self.spool(draft).await?;
+        if spooled.lost_bytes > 0 {
+            // The mount has written nothing to this file, and the new vault lacks its origin, so another device has
+            // changed or removed it. That change wins.
+            if draft.has_original_content() && self.is_single_file(key) {
+                return Ok(None);
+            }
+            if !self.accepts_loss {
+                return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
+            }
+            self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost_bytes));
+        }
+        Ok(Some(spooled.spans))
+    }
+
     /// Whether `key` is an ordinary file, and not part of a changed database with journals or of a Git repository.
     fn is_single_file(&self, key: &Bytes) -> bool {
-        let differences = &self.takeover.differences;
-        FileGroup::of(key).is_some_and(|group| group.root() == key && group.members_in(differences).len() == 1)
+        // An ordinary file is the main and only member of its file group.
+        let Some(group) = FileGroup::of(key) else { return false };
+        let changed_members = group.members_in(&self.takeover.differences);
+        group.root() == key && changed_members.len() == 1
     }
 
     /// Returns an entry of the new vault that has the same content as the draft's origin.
@@ -162,9 +178,11 @@ impl<'a> ContentUploader<'a> {
         loop {
             let (len, bytes) = match parts.next(reader, reader.keys()).await {
                 Ok(None) => return Ok(()),
+                // The old vault's nodes are unreachable, so only a cached chunk can be read.
                 Ok(Some(part)) => {
                     (part.size() as u64, ChunkLocations::default().read(reader, entry, offset, part.size()).await.ok())
                 }
+                // Part of the file's list of chunks is not cached, so skip the range that it covers.
                 Err(_) => (parts.skip(), None),
             };
             offset += len;

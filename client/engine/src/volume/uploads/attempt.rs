@@ -1,12 +1,16 @@
 //! One attempt to upload and commit a mount's *staged* changes, which wait in a *journal* on the local disk.
 //!
-//! The steps are: *freeze* the changes (take a snapshot of them), upload their data and sync the journal, record the
-//! *versions* (content hashes) that are about to be sent, commit, make the new commit the *base* that the mount shows
-//! below its changes, and write a checkpoint that shortens the journal. After a failure or a crash at any point, the
-//! changes are still staged, and the next attempt recognizes the versions that this one has sent.
+//! 1. Freeze the changes: take a copy, so that programs can keep writing.
+//! 2. Upload their data, and sync the journal.
+//! 3. Record the versions (content hashes) that are about to be sent, and commit.
+//! 4. Make the new commit the *base*, the state of the vault that the mount shows below its changes.
+//! 5. Write a checkpoint, which shortens the journal.
+//!
+//! After a failure or a crash at any point, the changes are still staged, and the next attempt recognizes the versions
+//! that this one has sent.
 //!
 //! A change is *held* if the commit leaves it out and it stays staged: because it has failed, depends on one that has,
-//! or waits for a file to be closed. A *position* is an offset in the journal.
+//! or waits for a file to be closed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +39,8 @@ const MIN_BYTES_FOR_CHUNK_INDEX: u64 = 1 << 20;
 /// The outcome of an upload.
 #[derive(Default)]
 pub(super) struct UploadOutcome {
-    /// If some changes have failed while the others were committed, the keys (paths) of all held changes.
+    /// If some changes have failed while the others were committed, the keys (paths) of all held changes. It is empty
+    /// both after a success and after a complete failure.
     pub(super) held: BTreeSet<Bytes>,
     /// Why the upload, or the first held change, has failed.
     pub(super) error: Option<UploadError>,
@@ -46,7 +51,7 @@ pub(super) struct UploadOutcome {
 enum Batch {
     All,
     /// Only the few small changes that were staged before a large file began to grow.
-    SmallSave,
+    BeforeLargeFile,
 }
 
 /// A running upload. Its creator holds the volume's upload lock.
@@ -56,7 +61,8 @@ pub(super) struct UploadAttempt<'a> {
 }
 
 impl UploadAttempt<'_> {
-    /// Uploads the changes in `scope`. If they do not fit, commits at least those without data.
+    /// Uploads the changes. If they do not fit, commits at least those without data. `scope` can exclude file data, or
+    /// allow zeros in the place of lost bytes.
     pub(super) async fn run(&self, scope: UploadScope) -> UploadOutcome {
         let failed = |error| UploadOutcome { held: BTreeSet::new(), error: Some(error) };
         match self.upload_in_order(scope).await {
@@ -80,7 +86,8 @@ impl UploadAttempt<'_> {
         }
     }
 
-    /// Updates the upload status for an attempt that began at `position`, and reports a failure or a recovery.
+    /// Updates the upload status for an attempt that began at the journal offset `position`, and reports a failure or a
+    /// recovery.
     pub(super) fn record_outcome(&self, position: u64, held: BTreeSet<Bytes>, error: Option<&UploadError>) {
         let held_bytes = {
             let view = self.volume.view();
@@ -102,7 +109,8 @@ impl UploadAttempt<'_> {
             self.volume.notifier.send(VolumeEvent::Uploaded);
         }
 
-        let has_committed = error.is_none() || !held.is_empty();
+        let is_partial_failure = !held.is_empty();
+        let has_committed = error.is_none() || is_partial_failure;
         // The delay is as long as the failures have lasted, so it doubles with each attempt.
         let retry_at = now + (now - failing_since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
         uploads.handled_position = has_committed.then_some(position);
@@ -116,31 +124,33 @@ impl UploadAttempt<'_> {
     /// its pack.
     async fn upload_in_order(&self, scope: UploadScope) -> Result<UploadOutcome, UploadError> {
         let precedes_large_file = |staging: &Staging| staging.has_small_save_before(LARGE_BACKLOG_BYTES);
-        let has_small_save = self.volume.view().overlay.staging.as_ref().is_some_and(precedes_large_file);
-        if has_small_save {
-            self.upload(scope, Batch::SmallSave).await?;
+        let has_changes_before_large_file =
+            self.volume.view().overlay.staging.as_ref().is_some_and(precedes_large_file);
+        if has_changes_before_large_file {
+            self.upload(scope, Batch::BeforeLargeFile).await?;
         }
         self.upload(scope, Batch::All).await
     }
 
-    /// Freezes a batch of changes for a commit onto `base`. If another device has changed a file group there (such as a
-    /// database with its journals), this mount's version of the whole group is staged first. Returns `None` for a
-    /// read-only mount.
-    async fn freeze_for(&self, base: &State, batch: Batch) -> Result<Option<FrozenChanges>, UploadError> {
+    /// Freezes a batch of changes for a commit onto `commit_parent`. If another device has changed a file group there
+    /// (such as a database with its journals), this mount's version of the whole group is staged first. Returns `None`
+    /// for a read-only mount.
+    async fn freeze_for(&self, commit_parent: &State, batch: Batch) -> Result<Option<FrozenChanges>, UploadError> {
         let _guard = self.volume.rebase_lock.lock().await;
         let shown_base = self.volume.base();
         let rebaser = self.volume.rebaser();
-        let plan =
-            rebaser.plan_rebase(OldBase::Known(&shown_base.state), base, ALL_CHANGES, IfUnreadable::Fail).await?;
+        let plan = rebaser
+            .plan_rebase(OldBase::Known(&shown_base.state), commit_parent, ALL_CHANGES, IfUnreadable::Fail)
+            .await?;
         let mut view = self.volume.view();
         plan.apply(&mut view, self.volume.session.now_ms())?;
         let Some(staging) = &mut view.overlay.staging else { return Ok(None) };
         let mut frozen = match batch {
             Batch::All => staging.freeze(self.volume.session.now_ms()),
-            Batch::SmallSave => staging.freeze_small_save(self.volume.session.now_ms()),
+            Batch::BeforeLargeFile => staging.freeze_small_save(self.volume.session.now_ms()),
         };
         // Leave out the folder renames that an earlier attempt has already committed.
-        let first_missing = staging.first_move_missing_in(base);
+        let first_missing = staging.first_move_missing_in(commit_parent);
         frozen.moves.retain(|folder_move| folder_move.position >= first_missing);
         Ok(Some(frozen))
     }
@@ -160,9 +170,8 @@ impl UploadAttempt<'_> {
     /// Uploads and commits one batch of changes.
     fn upload(&self, scope: UploadScope, batch: Batch) -> BoxFuture<'_, Result<UploadOutcome, UploadError>> {
         Box::pin(async move {
-            let volume = self.volume;
-            let session = &volume.session;
-            let is_retry = volume.uploads.lock().failure.is_some();
+            let session = &self.volume.session;
+            let is_retry = self.volume.uploads.lock().failure.is_some();
             if is_retry {
                 session.cluster().try_refresh().await;
             }
@@ -171,13 +180,8 @@ impl UploadAttempt<'_> {
             let Some(frozen) = self.freeze_for(writer.base(), batch).await? else {
                 return Ok(UploadOutcome::default());
             };
-            // A folder rename must not be committed twice, so a commit with renames is recorded before it is sent.
-            if let Some(staging) = &volume.view().overlay.staging
-                && !frozen.moves.is_empty()
-            {
-                writer.before_sending(staging.move_attempt_recorder(&frozen));
-            }
-            let is_on_shown_base = writer.base().files_id() == volume.base().state.files_id();
+            self.record_renames_before_sending(&mut writer, &frozen);
+            let is_on_shown_base = writer.base().files_id() == self.volume.base().state.files_id();
             let frozen_bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
             if frozen_bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
                 let indexes_whole_vault = false;
@@ -190,21 +194,45 @@ impl UploadAttempt<'_> {
             let committed = writer.commit().await?;
             self.report_conflicts_and_losses(&mut prepared, committed.conflicts);
 
-            let space = *volume.space.lock();
-            let space = space.after_upload(session, committed.bytes_stored).await;
-            let base = volume.fetch_next_base(&volume.base()).await?;
-            let upload_outcome = take_failures(&mut prepared);
-            let commit_outcome = prepared.into_outcome(session, &frozen, &base).await?;
-            let has_other_devices_commit = !is_on_shown_base || base.state.files_id() != committed_files_id;
-            self.switch_base(frozen, commit_outcome, base, has_other_devices_commit).await?;
-            *volume.space.lock() = space;
-
-            // The cluster has the changes, so the upload counts even if the local disk fails now.
-            if let Err(error) = volume.checkpoint().await {
-                volume.notifier.disk_failed(&error);
-            }
-            Ok(upload_outcome)
+            let has_other_devices_commit =
+                |new_state: &State| !is_on_shown_base || new_state.files_id() != committed_files_id;
+            self.adopt_commit(frozen, prepared, committed.bytes_stored, has_other_devices_commit).await
         })
+    }
+
+    /// Has the writer record a commit with folder renames just before it is sent, so that a retry does not repeat them.
+    fn record_renames_before_sending(&self, writer: &mut Writer, frozen: &FrozenChanges) {
+        if let Some(staging) = &self.volume.view().overlay.staging
+            && !frozen.moves.is_empty()
+        {
+            writer.before_sending(staging.move_attempt_recorder(frozen));
+        }
+    }
+
+    /// Brings the mount up to date after a commit that has stored `shard_bytes`: its base, its staged changes, and its
+    /// estimate of the free space.
+    async fn adopt_commit(
+        &self,
+        frozen: FrozenChanges,
+        mut prepared: PreparedCommit,
+        shard_bytes: u64,
+        has_other_devices_commit: impl FnOnce(&State) -> bool,
+    ) -> Result<UploadOutcome, UploadError> {
+        let volume = self.volume;
+        let space_before = *volume.space.lock();
+        let space_after = space_before.after_upload(&volume.session, shard_bytes).await;
+        let new_base = volume.fetch_next_base(&volume.base()).await?;
+        let upload_outcome = take_failures(&mut prepared);
+        let commit_outcome = prepared.into_outcome(&volume.session, &frozen, &new_base).await?;
+        let needs_comparison = has_other_devices_commit(&new_base.state);
+        self.switch_base(frozen, commit_outcome, new_base, needs_comparison).await?;
+        *volume.space.lock() = space_after;
+
+        // The cluster has the changes, so the upload counts even if the local disk fails now.
+        if let Err(error) = volume.checkpoint().await {
+            volume.notifier.disk_failed(&error);
+        }
+        Ok(upload_outcome)
     }
 
     /// Uploads the data and applies the changes to `writer`, and syncs the journal meanwhile. The vault must never be
@@ -234,8 +262,8 @@ impl UploadAttempt<'_> {
         }
     }
 
-    /// Shows the `base` that follows the commit, and drops the committed changes. The base is only compared with the
-    /// shown one if it also has another device's commit.
+    /// Shows the `base` that follows the commit, and drops the committed changes. If it also has another device's
+    /// commit, it is first compared with the shown base, to find the databases that must keep their old files.
     async fn switch_base(
         &self,
         frozen: FrozenChanges,
@@ -253,6 +281,7 @@ impl UploadAttempt<'_> {
         } else {
             RebasePlan::default()
         };
+        // Remember the commit on this computer, so that the mount still shows it when offline.
         self.volume.session.offline().save_own_commit(&base.state);
         Ok(rebaser.rebase_after_commit(frozen, outcome, plan, base)?)
     }

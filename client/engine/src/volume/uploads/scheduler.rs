@@ -2,8 +2,8 @@
 //! local disk in which they are *staged* until then.
 //!
 //! An upload is due after a short quiet period, when the oldest change has waited too long, when much data is staged,
-//! or when writers are running out of space.
-//! A change that an upload could not store is *held*, and has its own time for a retry.
+//! or when writers are running out of space. A change that an upload could not store is *held*, and has its own time
+//! for a retry. A *position* is the end offset of the journal, so it grows with every change.
 
 use std::time::Duration;
 
@@ -25,6 +25,35 @@ const WRITE_BEHIND_BYTES: u64 = 32 << 20;
 /// How long after a write the journal's growth is checked.
 const WRITE_BEHIND_DELAY: Duration = Duration::from_millis(20);
 
+/// Tracks for how long changes have been waiting for an upload.
+struct ChangeTimer {
+    last_position: Option<u64>,
+    first_change_at: Instant,
+    last_change_at: Instant,
+}
+
+impl ChangeTimer {
+    fn new(now: Instant) -> Self {
+        Self { last_position: None, first_change_at: now, last_change_at: now }
+    }
+
+    /// Records the journal's position, which is `None` if no change is waiting.
+    fn observe(&mut self, position: Option<u64>, now: Instant) {
+        if position != self.last_position {
+            self.last_position = position;
+            self.last_change_at = now;
+        }
+        if position.is_none() {
+            self.first_change_at = now;
+        }
+    }
+
+    /// Whether the changes have paused, or the first has waited too long.
+    fn is_due(&self, now: Instant) -> bool {
+        now >= self.last_change_at + QUIET_PERIOD || now >= self.first_change_at + MAX_UPLOAD_DELAY
+    }
+}
+
 /// Runs a volume's background uploads.
 pub(in crate::volume) struct UploadScheduler<'a> {
     volume: &'a Volume,
@@ -43,8 +72,9 @@ impl UploadScheduler<'_> {
         self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.bytes() >= held + LARGE_BACKLOG_BYTES)
     }
 
-    /// Lets commits include the new files that have been open for a long time, such as logs.
-    fn finish_overdue(&self) {
+    /// Commits leave out a new file until it is closed. This lets them include one that has long been open, such as a
+    /// log.
+    fn make_long_open_files_committable(&self) {
         let finished = self.volume.view().overlay.finish_overdue(self.volume.session.now_ms());
         if let Err(error) = finished {
             self.volume.notifier.disk_failed(&error);
@@ -53,15 +83,15 @@ impl UploadScheduler<'_> {
 
     /// Syncs the journal during a large copy. Otherwise the commit would have to wait for all of it to be synced.
     pub(in crate::volume) async fn keep_journal_synced(&self) {
-        let mut synced = self.volume.view().overlay.staging.as_ref().map_or(0, Staging::position);
+        let mut synced_position = self.volume.view().overlay.staging.as_ref().map_or(0, Staging::position);
         loop {
             self.volume.write_admitted.notified().await;
             tokio::time::sleep(WRITE_BEHIND_DELAY).await;
             let Some(position) = self.volume.staged_position() else { continue };
-            if position < synced + WRITE_BEHIND_BYTES {
+            if position < synced_position + WRITE_BEHIND_BYTES {
                 continue;
             }
-            synced = position;
+            synced_position = position;
             if self.has_large_backlog() {
                 self.volume.upload_requested.notify_waiters();
             }
@@ -76,8 +106,8 @@ impl UploadScheduler<'_> {
         let mut retry_delay = QUIET_PERIOD;
         loop {
             self.until_due().await;
-            // Retry only if the whole upload has failed. `until_due` schedules the retry of held changes.
-            while self.volume.flush().await.is_err() && self.volume.uploads.lock().held.is_none() {
+            // `until_due` schedules the retry after a partial failure.
+            while self.upload_fails_entirely().await {
                 self.collect_garbage().await;
                 tokio::time::sleep(retry_delay.mul_f64(rand::random_range(0.5..1.0))).await;
                 retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
@@ -86,36 +116,41 @@ impl UploadScheduler<'_> {
         }
     }
 
-    /// Waits until an upload is due. Meanwhile it frees unused segments of the journal.
+    /// Runs an upload, and returns whether it has failed without committing anything.
+    async fn upload_fails_entirely(&self) -> bool {
+        let has_failed = self.volume.flush().await.is_err();
+        has_failed && self.volume.uploads.lock().held.is_none()
+    }
+
+    /// Waits until an upload is due. While no change is waiting, it deletes the journal's unused files.
     pub(in crate::volume) async fn until_due(&self) {
-        let mut last_position = None;
-        let mut first_change = Instant::now();
-        let mut last_change = Instant::now();
-        self.finish_overdue();
+        let mut timer = ChangeTimer::new(Instant::now());
+        self.make_long_open_files_committable();
         while !self.has_large_backlog() {
             let is_requested =
                 tokio::time::timeout(POLL_INTERVAL, self.volume.upload_requested.notified()).await.is_ok();
-            self.finish_overdue();
+            self.make_long_open_files_committable();
             // This is `None` if no change is waiting, apart from the held ones.
             let position = self.volume.unhandled_position();
             let now = Instant::now();
-            if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry_at) {
+            if self.is_retry_of_held_changes_due(now) {
                 return;
             }
-            if position != last_position {
-                last_position = position;
-                last_change = now;
-            }
+            timer.observe(position, now);
             if position.is_none() {
-                first_change = now;
                 self.collect_garbage().await;
-            } else if is_requested || now >= (last_change + QUIET_PERIOD).min(first_change + MAX_UPLOAD_DELAY) {
+            } else if is_requested || timer.is_due(now) {
                 return;
             }
         }
     }
 
-    /// Frees unused segments of the journal. A failure only delays that.
+    fn is_retry_of_held_changes_due(&self, now: Instant) -> bool {
+        self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry_at)
+    }
+
+    /// Deletes the journal's unused files. That needs a checkpoint, so that a recovery does not have to replay them. A
+    /// failure only delays the deletion.
     async fn collect_garbage(&self) {
         if self.volume.has_unused_segments()
             && let Err(error) = self.volume.checkpoint().await

@@ -36,7 +36,7 @@ const ID_DIGITS: usize = 8;
 pub enum Interruption {
     /// The operation fails with this error.
     Refused(VolumeError),
-    /// The staging's disk failed.
+    /// The local disk, which keeps the uncommitted changes, has failed.
     Disk(io::Error),
     /// The operation must be retried after this tree node has been fetched.
     NeedsTreeNode(Box<UnloadedNode>),
@@ -63,14 +63,15 @@ impl From<io::Error> for Interruption {
 pub struct TreeNodes {
     loaded: PinnedNodes,
     lost: Vec<UnloadedNode>,
-    /// The history was loaded for this request, so it does not expire during it.
+    /// The history was loaded for this request. It then counts as current, even if the vault changes during the
+    /// request.
     pub(in crate::volume) has_history: bool,
 }
 
 /// A folder that shows a snapshot or an earlier version of the live files.
 #[derive(Clone)]
 struct VirtualFolder {
-    /// The tree of its files.
+    /// The tree of its files; `None` if it is empty.
     root: Root,
     /// In milliseconds since 1970.
     time_ms: u64,
@@ -116,7 +117,7 @@ impl BaseState {
             listed_snapshot_tree = if unlisted.lost_entries == 0 { state.snapshots.clone() } else { None };
         }
         if !virtual_folders.contains_key(HISTORY_KEY) {
-            show_history(Arc::make_mut(&mut virtual_folders), history.as_deref(), state.committed_ms);
+            replace_history_folders(Arc::make_mut(&mut virtual_folders), history.as_deref(), state.committed_ms);
         }
         Self { reader: session.reader(&state), state, virtual_folders, listed_snapshot_tree, history }
     }
@@ -124,7 +125,7 @@ impl BaseState {
     /// Returns a copy of this base with the given history.
     pub(in crate::volume) fn with_history(&self, history: FileHistory) -> Self {
         let mut base = self.clone();
-        show_history(Arc::make_mut(&mut base.virtual_folders), Some(&history), self.state.committed_ms);
+        replace_history_folders(Arc::make_mut(&mut base.virtual_folders), Some(&history), self.state.committed_ms);
         Self { history: Some(Arc::new(history)), ..base }
     }
 
@@ -142,26 +143,28 @@ impl BaseState {
         }
     }
 
-    /// For a mount of one snapshot: keeps showing the snapshot that the `previous` base shows, at its tree's current
-    /// location (a prune may have moved it).
+    /// For a mount of one snapshot, whose `state.root` is that snapshot's tree: goes back to the `previous` base. Only
+    /// the list of snapshots is new, and the location of that tree, which a prune may have moved.
     pub(in crate::volume) fn keep_files_of(&mut self, previous: &Self) {
-        let tree_id = |root: &Root| root.as_ref().map(|root| root.id);
-        let snapshot_folders = self.virtual_folders.iter().filter(|(key, _)| !key.starts_with(HISTORY_KEY));
-        let current_root = snapshot_folders
-            .map(|(_, folder)| &folder.root)
-            .find(|root| tree_id(root) == tree_id(&previous.state.root));
-        let root = current_root.unwrap_or(&previous.state.root).clone();
-        // Go back to the previous state, except for that location and the new list of snapshots.
+        let root = self.current_location_of(&previous.state.root).clone();
         let snapshots = self.state.snapshots.take();
-        self.state = previous.state.clone();
         self.reader = previous.reader.clone();
+        self.state = previous.state.clone();
         self.state.root = root;
         self.state.snapshots = snapshots;
     }
 
+    /// Returns the root of the snapshot that has the same tree as `old_root`, or else `old_root` itself.
+    fn current_location_of<'a>(&'a self, old_root: &'a Root) -> &'a Root {
+        let tree_id = |root: &Root| root.as_ref().map(|root| root.id);
+        let snapshot_folders = self.virtual_folders.iter().filter(|(key, _)| !key.starts_with(HISTORY_KEY));
+        let mut snapshot_roots = snapshot_folders.map(|(_, folder)| &folder.root);
+        snapshot_roots.find(|root| tree_id(root) == tree_id(old_root)).unwrap_or(old_root)
+    }
+
     /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The virtual
-    /// folders, without their contents, count as one tree. The entry comes as a `DraftOrigin`, which adds its key and
-    /// the live set that protects its chunks.
+    /// folders, without their contents, count as one tree. The result also has the entry's key, and the live set that
+    /// protects its chunks. `detail` says whether the whole entry is needed, or only its kind.
     pub(super) fn seek(
         &self,
         nodes: &mut TreeNodes,
@@ -169,26 +172,45 @@ impl BaseState {
         detail: EntryDetail,
     ) -> Result<Option<DraftOrigin>, Interruption> {
         let is_in_history = from.starts_with(HISTORY_KEY);
-        let is_history_loaded =
-            nodes.has_history || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state));
-        if is_in_history && from != HISTORY_KEY && !is_history_loaded {
+        if is_in_history && from != HISTORY_KEY && !self.is_history_current(nodes) {
             return Err(Interruption::NeedsHistory);
         }
         // The current live set does not cover chunks that only the history refers to.
         let live_set = if is_in_history { None } else { self.state.live_set };
-
-        let KeyLocation::Tree { prefix, root } = self.locate(from) else {
-            let next_folder = self.virtual_folders.range::<[u8], _>((Included(from), Unbounded)).next();
-            return Ok(next_folder.map(|(key, folder)| {
-                let entry = Entry { mtime_ns: (folder.time_ms as i64).saturating_mul(1_000_000), ..Entry::dir() };
-                DraftOrigin { key: key.clone(), live_set, entry }
-            }));
+        let found = match self.locate(from) {
+            KeyLocation::FolderList => self.seek_virtual_folder(from),
+            KeyLocation::Tree { prefix, root } => self.seek_in_tree(nodes, prefix, root, from, detail)?,
         };
+        Ok(found.map(|(key, entry)| DraftOrigin { key, live_set, entry }))
+    }
+
+    fn is_history_current(&self, nodes: &TreeNodes) -> bool {
+        nodes.has_history || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state))
+    }
+
+    /// Returns the first virtual folder whose key is at least `from`.
+    fn seek_virtual_folder(&self, from: &[u8]) -> Option<(Bytes, Entry)> {
+        let (key, folder) = self.virtual_folders.range::<[u8], _>((Included(from), Unbounded)).next()?;
+        let mtime_ns = (folder.time_ms as i64).saturating_mul(1_000_000);
+        Some((key.clone(), Entry { mtime_ns, ..Entry::dir() }))
+    }
+
+    /// Returns the first entry at or after `from` in the tree `root`, which is shown below `prefix`.
+    fn seek_in_tree(
+        &self,
+        nodes: &mut TreeNodes,
+        prefix: &[u8],
+        root: &Root,
+        from: &[u8],
+        detail: EntryDetail,
+    ) -> Result<Option<(Bytes, Entry)>, Interruption> {
         let with_prefix = |key: Bytes| if prefix.is_empty() { key } else { [prefix, &key].concat().into() };
         match self.reader.seek(&mut nodes.loaded, root, &from[prefix.len()..], detail) {
-            Ok(found) => Ok(found.map(|(key, entry)| DraftOrigin { key: with_prefix(key), live_set, entry })),
+            Ok(found) => Ok(found.map(|(key, entry)| (with_prefix(key), entry))),
             Err(node) if nodes.lost.contains(&node) => {
-                Err(Interruption::LostTreeNode(node.last.map(|last_key| next_key(&with_prefix(last_key)))))
+                // A search can resume after the last key that the lost node covers.
+                let resume_key = node.last.map(|last_key| next_key(&with_prefix(last_key)));
+                Err(Interruption::LostTreeNode(resume_key))
             }
             Err(node) => Err(Interruption::NeedsTreeNode(node)),
         }
@@ -222,7 +244,11 @@ impl BaseState {
 
 /// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
 /// even before the versions are loaded, and has the time `changed_ms`.
-fn show_history(folders: &mut BTreeMap<Bytes, VirtualFolder>, history: Option<&FileHistory>, changed_ms: u64) {
+fn replace_history_folders(
+    folders: &mut BTreeMap<Bytes, VirtualFolder>,
+    history: Option<&FileHistory>,
+    changed_ms: u64,
+) {
     folders.retain(|key, _| !key.starts_with(HISTORY_KEY));
     folders.insert(HISTORY_KEY.into(), VirtualFolder { root: None, time_ms: changed_ms });
     let mut previous_second = None;
@@ -241,17 +267,17 @@ fn virtual_folders_of(session: &Session, snapshots: &[ListedSnapshot]) -> BTreeM
     folders.map(|(key, snapshot)| (key, VirtualFolder { root: snapshot.files, time_ms: snapshot.time_ms })).collect()
 }
 
-/// Returns the snapshots by the keys of their folders, which begin with `top`.
+/// Returns the snapshots by the keys of their folders, which begin with `key_prefix`.
 #[must_use]
 pub fn snapshot_folders(
     session: &Session,
     listed_snapshots: &[ListedSnapshot],
-    top: &[u8],
+    key_prefix: &[u8],
 ) -> BTreeMap<Bytes, Snapshot> {
     let mut folders = BTreeMap::new();
     // Adds the snapshot under the first of `names` that is free.
     let mut add = |listed: &ListedSnapshot, names: &[String]| {
-        let mut keys = names.iter().map(|name| Bytes::from([top, name.as_bytes(), b"/"].concat()));
+        let mut keys = names.iter().map(|name| Bytes::from([key_prefix, name.as_bytes(), b"/"].concat()));
         if let Some(free_key) = keys.find(|key| !folders.contains_key(key)) {
             folders.insert(free_key, listed.snapshot.clone());
         }

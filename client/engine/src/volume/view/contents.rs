@@ -3,6 +3,9 @@
 //! A file is a *draft*: a stored entry (its *origin*) plus the ranges written over it. An edit is *staged*: appended to
 //! the local journal of uncommitted changes, under the file's *key* (its path).
 //!
+//! An edit changes a draft in place only if nothing else refers to it, and copies it otherwise (`Arc::make_mut`). So an
+//! `OpenFile` keeps a draft only while that draft is not staged.
+//!
 //! Operations return an `Interruption` if they fail, or if a part of the vault's tree must be fetched before a retry.
 
 use std::ops::Range;
@@ -20,6 +23,9 @@ use crate::volume::staging::{Draft, DraftEdit, DraftOrigin, JournalData, RangeUp
 
 /// The maximum file size in bytes, as on ext4. Even a hole costs a chunk reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
+
+/// An edit with this range zeroes nothing, and only sets the file's size.
+const EMPTY_RANGE: Range<u64> = 0..0;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +55,7 @@ pub struct Allocation {
 impl View {
     /// Opens a file. Its content stays the same until it is closed, whatever other devices do.
     ///
-    /// Returns whether the handle is a *stream*: the kernel should neither cache its bytes nor read ahead. Most
-    /// files are read once, or only at their start, and the kernel's read-ahead would then fetch a second chunk.
+    /// Returns whether the handle should bypass the kernel's page cache and read-ahead.
     pub fn open(&mut self, ino: u64, access: OpenMode) -> Result<bool, Interruption> {
         let (key, draft) = self.resolve(ino)?;
         let is_in_snapshot = self.is_in_snapshot(ino, key.as_deref());
@@ -58,28 +63,34 @@ impl View {
         if is_writer && (is_in_snapshot || self.overlay.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
-        // A large file is streamed until a program opens it for writing, or has read beyond its first chunk.
-        let mut is_stream = false;
-        if let Some(inode) = self.inodes.get(ino) {
-            inode.needs_kernel_cache |= is_writer;
-            is_stream = !inode.needs_kernel_cache && draft.size > CHUNK_MIN as u64;
-        }
-        // A second reference to a staged draft would make the next write copy it.
-        let draft = Some(draft).filter(|draft| !draft.is_staged());
-        let is_write_only = access == OpenMode::CreateWriteOnly;
+        let is_streamed = self.decide_streaming(ino, &draft, access);
         let open_file = self.open_files.entry(ino).or_insert(OpenFile {
-            draft,
+            draft: if draft.is_staged() { None } else { Some(draft) },
             is_in_snapshot,
-            is_write_only,
+            is_write_only: access == OpenMode::CreateWriteOnly,
             ..OpenFile::default()
         });
         open_file.handles += 1;
         open_file.writers += u64::from(is_writer);
-        is_stream |= open_file.is_write_only;
+        // A write-only handle never reads its file back, so it gains nothing from the cache.
+        let bypasses_cache = is_streamed || open_file.is_write_only;
+        // SQLite's files have their own rules for commits, so detect them now. See `databases`.
         if is_writer && let Some(key) = key {
             self.mark_database_journal(ino, &key);
         }
-        Ok(is_stream)
+        Ok(bypasses_cache)
+    }
+
+    /// Returns whether a file that is being opened should be read without the kernel's read-ahead.
+    ///
+    /// Most files are read once, or only at their start, and the read-ahead would then fetch a second chunk. So a large
+    /// file is streamed until a program opens it for writing, or has read beyond its first chunk.
+    fn decide_streaming(&mut self, ino: u64, draft: &Draft, access: OpenMode) -> bool {
+        let Some(inode) = self.inodes.get(ino) else { return false };
+        if access != OpenMode::Read {
+            inode.needs_kernel_cache = true;
+        }
+        !inode.needs_kernel_cache && draft.size > CHUNK_MIN as u64
     }
 
     /// Releases a handle that was opened with this `access`.
@@ -95,6 +106,7 @@ impl View {
         if !was_last_writer {
             return;
         }
+        // If this was a database, the mount may now show another device's newer version of it.
         self.release_closed_databases();
         // The file is complete now, so the next commit may publish it.
         if let Err(error) = self.finish_file(ino) {
@@ -104,13 +116,14 @@ impl View {
 
     /// Whether an inode, whose key is `key`, belongs to a snapshot.
     pub(super) fn is_in_snapshot(&self, ino: u64, key: Option<&[u8]>) -> bool {
-        key.map_or_else(
-            || self.open_files.get(&ino).is_some_and(|open_file| open_file.is_in_snapshot),
-            |key| key.starts_with(SNAPSHOTS_KEY),
-        )
+        match key {
+            Some(key) => key.starts_with(SNAPSHOTS_KEY),
+            None => self.open_files.get(&ino).is_some_and(|open_file| open_file.is_in_snapshot),
+        }
     }
 
-    /// Returns where the bytes of a range are, and the origin that has the stored ones.
+    /// Splits a range into spans that are in the local journal, are zeros, or are stored in the vault. Also returns the
+    /// origin, from which the stored spans are read.
     pub(in crate::volume) fn spans(
         &mut self,
         ino: u64,
@@ -193,7 +206,8 @@ impl View {
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Interruption> {
         let size = checked_range(0, size)?.end;
         let now_ns = self.overlay.now_ns;
-        let update = RangeUpdate { range: size..u64::MAX, size, now_ns };
+        let past_new_end = size..u64::MAX;
+        let update = RangeUpdate { range: past_new_end, size, now_ns };
         self.edit(ino, |view, draft| {
             let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
             Ok(Some(if begins_version { DraftEdit::Replace(update) } else { DraftEdit::Zero(update) }))
@@ -206,7 +220,7 @@ impl View {
         let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| {
             let size = if allocation.keeps_size { draft.size } else { draft.size.max(range.end) };
-            let range = if allocation.zeroes { range } else { 0..0 };
+            let range = if allocation.zeroes { range } else { EMPTY_RANGE };
             let has_effect = size != draft.size || !range.is_empty();
             Ok(has_effect.then_some(DraftEdit::Zero(RangeUpdate { range, size, now_ns })))
         })

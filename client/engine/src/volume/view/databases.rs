@@ -2,12 +2,11 @@
 //!
 //! SQLite keeps the database open, but creates, opens and deletes its journals by name. If those names led to the other
 //! computer's files, SQLite would delete that computer's log, or write a log beside a different database. So while the
-//! database is open, the mount *retains* all *members* of its *file group*, the database and its journals: it keeps
-//! showing their old versions, from memory. As soon as a program changes one of them, all are *staged* (recorded for
-//! the next commit). A *key* is a path in the vault, and a *draft* is a file as the mount shows it.
+//! database is open, the mount *retains* its whole *file group*, the database and its journals: it keeps showing their
+//! old versions, from memory. As soon as a program changes one of them, all are *staged* (recorded for the next
+//! commit).
 //!
-//! The retained files are in the `Overlay`, which merges the mount's local files with the vault's. Each is kept as a
-//! `StagedPut`, the request that will stage it if that becomes necessary.
+//! `Overlay::retained` has each such file as a `StagedPut`, the request that will stage it if that becomes necessary.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,8 +26,15 @@ impl View {
     pub(in crate::volume) fn open_groups(&self) -> BTreeSet<FileGroup> {
         let writable_files = self.open_files.iter().filter(|(_, open_file)| open_file.writers > 0);
         let keys = writable_files.filter_map(|(ino, _)| self.key(*ino));
-        let group_if_database = |key: Bytes| FileGroup::of(&key).filter(|group| *group == FileGroup::Database(key));
-        keys.filter_map(group_if_database).collect()
+        let mut groups = BTreeSet::new();
+        for key in keys {
+            if let Some(group) = FileGroup::of(&key)
+                && group == FileGroup::Database(key)
+            {
+                groups.insert(group);
+            }
+        }
+        groups
     }
 
     /// Whether `group` is a possible database that is open for writing.
@@ -42,18 +48,18 @@ impl View {
 
     /// Retains a member whose staged change a commit has dropped in favour of another computer's version.
     pub(super) fn retain_after_lost_conflict(&mut self, key: Bytes, change: StagedChange) {
-        self.overlay.retain_in_memory(StagedPut::new(
-            key.clone(),
-            change.base_version,
-            change.visible_draft().cloned(),
-        ));
+        let version_before_change = change.base_version;
+        let shown_file = change.visible_draft().cloned();
+        self.overlay.retain_in_memory(StagedPut::new(key.clone(), version_before_change, shown_file));
         if let Some(open_file) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
             open_file.draft = self.overlay.retained[&key].draft.clone();
         }
     }
 
     /// Called when a file is opened for writing. If it is the journal of an open database, marks both as SQLite's.
-    /// Truncating such a file does not keep it from being committed while it is open.
+    ///
+    /// A truncated file is normally left out of commits until it is closed or synced, since it is being rewritten.
+    /// SQLite's files are exempt, because they are valid at every moment and may stay open for days.
     pub(super) fn mark_database_journal(&mut self, ino: u64, key: &Bytes) {
         let Some(group) = FileGroup::of(key).filter(|group| group.root() != key && self.is_open_group(group)) else {
             return;
@@ -70,9 +76,11 @@ impl View {
         }
         // The vault's files may appear in ranges of keys that were cached as empty.
         self.overlay.empty_ranges = EmptyRanges::default();
-        let mut retained = std::mem::take(&mut self.overlay.retained);
-        retained.retain(|key, _| FileGroup::of(key).is_some_and(|group| self.is_open_group(&group)));
-        self.overlay.retained = retained;
+        let is_still_open = |key: &Bytes| FileGroup::of(key).is_some_and(|group| self.is_open_group(&group));
+        let closed_keys = Vec::from_iter(self.overlay.retained.keys().filter(|key| !is_still_open(key)).cloned());
+        for key in closed_keys {
+            self.overlay.retained.remove(&key);
+        }
     }
 }
 
@@ -85,6 +93,7 @@ impl Overlay {
     /// Keeps showing a member of an open database, unless it is retained already.
     pub(in crate::volume) fn retain_in_memory(&mut self, mut member: StagedPut) {
         if let Some(draft) = &mut member.draft {
+            // The file may have been staged before. It needs a new ID if it is staged again.
             Arc::make_mut(draft).id = Draft::UNSTAGED_ID;
         }
         self.retained.entry(member.key.clone()).or_insert(member);
@@ -108,6 +117,9 @@ impl Overlay {
     /// Stages the retained members in a folder that is about to move.
     pub(super) fn stage_retained_in(&mut self, folder: &Bytes) -> io::Result<()> {
         let keys = Vec::from_iter(self.retained.range(path::range_of(folder)).map(|(key, _)| key.clone()));
-        keys.iter().try_for_each(|key| self.stage_retained(key).map(drop))
+        for key in &keys {
+            self.stage_retained(key)?;
+        }
+        Ok(())
     }
 }

@@ -3,6 +3,9 @@
 //! A listing resumes from a *key* (a path in the vault's ordered tree) and not from an index, so concurrent changes
 //! neither repeat nor hide other names. The kernel's *offsets* only count the names; `ListCursor` maps them to keys.
 //!
+//! For example, a reply has `.`, `..`, `a` and `b`, with the offsets 1 to 4. If the program has consumed only `a`, the
+//! kernel next asks for the names after offset 3. The cursor has remembered that this means "the keys after `a`".
+//!
 //! An `Interruption` is an error, or a request to fetch a part of the tree and call again.
 
 use bytes::Bytes;
@@ -63,8 +66,8 @@ impl ListCursor {
         known_point.cloned().unwrap_or(ResumePoint { offset: OFFSET_AFTER_DOTS, key: Bytes::from_static(FIRST_KEY) })
     }
 
-    /// Remembers a point. Only the points from the request's `start_offset` on are kept, one for each offset, so the
-    /// cursor does not grow with the folder.
+    /// Remembers a point, in place of any other with the same offset. The kernel will not go back before the request's
+    /// `start_offset`, so earlier points are dropped, and the cursor does not grow with the folder.
     fn remember(&mut self, point: &ResumePoint, start_offset: u64) {
         if point.offset <= start_offset {
             self.resume_points.clear();
@@ -122,10 +125,10 @@ impl View {
         let parent = self.inodes.get(ino).map_or(ROOT, |inode| inode.parent);
         // Where the kernel only needs a name's inode number and kind, the other attributes come from this template.
         let template_stat = self.stat_of(ino, Some(&folder), &self.root);
-        for (offset, name, ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
+        for (offset, name, dot_ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
             if offset > returned_offset {
                 let is_reply_full =
-                    add(DirEntry { offset, name: name.as_bytes(), stat: Stat { ino, ..template_stat } });
+                    add(DirEntry { offset, name: name.as_bytes(), stat: Stat { ino: dot_ino, ..template_stat } });
                 if is_reply_full {
                     return Ok(());
                 }
@@ -157,8 +160,7 @@ impl View {
         add: &mut dyn FnMut(DirEntry<'_>) -> bool,
     ) -> Result<(), Interruption> {
         let ListRequest { ino, start_offset, returned_offset, with_attributes, .. } = *listing;
-        let is_short_reply = with_attributes && start_offset == 0 && self.full_listings_left == 0;
-        let max_names = if is_short_reply { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY };
+        let max_names = self.max_names(listing);
         let detail = if with_attributes { EntryDetail::Whole } else { EntryDetail::Kind };
         loop {
             cursor.remember(&point, start_offset);
@@ -191,6 +193,13 @@ impl View {
         }
     }
 
+    /// Returns how many names a reply may have. It is short if its attributes are probably wasted.
+    fn max_names(&self, listing: &ListRequest) -> u64 {
+        let is_first_readdirplus = listing.with_attributes && listing.start_offset == 0;
+        let has_recent_lookup = self.full_listings_left > 0;
+        if is_first_readdirplus && !has_recent_lookup { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY }
+    }
+
     /// Releases a directory handle.
     pub fn end_listing(&mut self, handle: u64) {
         self.cursors.remove(&handle);
@@ -218,16 +227,13 @@ impl Overlay {
                 }
                 result => return result,
             };
-            // A key deeper in the tree stands for the subfolder that contains it, which need not have an entry of its
-            // own.
-            let slash = key[folder.len()..].iter().position(|byte| *byte == b'/');
-            let child = slash.map_or(key.clone(), |slash| key.slice(..=folder.len() + slash));
+            let child = child_containing(folder, &key);
+            // A subfolder need not have an entry of its own.
             let item = if child == key { item } else { ScanItem::Staged(implied_folder()) };
             let relative_key = &child[folder.len()..];
-            *from = slash.and_then(|_| path::after_prefix(relative_key)).unwrap_or_else(|| next_key(relative_key));
-            let name = path::name(relative_key);
-            let is_valid = !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0);
-            if is_valid && visible_kind(item.kind()).is_some() && !self.is_hidden(&child) {
+            *from = key_after_child(relative_key);
+            if is_valid_name(path::name(relative_key)) && visible_kind(item.kind()).is_some() && !self.is_hidden(&child)
+            {
                 return Ok(Some((child, item)));
             }
         }
@@ -242,4 +248,27 @@ impl Overlay {
         let key_of_other_kind = key.strip_suffix(b"/").map_or_else(|| path::dir_of(key), |file| key.slice_ref(file));
         self.has_staged(&key_of_other_kind)
     }
+}
+
+/// Returns the direct child of `folder` that is or contains `key`. In `a/`, that is `a/b/` for the key `a/b/c`.
+fn child_containing(folder: &[u8], key: &Bytes) -> Bytes {
+    match key[folder.len()..].iter().position(|byte| *byte == b'/') {
+        Some(slash_offset) => key.slice(..=folder.len() + slash_offset),
+        None => key.clone(),
+    }
+}
+
+/// Returns the first key after a child and, if it is a folder, after all its contents.
+fn key_after_child(relative_key: &[u8]) -> Bytes {
+    if relative_key.ends_with(b"/")
+        && let Some(key) = path::after_prefix(relative_key)
+    {
+        return key;
+    }
+    next_key(relative_key)
+}
+
+/// Whether the kernel accepts this name in a listing.
+fn is_valid_name(name: &[u8]) -> bool {
+    !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0)
 }

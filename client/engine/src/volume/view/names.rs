@@ -2,12 +2,13 @@
 //! permissions.
 //!
 //! Each operation is *staged*: appended atomically to the local journal of uncommitted changes, along with the new
-//! times of the parent folders. It consists of *puts*, each of which sets or removes the *draft* (the file as the mount
-//! shows it) at one *key* (a path; a folder's ends in `/`). An *unfinished* file is new or truncated and still open for
-//! writing, and commits do not publish it yet.
+//! times of the parent folders. It consists of `StagedPut`s, each of which sets or removes the file at one key (a path;
+//! a folder's ends in `/`). A put can have two *drafts*, or states of the file:
 //!
-//! The `overlay` merges the staged changes with the vault's files. A draft's *version* is the hash of the content that
-//! it began with. An `Interruption` is an error, or a request to fetch a part of the vault's tree and call again.
+//! - `draft` is what commits publish to other devices.
+//! - `unfinished` is new content that a program is still writing. Only this mount shows it, until the file is closed.
+//!
+//! An `Interruption` is an error, or a request to fetch a part of the vault's tree and call again.
 
 use std::sync::Arc;
 
@@ -52,6 +53,7 @@ impl View {
         match self.resolve(ino)? {
             (Some(key), _) if key.starts_with(SNAPSHOTS_KEY) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
+            // An inode without a key has been removed.
             (None, _) => Err(VolumeError::NotFound.into()),
         }
     }
@@ -64,10 +66,10 @@ impl View {
     ) -> Result<(), Interruption> {
         let root_draft = self.touch_folders(&mut puts, folders);
         for put in &puts {
-            // If another device has changed an open database, the mount shows the old files from memory. They must be
-            // staged together before one of them changes.
+            // If another device has changed a SQLite database that is open here, the mount shows the old database and
+            // its journals from memory. They are only valid together, so all must be staged before one of them changes.
             self.overlay.stage_retained(&put.key)?;
-            // The key gets a file, so it must no longer be cached as empty.
+            // The key gets a file, so it must leave the cache of key ranges that are known to have no entries.
             if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
                 self.overlay.empty_ranges.remove(put.key.clone()..next_key(&put.key));
             }
@@ -102,12 +104,7 @@ impl View {
     pub fn create_open(&mut self, new: &NewEntry, access: OpenMode) -> Result<(Stat, bool), Interruption> {
         let stat = match access {
             OpenMode::Read => self.create(new)?,
-            _ => self.create_with(new, |key, draft| StagedPut {
-                key,
-                previous_version: None,
-                draft: None,
-                unfinished: Some(draft),
-            })?,
+            OpenMode::Write | OpenMode::CreateWriteOnly => self.create_with(new, StagedPut::unfinished_creation)?,
         };
         Ok((stat, self.open(stat.ino, access)?))
     }
@@ -126,7 +123,8 @@ impl View {
         }
         let draft = Arc::new(self.new_draft(new, &folder_draft));
         self.stage(vec![make_put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
-        // The kernel may still know a file of this name that another device has removed.
+        // The kernel may still know a file of this name that another device has removed. It is `Superseded`, not
+        // `Removed` by a local program, so a write to it gives it a name again.
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
             self.inodes.detach_name(old, NameStatus::Superseded);
         }
@@ -196,9 +194,9 @@ impl View {
             self.overlay.check_removable(replaced, is_folder)?;
         }
 
-        let folders = [(old_folder, old_folder_draft), (new_folder, new_folder_draft)];
         // Within one folder, update that folder's times only once.
-        let folders = folders.into_iter().skip(usize::from(old_parent == new_parent));
+        let other_folder = (old_parent != new_parent).then_some((old_folder, old_folder_draft));
+        let folders = other_folder.into_iter().chain([(new_folder, new_folder_draft)]);
         if is_folder {
             let mut puts = Vec::new();
             let root_draft = self.touch_folders(&mut puts, folders);
@@ -230,6 +228,7 @@ impl View {
             Some(folder) if folder.len() + longest_name_len <= PATH_LIMIT => (parent, folder),
             _ => (ROOT, Bytes::new()),
         };
+        // A conflict copy's name has its author's host name and the time.
         let author = MergeSide { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
         let path = Bytes::from([&folder[..], &name].concat());
         let mut key = path.clone();
@@ -238,6 +237,7 @@ impl View {
             number += 1;
             key = copy_name(&path, &draft.origin.entry, &author, number);
         }
+        // The draft gets a new ID when it is staged.
         Arc::make_mut(&mut draft).id = Draft::UNSTAGED_ID;
         self.stage(vec![StagedPut::creation(key.clone(), draft)], [])?;
         self.inodes.rename(ino, parent, path::name(&key));
@@ -279,7 +279,7 @@ impl Overlay {
         if let Some(source_change) = self.changes().get(&source)
             && source_change.unfinished.is_some()
         {
-            // The file stays unfinished under its new name.
+            // The file stays unfinished under its new name, so commits must publish something else there.
             put.unfinished = put.draft.take();
             put.draft = self.content_published_meanwhile(source_change, &put.key, replaced);
         }

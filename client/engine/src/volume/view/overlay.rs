@@ -1,11 +1,11 @@
 //! The *overlay* merges a mount's *staged* (uncommitted) changes with the *base*, a committed state of the vault, into
 //! one ordered map. It maps *keys* (paths; a folder's ends in `/`) to *drafts* (files as the mount shows them).
 //!
-//! At each key, a staged change hides the base's entry. So does a *retained* file, the old version of an open database
-//! that is kept in memory (see `databases`). Staged folder renames (*moves*) change the keys at which the base's
-//! entries appear. The overlay has no inodes; the `View` adds those.
+//! At each key, a staged change hides the base's entry. So does a *retained* file: the old version of an open database,
+//! which must not change under the program that uses it. Both are *local* files. Staged folder renames (moves) change
+//! the keys at which the base's entries appear, and all methods here take that into account unless they say otherwise.
 //!
-//! An operation returns an `Interruption` if it needs a *tree node* (a page of the base) that is not loaded or is lost.
+//! An operation returns an `Interruption` if it needs a tree node (a page of the base) that is not loaded or is lost.
 
 mod empty_ranges;
 mod moves;
@@ -54,6 +54,41 @@ impl ScanItem {
     }
 }
 
+/// The next key that a merge of the local files with the base's entries has reached.
+#[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
+enum MergeStep {
+    Entry(Bytes, ScanItem),
+    /// A local removal hides this key.
+    Removed(Bytes),
+    /// There is nothing before this key, where a moved folder begins or ends. The search must continue from it.
+    ResumeAt(Bytes),
+    End,
+}
+
+impl MergeStep {
+    /// Returns whichever comes first: the base's next entry, or the next local file or removal. At equal keys, the
+    /// local one wins.
+    fn earlier_of(stored: SeekResult, local: Option<(Bytes, Option<Arc<Draft>>)>) -> Self {
+        if let Some((local_key, draft)) = local {
+            let is_local_first = match &stored {
+                SeekResult::At(base_key, _) | SeekResult::ResumeAt(base_key) => local_key <= *base_key,
+                SeekResult::Nothing => true,
+            };
+            if is_local_first {
+                return match draft {
+                    Some(draft) => Self::Entry(local_key, ScanItem::Staged(draft)),
+                    None => Self::Removed(local_key),
+                };
+            }
+        }
+        match stored {
+            SeekResult::At(base_key, origin) => Self::Entry(base_key, ScanItem::Stored(origin)),
+            SeekResult::ResumeAt(base_key) => Self::ResumeAt(base_key),
+            SeekResult::Nothing => Self::End,
+        }
+    }
+}
+
 /// Returns the draft of a folder that has no entry of its own.
 pub(super) fn implied_folder() -> Arc<Draft> {
     Arc::new(Draft::new(Entry::dir()))
@@ -91,7 +126,8 @@ impl Overlay {
         }
     }
 
-    /// Discards what was derived from the staged changes, because a commit is about to drop some of them.
+    /// Discards what was derived from the staged changes, because a commit is about to drop some of them. The moves
+    /// that remain are newer than the commit, so all of them apply to its base.
     pub(super) fn reset_caches(&mut self) {
         self.moves = AppliedMoves::default();
         self.empty_ranges = EmptyRanges::default();
@@ -123,7 +159,8 @@ impl Overlay {
         staged.into_iter().chain(retained).min_by_key(|(key, _)| *key)
     }
 
-    /// Returns the first visible entry below `folder` whose key is at least `start`.
+    /// Returns the first visible entry below `folder` whose key is at least `start`. `detail` says whether the whole
+    /// entry is needed, or only its kind.
     pub(super) fn seek(
         &mut self,
         folder: &[u8],
@@ -150,33 +187,17 @@ impl Overlay {
                 *from = end.clone();
                 continue;
             }
-            let local = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned().map(ScanItem::Staged)));
+            let local = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned()));
             let stored = match &local {
                 // Nothing in the base can come earlier, so do not search it.
                 Some((local_key, _)) if local_key == from => SeekResult::Nothing,
                 _ => self.seek_stored(from, detail)?,
             };
-            // Take whichever comes first. At equal keys, the local change wins. `item` is `None` for a removal.
-            let (key, item) = match (stored, local) {
-                (SeekResult::At(base_key, _) | SeekResult::ResumeAt(base_key), Some((local_key, item)))
-                    if local_key <= base_key =>
-                {
-                    (local_key, item)
-                }
-                (SeekResult::At(base_key, origin), _) => (base_key, Some(ScanItem::Stored(origin))),
-                (SeekResult::ResumeAt(base_key), _) => {
-                    *from = base_key;
-                    continue;
-                }
-                (SeekResult::Nothing, Some(local)) => local,
-                (SeekResult::Nothing, None) => break,
-            };
-            if !key.starts_with(folder) {
-                break;
-            }
-            match item {
-                Some(item) => return Ok(Some((key, item))),
-                None => *from = next_key(&key),
+            match MergeStep::earlier_of(stored, local) {
+                MergeStep::Entry(key, item) if key.starts_with(folder) => return Ok(Some((key, item))),
+                MergeStep::Removed(key) if key.starts_with(folder) => *from = next_key(&key),
+                MergeStep::ResumeAt(key) => *from = key,
+                MergeStep::Entry(..) | MergeStep::Removed(_) | MergeStep::End => break,
             }
         }
         Ok(None)
@@ -211,8 +232,8 @@ impl Overlay {
                     return Ok(Some(draft));
                 }
                 Ok(Some(_)) => return Ok(Some(implied_folder())),
-                // Nothing readable was found after skipping a lost tree node, so it is unknown whether the folder
-                // exists.
+                // Nothing readable was found after skipping a lost tree node. It is unknown whether the folder exists,
+                // and there is no key to resume from.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
                 // The virtual folder of snapshots exists even if it is empty.
                 Ok(None) if key == SNAPSHOTS_KEY => return Ok(Some(implied_folder())),
@@ -250,7 +271,8 @@ impl Overlay {
         loss.map_or(Ok(None), Err)
     }
 
-    /// Stages entries unchanged, so that a new base does not replace them.
+    /// Stages the old files of a database that another device has changed (pins), so that a new base does not replace
+    /// some of them.
     pub(in crate::volume) fn stage_pins(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if !pins.is_empty() {
             self.empty_ranges = EmptyRanges::default();

@@ -1,12 +1,11 @@
-//! Folder renames (*moves*) in a mount. A move is *staged* as one record in the local journal of uncommitted changes.
+//! Folder renames (*moves*) in the `Overlay`, which merges a mount's uncommitted changes with the *base*, the vault's
+//! committed state. A move is staged as one record in the local journal.
 //!
-//! Until it is committed, the *base* (the vault's committed state) still stores the folder's entries under their old
-//! *keys* (paths). *Redirects* translate between those stored keys and the keys that the mount shows: after `mv a b`,
-//! the shown key `b/x` is the stored key `a/x`. A *region* is a range of shown keys with one translation, such as all
-//! of `b/`. A *draft* is a file or folder as the mount shows it, and a *put* stages a draft or a removal.
+//! Until it is committed, the base still stores the folder's entries under their old keys (paths). `Redirects`
+//! translate between the two: after `mv a b`, the *shown* key `b/x` is the *stored* key `a/x`. A *region* is a range of
+//! shown keys with one translation, such as all of `b/`.
 //!
-//! A search of the base returns an entry with its stored key as a `DraftOrigin`. It returns an `Interruption` if a page
-//! of the tree must be fetched first, or is lost. `LostTreeNode` then has the key at which a search can resume.
+//! A search returns an `Interruption` if a node of the base's tree must be fetched first, or is lost.
 
 use std::sync::Arc;
 
@@ -53,7 +52,7 @@ impl AppliedMoves {
 }
 
 /// Converts the result of a seek in the base to the form that `Redirects` needs.
-fn probe(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult, Interruption> {
+fn to_probe_result(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult, Interruption> {
     match found {
         Ok(found) => Ok(found.map_or(ProbeResult::End, |origin| ProbeResult::Key(origin.key))),
         Err(Interruption::LostTreeNode(_)) => Ok(ProbeResult::Lost),
@@ -66,9 +65,9 @@ impl Overlay {
     fn apply_moves(&mut self) -> Result<(), Interruption> {
         let Some(staging) = &self.staging else { return Ok(()) };
         for staged_move in &staging.moves_since(self.moves.first_position)[self.moves.applied_count..] {
-            self.moves
-                .redirects
-                .apply(staged_move, &mut |key| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind)))?;
+            self.moves.redirects.apply(staged_move, &mut |key| {
+                to_probe_result(self.base.seek(&mut self.nodes, key, EntryDetail::Kind))
+            })?;
             self.moves.applied_count += 1;
         }
         Ok(())
@@ -118,32 +117,46 @@ impl Overlay {
         mut puts: Vec<StagedPut>,
     ) -> Result<(), Interruption> {
         self.check_path_lengths(&source, &target)?;
-        // Open databases in the folder that are only kept in memory must be staged, so that they move too.
+        // The mount may show an old version of an open database from memory. It must be staged, so that it moves too.
         self.stage_retained_in(&source)?;
         let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
         puts.extend(replaced.map(|(key, old)| StagedPut::removal(key.clone(), Some(old.original_version))));
-        // After `rm b/x; mv a b`, the staged removal of `b/x` must not hide the former `a/x`. So the old `b/`, with its
-        // removals, is first moved to a conflict copy's name. That copy only appears if another device has changed
-        // something in it.
-        if replaced.is_some() || self.changes().range(path::range_of(&target)).next().is_some() {
-            let conflict_name = self.free_conflict_name(&staged_move)?;
-            moves.push(self.folder_move(target.clone(), conflict_name)?);
-        }
+        moves.extend(self.move_old_target_aside(&staged_move, replaced)?);
         moves.push(staged_move);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+        // The puts apply before the moves, so the folder's new metadata goes to its old key.
         puts.push(StagedPut::update(source, draft));
 
         let now_ms = self.now_ms();
-        // The target gets entries, so it must no longer be cached as empty.
+        // The target gets entries, so it must leave the cache of key ranges that have none.
         self.empty_ranges.remove(path::range_of(&target));
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
+    }
+
+    /// Returns the move that clears the target of `staged_move`, if a folder has been there.
+    ///
+    /// After `rm b/x; mv a b`, the staged removal of `b/x` must not hide the former `a/x`. So the old `b/`, with its
+    /// removals, first moves to an unused name for a conflict copy. It is empty, so nothing appears there. But if
+    /// another device has meanwhile added `b/y`, that file survives under the new name.
+    fn move_old_target_aside(
+        &mut self,
+        staged_move: &FolderMove,
+        replaced: Option<&KeyedDraft>,
+    ) -> Result<Option<FolderMove>, Interruption> {
+        let target = &staged_move.target;
+        let has_staged_changes = self.changes().range(path::range_of(target)).next().is_some();
+        if replaced.is_none() && !has_staged_changes {
+            return Ok(None);
+        }
+        let conflict_name = self.free_conflict_name(staged_move)?;
+        self.folder_move(target.clone(), conflict_name).map(Some)
     }
 
     /// Builds the record of a move. The journal fills in its position.
     fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Interruption> {
         self.apply_moves()?;
-        let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
+        let mut seek = |key: &[u8]| to_probe_result(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
         let is_stored = self.moves.redirects.occupancy(&source, &mut seek)? != Occupancy::Empty;
         // A commit with an unknown outcome may have stored the folder, although the base lacks it.
         let moves_stored_entries = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
@@ -160,8 +173,8 @@ impl Overlay {
                 return Ok(name);
             }
             // A program may replace the same folder thousands of times, so this skips the numbers of earlier moves.
-            let staged_moves = self.staging.as_ref().map_or(0, |staging| staging.moves_since(0).len());
-            number = number.max(staged_moves as u64) + 1;
+            let move_count = self.staging.as_ref().map_or(0, |staging| staging.moves_since(0).len());
+            number = number.max(move_count as u64) + 1;
         }
     }
 
