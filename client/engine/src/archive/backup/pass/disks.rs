@@ -271,7 +271,7 @@ impl BackupPass<'_> {
                 let stored_path = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 let has_disk_gap = gaps.iter().any(|gap| is_disk_gap(gap) && gap.touches(&stored_path));
                 if known_disks.0.contains_key(folder) && !has_disk_gap {
-                    // Only the user can declare that several disks are used in rotation for one folder.
+                    // A backup does not claim that several disks are used in rotation for this folder.
                     let disks_take_turns = false;
                     known_disks.record(folder, &potluck_dir, disks_take_turns, &source.filter.disks);
                 }
