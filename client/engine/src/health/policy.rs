@@ -87,10 +87,9 @@ macro_rules! table {
 }
 
 // The columns are the fields of `Policy`. The kinds `Verdict…` restate the nodes' own answer.
-//
-// A comment explains the row below it. `reminder` is in days, and `wait` in hours:
-// 1 lets a computer catch up after waking, 6 gives repair time to work, 24 outlasts a day with a
-// wrong clock, and 96 outlasts nodes that are off for a long weekend. Longer waits are for advice that is not urgent.
+// `reminder` is in days, and `wait` is the notification delay in hours: 1 lets a computer catch up after waking, 6
+// gives repair time to work, 24 outlasts a day with a wrong clock, and 96 outlasts nodes that are off for a long
+// weekend. Longer waits are for advice that is not urgent.
 table! {
 //  kind                    name          effect   wait  reminder  urgency  ping   cause               concern
     VerdictNo               "no"          No       0     7         Urgent   true   DataNotSafe         None;

@@ -11,8 +11,9 @@
 //! | `EveryVersion` | another computer's guest made it (it is *untrusted*) | it differs from either neighbour |
 //! | `AllFiles` | the same backup follows with more files, after an undone `--erase` | that backup lacks a file |
 //!
-//! In every case, a candidate is also kept if it has the last good version of a file that may be corrupt since: one
-//! that changed while it was read, or that is marked as *altered* because its change looks like damage.
+//! An untrusted candidate is always kept if the next backup has excluded one of its files. Any candidate is kept if it
+//! has the last good version of a file that may be corrupt in later backups: one that changed while it was read, or
+//! that is marked as *altered* because its change looks like damage.
 
 use bytes::Bytes;
 
