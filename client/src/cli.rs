@@ -172,7 +172,7 @@ enum Command {
     },
     /// The steps of 'join' and 'leave' that need root
     #[command(hide = true, subcommand)]
-    Service(setup::Service),
+    Service(setup::ServiceCommand),
 }
 
 /// The log filter of the agent and the gateway, unless `RUST_LOG` sets another.

@@ -3,7 +3,7 @@
 //! An error's `Display` text only states what went wrong, in technical terms. Everything else is in its
 //! `Explanation`. The explanation is chosen by the error's type, never by its text. An error of an unknown type has
 //! none; the web UI then shows a generic failure and collapses the text. Code that wants a specific wording fails with
-//! a `Message`, which pairs a wording for the web UI (its field `plain`) with one for a terminal.
+//! a `Message`, which pairs a wording for the web UI (its field `with_web_text`) with one for a terminal.
 
 mod engine;
 mod system;
@@ -40,26 +40,26 @@ struct Explanation {
 }
 
 impl Explanation {
-    fn exit(code: ExitCode) -> Self {
+    fn for_exit_code(code: ExitCode) -> Self {
         Self { exit_code: Some(code), ..Self::default() }
     }
 
-    fn plain(self, web_text: impl Into<String>) -> Self {
+    fn with_web_text(self, web_text: impl Into<String>) -> Self {
         Self { web_text: Some(web_text.into()), ..self }
     }
 
     /// Uses the error's own text as the wording for the web UI. That text must contain no command and no id.
-    fn plain_as_displayed(self, error: &dyn Error) -> Self {
-        self.plain(sentence(&error.to_string()))
+    fn with_web_text_from_display(self, error: &dyn Error) -> Self {
+        self.with_web_text(sentence(&error.to_string()))
     }
 
     /// Says `what_failed` in the web UI, followed by the wording of `cause` if it has one.
-    fn plain_with_cause(self, what_failed: &str, cause: &(dyn Error + 'static)) -> Self {
-        self.plain(format!("{what_failed} {}", first_web_text(cause).unwrap_or_default()).trim())
+    fn with_web_text_and_cause(self, what_failed: &str, cause: &(dyn Error + 'static)) -> Self {
+        self.with_web_text(format!("{what_failed} {}", first_web_text(cause).unwrap_or_default()).trim())
     }
 
     /// Uses a generic sentence for the exit code as the wording for the web UI, if there is one.
-    fn plain_by_exit_code(self) -> Self {
+    fn with_web_text_for_exit_code(self) -> Self {
         let web_text = match self.exit_code {
             Some(ExitCode::Unavailable) => {
                 "The machines that answer now are not enough. Try again when more are switched on."
@@ -70,7 +70,7 @@ impl Explanation {
             Some(ExitCode::Missing) => "That is not there.",
             _ => return self,
         };
-        self.plain(web_text)
+        self.with_web_text(web_text)
     }
 
     fn advice(self, advice: impl Into<String>) -> Self {
@@ -122,13 +122,13 @@ pub(crate) fn own_exit_code(error: &(dyn Error + 'static)) -> Option<ExitCode> {
 ///
 /// Only the outermost error of a known type gives advice. That of a cause, such as "Nothing was changed", need not hold
 /// for the operation as a whole.
-pub(crate) fn with_advice(error: &anyhow::Error) -> String {
+pub(crate) fn terminal_text(error: &anyhow::Error) -> String {
     let outermost = explanations(error.as_ref()).next().unwrap_or_default();
     error_line(error.as_ref()) + &outermost.advice
 }
 
 /// Returns the message for an `anyhow` error, including a `Message` that was attached as context.
-pub(crate) fn failure(error: &anyhow::Error) -> Message {
+pub(crate) fn message_for_anyhow(error: &anyhow::Error) -> Message {
     let mut sentences = Vec::from_iter(error.downcast_ref::<Message>().map(|context| context.plain.clone()));
     sentences.extend(first_web_text(error.as_ref()));
     sentences.dedup();
@@ -136,7 +136,7 @@ pub(crate) fn failure(error: &anyhow::Error) -> Message {
 }
 
 /// Returns the message for any other error.
-pub(crate) fn error(error: &(dyn Error + 'static)) -> Message {
+pub(crate) fn message_for_error(error: &(dyn Error + 'static)) -> Message {
     build_message(first_web_text(error).unwrap_or_default(), error_line(error))
 }
 
@@ -154,34 +154,36 @@ fn first_web_text(error: &(dyn Error + 'static)) -> Option<String> {
 
 impl Explain for Message {
     fn explain(&self) -> Explanation {
-        Explanation::default().plain(&self.plain)
+        Explanation::default().with_web_text(&self.plain)
     }
 }
 
 impl Explain for io::Error {
     fn explain(&self) -> Explanation {
         let web_text = match self.kind() {
-            ErrorKind::NotFound => return Explanation::exit(ExitCode::Missing).plain("A file or a folder is missing."),
+            ErrorKind::NotFound => {
+                return Explanation::for_exit_code(ExitCode::Missing).with_web_text("A file or a folder is missing.");
+            }
             ErrorKind::PermissionDenied => "Your user lacks the permission.",
             ErrorKind::ReadOnlyFilesystem => "The disk is read-only.",
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "The disk is full.",
             ErrorKind::NotADirectory => "A file stands where a folder should be.",
             _ => return Explanation::default(),
         };
-        Explanation::default().plain(web_text)
+        Explanation::default().with_web_text(web_text)
     }
 }
 
 impl Explain for PhraseError {
     fn explain(&self) -> Explanation {
-        Explanation::default().plain_as_displayed(self)
+        Explanation::default().with_web_text_from_display(self)
     }
 }
 
 impl Explain for GatewaySetupError {
     fn explain(&self) -> Explanation {
         match self {
-            Self::Usage(_) => Explanation::exit(ExitCode::Usage),
+            Self::Usage(_) => Explanation::for_exit_code(ExitCode::Usage),
             _ => Explanation::default(),
         }
     }
@@ -190,7 +192,7 @@ impl Explain for GatewaySetupError {
 #[cfg(unix)]
 impl Explain for crate::mount::MountError {
     fn explain(&self) -> Explanation {
-        Explanation::exit(self.exit())
+        Explanation::for_exit_code(self.exit())
     }
 }
 
@@ -203,7 +205,7 @@ mod tests {
     #[test]
     fn a_folder_that_cannot_be_written_is_named_with_its_cause() {
         let denied = CopyError::Io("/mnt/My Passport".into(), ErrorKind::PermissionDenied.into());
-        let message = failure(&denied.into());
+        let message = message_for_anyhow(&denied.into());
         let plain = "Potluck cannot write to /mnt/My Passport. Your user lacks the permission. Choose another place.";
         assert_eq!((&message.plain[..], message.has_details), (plain, true));
     }
@@ -211,19 +213,22 @@ mod tests {
     #[test]
     fn only_the_outermost_known_error_gives_advice() {
         let with_context = anyhow::Error::new(SystemError::Stopped).context("cannot invite");
-        assert_eq!(with_advice(&with_context), "cannot invite: the node does not run: 'potluck join' starts it");
+        assert_eq!(terminal_text(&with_context), "cannot invite: the node does not run: 'potluck join' starts it");
         let failed_step = SystemError::Step(Message::plain("cannot finish"), SystemError::NodeOfOtherCluster.into());
-        assert_eq!(with_advice(&failed_step.into()), "cannot finish: this machine is in another cluster");
+        assert_eq!(terminal_text(&failed_step.into()), "cannot finish: this machine is in another cluster");
     }
 
     #[test]
     fn a_message_is_kept_and_an_unknown_error_gets_no_plain_sentence() {
         let refusal = Message::plain("there is no folder Wedding 20240714");
-        assert_eq!(failure(&refusal.clone().into()), refusal);
-        assert_eq!(failure(&None::<()>.context(refusal.clone()).unwrap_err()), refusal);
+        assert_eq!(message_for_anyhow(&refusal.clone().into()), refusal);
+        assert_eq!(message_for_anyhow(&None::<()>.context(refusal.clone()).unwrap_err()), refusal);
         let with_cause =
             Err::<(), _>(io::Error::from(ErrorKind::StorageFull)).context(Message::plain("it is not saved"));
-        assert_eq!(failure(&with_cause.unwrap_err()).plain, "It is not saved. The disk is full.");
-        assert_eq!(failure(&anyhow::anyhow!("run 'potluck check'")), Message::details_only("run 'potluck check'"));
+        assert_eq!(message_for_anyhow(&with_cause.unwrap_err()).plain, "It is not saved. The disk is full.");
+        assert_eq!(
+            message_for_anyhow(&anyhow::anyhow!("run 'potluck check'")),
+            Message::details_only("run 'potluck check'")
+        );
     }
 }

@@ -128,7 +128,7 @@ fn shows_stranded_changes(
 ) -> bool {
     // The state comes from the local cache only if the cluster is unreachable.
     let is_offline = state.is_cached();
-    let cannot_upload = session.ended().is_some() || session.may_change().is_err() || is_offline;
+    let cannot_upload = session.ended().is_some() || session.require_change_right().is_err() || is_offline;
     cannot_upload && settings.content == VolumeContent::Files && staging_folder.path().exists()
 }
 
@@ -270,7 +270,7 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
         tokio::select! {
             biased;
             error = stopped_by_signal => Err(error),
-            result = staging_server.drain(UploadScope::All, events, notify) => result,
+            result = staging_server.run_final_upload(UploadScope::All, events, notify) => result,
         }
     }
 }

@@ -256,7 +256,7 @@ async fn serve_file(
 /// Runs a handler's `work`. A failure or a timeout becomes an HTTP status with a message for the user.
 async fn with_timeout(work: impl Future<Output = anyhow::Result<Response>>) -> Result<Response, (StatusCode, Message)> {
     match tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(work)).await {
-        Ok(answer) => answer.map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, explain::failure(&error))),
+        Ok(answer) => answer.map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, explain::message_for_anyhow(&error))),
         Err(_) => Err((StatusCode::GATEWAY_TIMEOUT, Message::plain("the machines have not answered in time"))),
     }
 }

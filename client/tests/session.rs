@@ -523,7 +523,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
 
     let state = session.state().await.unwrap();
     assert!(session.maintenance().find_weak(&state).await.unwrap().is_empty());
-    session.scheme_choice().set_coded(session.scheme()).unwrap();
+    session.scheme_choice().record_weakest_scheme(session.scheme()).unwrap();
     assert_eq!(session.scheme_choice().weak_scheme_warning(), None);
     for index in [1, 3] {
         cluster.kill(index).await;

@@ -106,7 +106,7 @@ async fn with_node<T>(
 }
 
 fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, AdminError> {
-    texts.iter().map(|text| Ok(Address::read(text, NODE_PORT)?)).collect()
+    texts.iter().map(|text| Ok(Address::parse(text, NODE_PORT)?)).collect()
 }
 
 /// Dispatches a request to the submodule that carries it out.

@@ -25,7 +25,7 @@ pub struct Alerts {
     /// Notified when a move is reported.
     pub(crate) move_reported: Notify,
     /// Notified to request a pass over all stripes, because a caller needs current figures or many shards are gone.
-    pub(crate) pass_wanted: Notify,
+    pub(crate) survey_wanted: Notify,
 }
 
 impl Alerts {

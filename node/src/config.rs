@@ -17,7 +17,7 @@ use potluck_net::{EndpointLimits, MIN_RATE_LIMIT};
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::records::advertisement::MAX_HOST_NAMES;
 use potluck_proto::text::node_name::NodeName;
-use potluck_proto::text::{Text, TextError, bare, format_parse_error};
+use potluck_proto::text::{Text, TextError, format_parse_error, strip_blanks_and_quotes};
 use serde::{Deserialize, Serialize};
 pub use values::{parse_advertised_address, parse_listen_address};
 
@@ -444,7 +444,7 @@ impl FromStr for Switch {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match bare(text).to_ascii_lowercase().as_str() {
+        match strip_blanks_and_quotes(text).to_ascii_lowercase().as_str() {
             "on" | "true" | "yes" | "y" | "1" => Ok(Self::On),
             "off" | "false" | "no" | "n" | "0" => Ok(Self::Off),
             _ => Err("write \"on\" or \"off\""),
@@ -456,14 +456,14 @@ impl FromStr for HttpAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let text = bare(text);
+        let text = strip_blanks_and_quotes(text);
         // YAML turns a plain `off` into `false`.
         if ["off", "false", "no", "none"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
             return Ok(Self::Off);
         }
         // Accept the URL that `status` prints.
         let text = text.trim_start_matches("http://").trim_end_matches("/metrics").trim_end_matches('/');
-        Address::numeric(text, HTTP_PORT).map(Self::On).map_err(|error| format!("{error}, or \"off\""))
+        Address::parse_numeric(text, HTTP_PORT).map(Self::On).map_err(|error| format!("{error}, or \"off\""))
     }
 }
 

@@ -48,7 +48,7 @@ use self::completeness::Completeness;
 pub(crate) use self::completeness::replicated_vaults;
 use self::file::{FileEntry, InventoryFile};
 use self::holdings::MAX_VAULTS_PER_CALL;
-use self::local_source::LocalSource;
+use self::local_source::LocalShards;
 use self::report::CachedSummaries;
 use self::sources::Sources;
 use self::stripes::{Claimant, ListState, prefix};
@@ -176,7 +176,7 @@ pub(crate) struct Inventory {
     file: std::sync::Mutex<InventoryFile>,
     folder: PathBuf,
     /// What this node records about its own shards, for the inventories that poll it.
-    pub(crate) local_source: LocalSource,
+    pub(crate) local_shards: LocalShards,
     /// Each of these four wakes one of the loops of `sync`.
     pub(crate) update_due: Notify,
     pub(crate) poll_due: Notify,
@@ -193,7 +193,7 @@ impl Inventory {
             state: Mutex::default(),
             file: InventoryFile::open(folder).into(),
             folder: folder.into(),
-            local_source: LocalSource::new(run),
+            local_shards: LocalShards::new(run),
             update_due: Notify::new(),
             poll_due: Notify::new(),
             replication_due: Notify::new(),

@@ -7,10 +7,14 @@ mod journal;
 use std::fmt;
 use std::io::{self, IsTerminal};
 
-use potluck_proto::text::{bare, excerpt, shortened, trimmed};
-use tracing::{Subscriber, subscriber::SetGlobalDefaultError};
-use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
-use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::MakeWriter};
+use potluck_proto::text::{elide_middle, excerpt, strip_blanks_and_quotes, trimmed};
+use tracing::Subscriber;
+use tracing::subscriber::SetGlobalDefaultError;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
 
 /// The format of the log on standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -26,7 +30,7 @@ impl std::str::FromStr for LogFormat {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match bare(text).to_ascii_lowercase().as_str() {
+        match strip_blanks_and_quotes(text).to_ascii_lowercase().as_str() {
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
             _ => Err("write \"text\" or \"json\""),
@@ -83,14 +87,14 @@ pub(crate) fn filter(text: &str) -> Result<String, String> {
         Some((module, word)) => format!("{}={}", trimmed(module), level(word).unwrap_or(word)),
         None => level(directive).unwrap_or(directive).into(),
     };
-    let mut directives: Vec<String> = bare(text).split(',').map(trimmed).map(normalise).collect();
+    let mut directives: Vec<String> = strip_blanks_and_quotes(text).split(',').map(trimmed).map(normalise).collect();
     if directives.iter().any(|word| may_be_typo(word)) && directives.iter().all(|word| level(word).is_none()) {
         directives.push("info".into());
     }
     let filter = directives.join(",");
     match EnvFilter::try_new(&filter) {
         Ok(_) => Ok(filter),
-        Err(error) => Err(format!("\"{}\" is not a valid filter: {}", excerpt(text), shortened(&error.to_string()))),
+        Err(error) => Err(format!("\"{}\" is not a valid filter: {}", excerpt(text), elide_middle(&error.to_string()))),
     }
 }
 

@@ -207,7 +207,7 @@ impl Membership {
 
     /// Adds the cluster key's statement that a node is lost or evicted. Returns whether it is new.
     pub(crate) fn add_statement(&self, statement: RemovalStatement) -> bool {
-        self.update_table(|table| table.add_statement(statement))
+        self.update_table(|table| table.add_removal(statement))
     }
 
     /// Publishes this node's advertisement and capabilities, keeping its vote on the scheme. Returns whether they

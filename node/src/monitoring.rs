@@ -30,7 +30,7 @@ use crate::vaults::Vaults;
 pub struct Monitor {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) vaults: Arc<Vaults>,
     pub(crate) inventory_sync: Arc<InventorySync>,

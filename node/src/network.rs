@@ -28,7 +28,7 @@ pub(crate) struct Network {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) swim: SwimHandle,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
 
     /// The ports that the router forwards to this node.
     pub(crate) mapping: Arc<Mapping>,
@@ -55,7 +55,7 @@ impl Subsystem for Network {
 impl Network {
     /// Renews this node's record at once if its addresses have changed.
     async fn publish_addresses(self: &Arc<Self>) {
-        if let Err(error) = self.blocking(|network| network.record.refresh()).await.flatten() {
+        if let Err(error) = self.blocking(|network| network.own_record.refresh()).await.flatten() {
             tracing::error!(%error, "this node's record cannot be written to disk");
         }
     }

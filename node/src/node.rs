@@ -180,8 +180,8 @@ impl Node {
     }
 
     fn save_state(&self) -> io::Result<()> {
-        let Subsystems { ctx, membership, record, repair, .. } = &self.subsystems;
-        record.save_running_time()?;
+        let Subsystems { ctx, membership, own_record, repair, .. } = &self.subsystems;
+        own_record.save_running_time()?;
         membership.persist()?;
         repair.scores.write(&ctx.identity.folder)?;
         autosave::save_member_table(ctx, membership)
@@ -214,13 +214,13 @@ impl Node {
     /// Returns whether the node is leaving the cluster.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
-        self.subsystems.record.is_leaving()
+        self.subsystems.own_record.is_leaving()
     }
 
     /// Returns whether the node has left and its peers know that, so that it may be switched off.
     #[must_use]
     pub fn has_left(&self) -> bool {
-        self.subsystems.record.has_left()
+        self.subsystems.own_record.has_left()
     }
 
     /// Returns the node's id.
@@ -324,12 +324,12 @@ impl Node {
 /// Both writes may fail, because a node with an unwritable disk can still serve reads. The start fails only if the
 /// member table has no earlier record of this node.
 fn announce_start(subsystems: &Subsystems) -> Result<(), StartError> {
-    let Subsystems { ctx, membership, record, .. } = subsystems;
+    let Subsystems { ctx, membership, own_record, .. } = subsystems;
     let address = ctx.endpoint.local_address();
     if let Err(error) = durable::replace(&ctx.config.data.join(LISTENING_FILE), address.to_string().as_bytes()) {
         tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
     }
-    if let Err(error) = record.renew(Renewal::NewIncarnation) {
+    if let Err(error) = own_record.renew(Renewal::NewIncarnation) {
         if membership.view().table.record(&ctx.identity.node()).is_none() {
             return Err(error.into());
         }

@@ -184,7 +184,7 @@ async fn answer(
         Kind::Spread(call) => reply::Kind::Spread(spread::answer(rpc, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(rpc, caller, call).await,
         Kind::HaveShards(call) => reply::Kind::HaveShards(shards::list(rpc, caller, call).await?),
-        Kind::GetGivenShard(call) => return shards::get_given(rpc, caller, call).await,
+        Kind::GetGivenShard(call) => return shards::get_gift(rpc, caller, call).await,
         Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::list_given(rpc, caller, call).await?),
 
         // Audits and repair.
@@ -270,7 +270,7 @@ async fn read_heads(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::ReadHeads) -> 
     if call.is_new && matches!(require_rights(caller, Rights::ALL)?, Authorized::Node) {
         return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
     }
-    head_reads::read_heads(&rpc.vaults, call).await
+    head_reads::answer_read_heads(&rpc.vaults, call).await
 }
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {

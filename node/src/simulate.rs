@@ -33,7 +33,7 @@ pub struct ClusterModel {
     /// Files in the sample.
     pub files: usize,
     /// Stripes per file.
-    pub stripes: usize,
+    pub stripes_per_file: usize,
     /// The simulated time.
     pub time: Duration,
     /// How nodes come and go.
@@ -43,7 +43,7 @@ pub struct ClusterModel {
     /// Bytes stored per node, which the sample represents.
     pub stored: u64,
     /// Bytes per second that a node may move for repair; 0 turns repair off.
-    pub budget: u64,
+    pub repair_bytes_per_second: u64,
     /// How long a node may be away before its shards are rebuilt elsewhere.
     pub repair_lazy_after: Duration,
     /// How long a node may be away before it is taken off the ring.
@@ -103,7 +103,7 @@ impl ClusterModel {
     }
 
     fn check(&self) -> Result<(), ModelError> {
-        if self.files == 0 || self.stripes == 0 || self.time.is_zero() {
+        if self.files == 0 || self.stripes_per_file == 0 || self.time.is_zero() {
             return Err(ModelError::EmptyModel);
         }
         if let Churn::Random { away, .. } = self.churn

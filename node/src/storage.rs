@@ -31,7 +31,7 @@ use crate::vaults::Vaults;
 pub(crate) struct Storage {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) alerts: Arc<Alerts>,

@@ -20,7 +20,7 @@ use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
 use crate::key::{PublicKey, SecretKey, SignatureContext};
 pub use crate::signed::CERT_LIMIT;
 use crate::signed::{check, seal, signed_part};
-use crate::text::clip;
+use crate::text::truncate_to_bytes;
 
 /// The longest zone name, in bytes.
 pub const ZONE_LIMIT: usize = 64;
@@ -98,7 +98,7 @@ impl MemberCert {
         issued_ms: u64,
     ) -> Self {
         let issuer: Issuer<'_> = issuer.into();
-        let zone: Arc<str> = clip(zone, ZONE_LIMIT).into();
+        let zone: Arc<str> = truncate_to_bytes(zone, ZONE_LIMIT).into();
         let cluster = issuer.cluster();
         let mut encoder = Encoder::new();
         encoder

@@ -357,7 +357,7 @@ impl HeadSet {
 
     /// Returns how many losses of heads the vault's owner has accepted ([`ACCEPTED_LOSSES_SLOT`]).
     #[must_use]
-    pub fn losses(&self) -> u64 {
+    pub fn accepted_loss_count(&self) -> u64 {
         self.iter()
             .filter(|head| !head.is_from_guest())
             .map(|head| head.vector.get(ACCEPTED_LOSSES_SLOT))

@@ -17,7 +17,7 @@ pub use size::ByteSize;
 pub use span::{CalendarSpan, Span};
 
 pub use crate::text::format_size;
-use crate::text::{bare, excerpt};
+use crate::text::{excerpt, strip_blanks_and_quotes};
 
 /// Why a text is not the value that was asked for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,20 +66,20 @@ enum ParseFault {
     #[error("is no whole percentage: write for example 30%")]
     WholePercent,
     #[error("is not an address: write for example 192.0.2.7:{0} or [2001:db8::7]:{0}")]
-    Address(u16),
+    NotAnAddress(u16),
     #[error("has no port from 0 to 65535 after its colon: write for example 192.0.2.7:{0}")]
-    Port(u16),
+    InvalidPort(u16),
     #[error("is only a port: write an address before it, for example 192.0.2.7:{0}")]
     OnlyPort(u16),
     #[error("may or may not end in a port: write the address in brackets, for example [2001:db8::7]:{0}")]
-    Brackets(u16),
+    NeedsBrackets(u16),
     #[error("is a name, and here the address must be in numbers: write for example 192.0.2.7:{0}")]
-    Name(u16),
+    NameInsteadOfIp(u16),
 }
 
 /// Runs `parser` on the text without blanks and quotes around it. An error quotes the text.
-fn parsed<T>(text: &str, parser: impl FnOnce(&str) -> Result<T, ParseFault>) -> Result<T, ParseValueError> {
-    parser(bare(text)).map_err(|fault| ParseValueError { text: excerpt(text), fault })
+fn parse_unquoted<T>(text: &str, parser: impl FnOnce(&str) -> Result<T, ParseFault>) -> Result<T, ParseValueError> {
+    parser(strip_blanks_and_quotes(text)).map_err(|fault| ParseValueError { text: excerpt(text), fault })
 }
 
 /// A number of things: `1 segment`, `2 segments`.

@@ -32,7 +32,7 @@ pub use self::admin_records::AdminRecords;
 pub(crate) use self::admin_records::SchemeChoice;
 use self::delegates::DelegationSlot;
 pub use self::delegates::Delegations;
-pub use self::exchange::{EndlessTable, MEMBER_LIMIT, TableExchange, TableSync};
+pub use self::exchange::{EndlessTable, MEMBER_LIMIT, TableRequester, TableResponder};
 pub use self::labels::NodeNames;
 pub use self::loss_reports::{LossKind, LossReport, LossReports, NodeOfComputer};
 pub use self::merge::MergeStats;
@@ -118,7 +118,7 @@ impl<'a> VaultCertRank<'a> {
         let comparable_quota = cert.quota().wrapping_sub(1);
         Self {
             is_by_cluster_key: cert.delegation().is_none(),
-            is_valid: table.delegations().is_valid(cert.delegation()),
+            is_valid: table.delegations().is_issuer_valid(cert.delegation()),
             delegated_quota: cert.delegation().is_some().then_some(comparable_quota),
             issued_ms: cert.issued_ms(),
             bytes: cert.as_bytes(),
@@ -176,13 +176,13 @@ impl MemberTable {
     }
 
     /// Adds a removal statement. Returns whether the table has changed.
-    pub fn add_statement(&mut self, statement: RemovalStatement) -> bool {
-        let has_changed = self.insert_statement(statement);
+    pub fn add_removal(&mut self, statement: RemovalStatement) -> bool {
+        let has_changed = self.insert_removal(statement);
         self.count_votes();
         has_changed
     }
 
-    fn insert_statement(&mut self, statement: RemovalStatement) -> bool {
+    fn insert_removal(&mut self, statement: RemovalStatement) -> bool {
         if statement.cluster != self.cluster {
             return false;
         }
@@ -251,7 +251,7 @@ impl MemberTable {
     }
 
     /// Returns the members, plus the nodes that are lost only by votes. Those may come back, and still hold shards.
-    pub fn members_ignoring_votes(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn members_including_voted_lost(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.records()
             .filter(|record| self.status_ignoring_votes(record) == MemberStatus::Member)
             .map(SignedRecord::node)
@@ -414,12 +414,12 @@ impl MemberTable {
     /// Returns a vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault).filter(|cert| self.delegations().is_valid(cert.delegation()))
+        self.vaults.get(vault).filter(|cert| self.delegations().is_issuer_valid(cert.delegation()))
     }
 
     /// Returns the valid certificates of all vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values().filter(|cert| self.delegations().is_valid(cert.delegation()))
+        self.vaults.values().filter(|cert| self.delegations().is_issuer_valid(cert.delegation()))
     }
 }
 

@@ -145,10 +145,10 @@ pub enum RefusedHead {
     Dominated,
     /// The head names an older live set than the stored ones, or a newer one without including all stored heads.
     #[error("the head does not follow the newest sweep")]
-    LiveSet,
+    WrongLiveSet,
     /// There are too many concurrent heads, or they are too large. No stored head was dropped.
     #[error("more than {CONCURRENT_LIMIT} unmerged heads, or {} KiB of them: merge first", CONCURRENT_BYTES >> 10)]
-    Concurrent,
+    TooManyConcurrent,
 }
 
 impl Replica {
@@ -166,7 +166,7 @@ impl Replica {
     /// Keeps the guests' heads that were superseded since `before`. A thief with a guest's key could otherwise replace
     /// the guest's snapshots before the owner has merged them.
     pub fn keep_superseded(&mut self, before: &Replica, now_ms: u64) {
-        self.superseded.follow(&before.heads, &self.heads, now_ms);
+        self.superseded.record_replaced(&before.heads, &self.heads, now_ms);
     }
 
     /// Returns the current replica list, as this node sees it.
@@ -189,19 +189,19 @@ impl Replica {
 
     /// Whether acknowledged heads may be lost for good, and no stored head accepts that loss.
     #[must_use]
-    pub fn behind(&self) -> bool {
+    pub fn has_lost_heads(&self) -> bool {
         self.has_lost_heads
     }
 
     /// Returns the number of the current loss, which is one more than the accepted losses; 0 if there is none.
     #[must_use]
-    pub fn loss(&self) -> u64 {
-        if self.has_lost_heads { self.heads.losses().saturating_add(1) } else { 0 }
+    pub fn loss_number(&self) -> u64 {
+        if self.has_lost_heads { self.heads.accepted_loss_count().saturating_add(1) } else { 0 }
     }
 
     /// Ends the current loss if a head now accepts more losses than were accepted before.
     fn clear_loss_if_accepted(&mut self, accepted_before: u64) {
-        if self.heads.losses() > accepted_before {
+        if self.heads.accepted_loss_count() > accepted_before {
             self.has_lost_heads = false;
         }
     }
@@ -277,7 +277,7 @@ impl Replica {
     pub fn learn(&mut self, heads: impl IntoIterator<Item = SignedHead>) -> Result<bool, RefusedHead> {
         let mut has_changed = false;
         let mut is_any_refused = false;
-        let accepted_losses = self.heads.losses();
+        let accepted_losses = self.heads.accepted_loss_count();
         for head in heads {
             // A settled replica has every acknowledged head, so it ignores a head that names an older live set. An
             // unsettled one must take that head, since it may have received the newer live set's head first.
@@ -288,7 +288,7 @@ impl Replica {
             }
         }
         self.clear_loss_if_accepted(accepted_losses);
-        if is_any_refused { Err(RefusedHead::Concurrent) } else { Ok(has_changed) }
+        if is_any_refused { Err(RefusedHead::TooManyConcurrent) } else { Ok(has_changed) }
     }
 
     /// Adds a writer's head, and returns whether it is new. The caller must have compared the replica lists.
@@ -297,16 +297,16 @@ impl Replica {
             return Ok(false);
         }
         if !self.heads.live_set_allows(&head) {
-            return Err(RefusedHead::LiveSet);
+            return Err(RefusedHead::WrongLiveSet);
         }
-        let accepted_losses = self.heads.losses();
+        let accepted_losses = self.heads.accepted_loss_count();
         let outcome = self.heads.offer_within(head, HeadSetLimit::FROM_WRITERS);
         self.clear_loss_if_accepted(accepted_losses);
         match outcome {
             OfferOutcome::New => Ok(true),
             OfferOutcome::Known => Ok(false),
             OfferOutcome::Dominated => Err(RefusedHead::Dominated),
-            OfferOutcome::OverLimit => Err(RefusedHead::Concurrent),
+            OfferOutcome::OverLimit => Err(RefusedHead::TooManyConcurrent),
         }
     }
 
@@ -374,7 +374,8 @@ impl Replica {
         let superseded = SupersededHeads::decode(&mut decoder)?;
         decoder.finish()?;
         // Records from before losses had numbers never cleared the flag. There, any accepted loss clears it.
-        let has_lost_heads = flags & HAS_LOST_HEADS != 0 && (flags & LOSS_IS_NUMBERED != 0 || heads.losses() == 0);
+        let has_lost_heads =
+            flags & HAS_LOST_HEADS != 0 && (flags & LOSS_IS_NUMBERED != 0 || heads.accepted_loss_count() == 0);
         let settled = flags & SETTLED != 0;
         let forgotten = flags & FORGOTTEN != 0;
         Ok(Self { heads, superseded, list, settled, past: lists, has_lost_heads, forgotten })

@@ -10,7 +10,7 @@ use crate::cert::{DeviceCert, Rights};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{Digest, StripeId, VaultId};
 use crate::key::{SIGNATURE_LEN, SecretKey, SignatureContext};
-use crate::text::{bare, excerpt};
+use crate::text::{excerpt, strip_blanks_and_quotes};
 
 /// The most data in a stripe, in bytes: 16 MiB.
 pub const DATA_LIMIT: usize = 16 << 20;
@@ -92,7 +92,7 @@ impl FromStr for Scheme {
     type Err = SchemeError;
 
     fn from_str(text: &str) -> Result<Self, SchemeError> {
-        let (k, m) = bare(text).split_once('+').ok_or_else(|| SchemeError::Syntax(excerpt(text)))?;
+        let (k, m) = strip_blanks_and_quotes(text).split_once('+').ok_or_else(|| SchemeError::Syntax(excerpt(text)))?;
         match (k.trim().parse(), m.trim().parse()) {
             (Ok(k), Ok(m)) => Self::new(k, m),
             _ => Err(SchemeError::Syntax(excerpt(text))),

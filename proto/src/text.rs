@@ -19,7 +19,7 @@ use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
 
 pub use self::file::{Decoded, Line, Text, TextError};
-pub use self::messages::{clip, excerpt, format_parse_error, format_size, shortened};
+pub use self::messages::{elide_middle, excerpt, format_parse_error, format_size, truncate_to_bytes};
 pub use self::pasted_tokens::{has_token_prefix, tokens};
 
 /// Quotation marks of keyboards and word processors. Languages differ in which of a kind opens and which closes.
@@ -56,7 +56,7 @@ pub fn unquoted(text: &str) -> &str {
 
 /// Strips the blanks and quotes around a value. Environment files pass both through.
 #[must_use]
-pub fn bare(text: &str) -> &str {
+pub fn strip_blanks_and_quotes(text: &str) -> &str {
     trimmed(unquoted(trimmed(text)))
 }
 
@@ -74,7 +74,7 @@ pub fn decomposed(text: &str) -> String {
 
 /// The canonical form of a name: see [`same_name`].
 #[must_use]
-pub fn folded(name: &str) -> String {
+pub fn case_fold(name: &str) -> String {
     // Going through upper case unifies `ß` with `ss`, and the two lower-case sigmas.
     let lower_case = trimmed(name).nfd().flat_map(char::to_lowercase);
     lower_case.flat_map(char::to_uppercase).flat_map(char::to_lowercase).nfc().collect()
@@ -83,12 +83,12 @@ pub fn folded(name: &str) -> String {
 /// Whether two names differ only in surrounding blanks, case and Unicode normal form.
 #[must_use]
 pub fn same_name(one: &str, other: &str) -> bool {
-    one == other || folded(one) == folded(other)
+    one == other || case_fold(one) == case_fold(other)
 }
 
 /// A secret in lower case, without ligatures, wide letters and invisible characters.
 #[must_use]
-pub fn plain(text: &str) -> Zeroizing<String> {
+pub fn normalize_secret(text: &str) -> Zeroizing<String> {
     let mut plain = Zeroizing::new(String::with_capacity(text.len()));
     plain.extend(text.nfkc().filter(|letter| !is_invisible(*letter)).flat_map(char::to_lowercase));
     plain

@@ -536,7 +536,7 @@ impl SimCluster {
             std::fs::rename(folder.join(CLUSTER_KEY), folder.join(LOCKED_KEY_FILE))?;
             std::fs::write(folder.join("cluster.locked"), "")?;
         }
-        let knows = |node: &Node| node.membership().view().table.delegations().delegation(&self.id(number)).is_some();
+        let knows = |node: &Node| node.membership().view().table.delegations().permission(&self.id(number)).is_some();
         self.until("all know of the delegate", Duration::from_secs(300), |cluster| cluster.running().all(knows)).await
     }
 

@@ -30,7 +30,7 @@ pub fn synthetic_members(cluster: &SecretKey, numbers: Range<u64>, start_count: 
             left,
             leaving: left,
             full: false,
-            fill: 0,
+            used_sixteenths: 0,
             software: potluck_node::context::SOFTWARE.into(),
         };
         let mut one = MemberTable::new(cluster.public().into());

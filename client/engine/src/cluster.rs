@@ -207,7 +207,7 @@ impl Cluster {
     }
 
     /// Sends a request to all members that are up, and returns the replies.
-    pub(crate) async fn ask_holders(
+    pub(crate) async fn ask_up_members(
         &self,
         request: wire::request::Kind,
         timeout: Duration,
@@ -273,7 +273,7 @@ impl Cluster {
     /// call.
     pub(crate) async fn wait_for_stall(&self) -> Vec<NodeId> {
         self.calls.stalled.notified().await;
-        self.unresponsive_nodes()
+        self.down_or_failed_nodes()
     }
 
     /// Returns how many connections have been dialled so far, and how many connections have closed.
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     /// Whether a node is down or seems unreachable.
-    pub(crate) fn seems_absent(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_down_or_unreachable(&self, node: &NodeId) -> bool {
         self.members().is_down(node) || self.calls.seems_unreachable(node)
     }
 
@@ -341,12 +341,12 @@ impl Cluster {
     }
 
     /// Counts the ring's nodes that are not down, and whose last call has not failed.
-    pub(crate) fn count_responsive(&self) -> usize {
-        self.members().ring().len().saturating_sub(self.unresponsive_nodes().len())
+    pub(crate) fn count_not_down_or_failed(&self) -> usize {
+        self.members().ring().len().saturating_sub(self.down_or_failed_nodes().len())
     }
 
     /// Returns the ring's nodes that are down, or that failed their last call, however long ago that was.
-    pub(crate) fn unresponsive_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn down_or_failed_nodes(&self) -> Vec<NodeId> {
         let members = self.members();
         members
             .ring()

@@ -96,13 +96,13 @@ pub(crate) struct ComputerRecord {
     pub(crate) status: ComputerStatus,
     /// Its agent has a key that may prune, and needs no passphrase for it.
     pub(crate) may_prune: bool,
-    /// Its retention preference: `signed_retention` if there is one, or else what its last scheduled backup claims.
+    /// Its retention preference: `trusted_retention` if there is one, or else what its last scheduled backup claims.
     pub(crate) retention: RetentionPreference,
     /// The large losses (mass deletions or rewrites of its files) of the last 90 days that are noted in the vault,
     /// oldest first.
     pub(crate) losses: Vec<LargeLoss>,
     /// Its retention preference, if that comes from a source that no guest can forge.
-    pub(crate) signed_retention: Option<RetentionPreference>,
+    pub(crate) trusted_retention: Option<RetentionPreference>,
     /// Its device that was made only for scheduled backups.
     pub(crate) nightly_device: Option<DeviceId>,
 }
@@ -157,7 +157,7 @@ impl ComputerRecord {
 
     /// Fills in the settings of a computer that has a note, but no scheduled backup.
     fn fill_from_note(&mut self, settings: NotedAgentSettings) {
-        self.signed_retention = Some(settings.retention);
+        self.trusted_retention = Some(settings.retention);
         self.retention = settings.retention;
         self.is_scheduled = settings.backs_up;
         // Only an agent that may prune can write a note.
@@ -192,11 +192,11 @@ impl ComputerRecord {
         // The backup shows that there was a schedule. Only the note can say that the schedule has been turned off
         // since.
         self.is_scheduled = noted_settings.is_none_or(|settings| settings.backs_up);
-        self.signed_retention = find_trusted_retention(backup, facts, noted_settings);
-        self.retention = self.signed_retention.unwrap_or(facts.retention);
+        self.trusted_retention = find_trusted_retention(backup, facts, noted_settings);
+        self.retention = self.trusted_retention.unwrap_or(facts.retention);
 
         // A preference is trusted only if a device that may prune has written it, so the computer has such a device.
-        let has_pruning_device = self.signed_retention.is_some();
+        let has_pruning_device = self.trusted_retention.is_some();
         // When the user protects that device with a passphrase, the agent can neither prune nor remove its old note. So
         // a backup that denies the right to prune overrides the note.
         let backup_denies_pruning = facts.may_prune == Some(false);
@@ -211,7 +211,7 @@ impl ComputerRecord {
             self.nightly_device = Some(device.cert.device());
             // A nightly device exists only for a schedule, so assume one unless trusted settings have decided the
             // matter.
-            if self.signed_retention.is_none() {
+            if self.trusted_retention.is_none() {
                 self.is_scheduled = true;
             }
         }
@@ -328,7 +328,7 @@ pub(crate) async fn list_with_notes(
         }
         computer.status = computer.determine_status(session, snapshots, notes);
         computer.losses = notes.losses(&computer.devices);
-        computer.losses.retain(|loss| loss.is_protected(now_ms));
+        computer.losses.retain(|loss| loss.is_within_protection_period(now_ms));
         computers.push(computer);
     }
     Ok(computers)
@@ -404,7 +404,7 @@ pub(crate) fn own_devices(session: &Session) -> BTreeSet<DeviceId> {
 
 /// Shortens a host name and removes its control characters, for use in notes and messages.
 pub(crate) fn sanitize_host_name(host: &str) -> String {
-    potluck_proto::text::clip(host, NAME_LIMIT).replace(char::is_control, " ")
+    potluck_proto::text::truncate_to_bytes(host, NAME_LIMIT).replace(char::is_control, " ")
 }
 
 /// Returns the newest of a computer's backups that was made on a schedule, with its facts.

@@ -10,7 +10,7 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 use potluck_proto::human::CalendarSpan;
-use potluck_proto::text::{bare, excerpt, is_blank, trimmed};
+use potluck_proto::text::{excerpt, is_blank, strip_blanks_and_quotes, trimmed};
 
 /// Converts milliseconds since 1970 to UTC, saturating at the end of the year 9999.
 pub(crate) fn utc(ms: u64) -> DateTime {
@@ -58,7 +58,7 @@ pub fn parse_end(text: &str) -> Result<u64, String> {
 
 fn parse_in(text: &str, local_zone: &TimeZone, default_time: Time) -> Result<u64, String> {
     let error = |reason| format!("\"{}\" {reason}", excerpt(text));
-    let unquoted = bare(text);
+    let unquoted = strip_blanks_and_quotes(text);
     let time = parse_timestamp(unquoted, local_zone, default_time).map_err(error)?;
     u64::try_from(time.as_millisecond()).map_err(|_| error("is before 1970"))
 }
@@ -161,7 +161,7 @@ fn offset_to_rfc9557(offset: &str) -> Option<String> {
 
 /// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A number alone is ambiguous and is rejected.
 pub fn parse_time_of_day(text: &str) -> Result<(u8, u8), String> {
-    let unquoted = bare(text);
+    let unquoted = strip_blanks_and_quotes(text);
     parse_hour_and_minute(unquoted).ok_or_else(|| "a time of day is written like 03:00".into())
 }
 

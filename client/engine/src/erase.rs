@@ -224,8 +224,8 @@ fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) ->
 }
 
 impl Erasure {
-    /// Creates an erasure of `path`, in the form of a snapshot's paths. With a `host`, it affects only that computer's
-    /// backups.
+    /// Creates an erasure of `path_bytes`, in the form of a snapshot's paths. With a `host`, it affects only that
+    /// computer's backups.
     pub fn new(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
         Self::without_aliases(path, host.map_or(EraseScope::WholeVault, EraseScope::Host))
     }
@@ -270,8 +270,8 @@ impl Erasure {
     #[must_use]
     pub fn real_path(&self) -> Vec<u8> {
         match self.real_path_index {
-            Some(index) => self.aliases[index].target.path(),
-            None => self.target.path(),
+            Some(index) => self.aliases[index].target.path_bytes(),
+            None => self.target.path_bytes(),
         }
     }
 
@@ -313,7 +313,7 @@ impl Erasure {
 
     /// Removes the path and its conflict copies from the snapshots and the live files.
     pub async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<RewrittenErasure, TaskError> {
-        session.may_remove()?;
+        session.require_prune_right()?;
         let mut contents = Vec::new();
         for erasure in self.with_aliases() {
             let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
@@ -342,7 +342,7 @@ impl Erasure {
         Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
         let options = PruneOptions { ends_grace_period, ..PruneOptions::default() };
         let prune = Box::pin(Prune::plan(session, &options, observer)).await?;
-        Box::pin(prune.accept().await?.run(progress, observer)).await?;
+        Box::pin(prune.drop_accepted_losses().await?.run(progress, observer)).await?;
 
         // Verify that the path is gone, and keep only the stripes that still have to be repacked in the local record.
         let state = session.state().await?;
@@ -458,8 +458,8 @@ impl Erasure {
             let new_id = self.target.rewrite(writer, &reader, old, &removal).await?;
             // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
             let large_losses = &mut journal.maintenance.large_losses;
-            for loss in large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
-                loss.before.clone_from(&new_id);
+            for loss in large_losses.iter_mut().filter(|loss| loss.baseline_id.as_ref() == Some(&old.id)) {
+                loss.baseline_id.clone_from(&new_id);
             }
         }
         Ok(())

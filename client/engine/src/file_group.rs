@@ -129,7 +129,7 @@ impl FileGroup {
     }
 
     /// Whether this member's name alone indicates a group. The name of a database file does not.
-    pub(crate) fn is_implied_by(&self, member: &[u8]) -> bool {
+    pub(crate) fn is_indicated_by_name(&self, member: &[u8]) -> bool {
         matches!(self, Self::Repository(_)) || member != self.root()
     }
 

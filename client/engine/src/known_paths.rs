@@ -231,7 +231,7 @@ pub(crate) fn is_picture(path: &[u8]) -> bool {
 }
 
 /// Returns whether a relative path is that of a user's photo, video or document.
-pub(crate) fn is_precious(inside: &[u8]) -> bool {
+pub(crate) fn is_photo_or_document(inside: &[u8]) -> bool {
     let is_of_programs =
         inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
     !is_of_programs && has_extension(inside, PRECIOUS_EXTENSIONS)

@@ -59,7 +59,7 @@ impl LossCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::known_paths::is_precious;
+    use crate::known_paths::is_photo_or_document;
 
     #[test]
     fn a_loss_is_large_by_its_share_or_by_its_photos() {
@@ -68,6 +68,10 @@ mod tests {
         assert!(!deleted(10).is_large(41) && !deleted(2).is_large(4) && !deleted(5000).is_large(200_000));
         assert!(!LossCounts { settled_deleted: 0, ..deleted(1) }.is_large(1), "the only file was edited");
         assert!(LossCounts { precious: 400, ..deleted(400) }.is_large(200_000));
-        assert!(is_precious(b"Photos/A.JPG") && !is_precious(b".thumbnails/a.png") && !is_precious(b"src/main.rs"));
+        assert!(
+            is_photo_or_document(b"Photos/A.JPG")
+                && !is_photo_or_document(b".thumbnails/a.png")
+                && !is_photo_or_document(b"src/main.rs")
+        );
     }
 }

@@ -30,7 +30,7 @@ pub use self::plan::{SkipReason, StepFacts};
 pub use self::profile::{Profile, ProfileError, ProfileSection, speed_limit};
 pub use self::recoding::{lacks_redundancy, nightly_vault, vault_to_recode, waits_for_first_friend};
 pub use self::record::{ProfileEvent, ProfileRecord};
-pub use self::report::RunReport;
+pub use self::report::RunTracker;
 pub use self::schedule::{HoldReason, NextRun, RunConditions};
 pub use self::selection::SelectionLog;
 pub use self::settings::{AgentSettings, WorkingHours, mask_password};

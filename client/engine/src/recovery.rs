@@ -42,7 +42,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::absent_disks::AbsentFolder;
 use self::attempt::RecoveryAttempt;
-pub use self::computers::{LostComputer, local_setup_record};
+pub use self::computers::{BackedUpComputer, local_setup_record};
 use self::disks::TargetDisks;
 use self::handover::Handover;
 use self::ledger::RecoveryLedger;
@@ -165,7 +165,7 @@ impl Recovery {
 
     /// Asks the `old` computer for a last backup. [`Recovery::catch_up`] uses that backup, and then retires the old
     /// keys.
-    pub async fn ask_for_last_backup(&mut self, session: &Session, old: &LostComputer) -> Result<(), SessionError> {
+    pub async fn ask_for_last_backup(&mut self, session: &Session, old: &BackedUpComputer) -> Result<(), SessionError> {
         self.handover = Some(Handover::begin(session, old).await?);
         self.provisional_ms = Some(session.now_ms());
         Ok(())
@@ -174,7 +174,7 @@ impl Recovery {
     /// Returns whether there are files left to restore. Those in an accepted gap do not count.
     #[must_use]
     pub fn has_missing_files(&self, vault: &VaultFolder) -> bool {
-        self.ended_ms.is_none() || UserChoices::of(vault).apply(&self.gaps).open().next().is_some()
+        self.ended_ms.is_none() || UserChoices::of(vault).mark_accepted_gaps(&self.gaps).open().next().is_some()
     }
 
     /// Loads this computer's last recovery, if it may still restore more files.
@@ -269,11 +269,10 @@ impl Recovery {
         let mut snapshots = session.snapshots(&state).await?;
         // Without a handover, ignore backups from after the planning: whoever finds the lost computer can still back up
         // with it.
-        let is_after_planning =
-            |listed: &ListedSnapshot| listed.snapshot.is_dated_in_future(planned_ms);
+        let is_after_planning = |listed: &ListedSnapshot| listed.snapshot.is_dated_in_future(planned_ms);
         snapshots.retain(|listed| self.handover.is_some() || !is_after_planning(listed));
-        let computers = LostComputer::all(session, &state, &snapshots).await?;
-        let is_planned = |computer: &&LostComputer| {
+        let computers = BackedUpComputer::all(session, &state, &snapshots).await?;
+        let is_planned = |computer: &&BackedUpComputer| {
             self.plan.is_for(computer) && computer.last_backup().snapshot.time_ms >= self.plan.backup_ms
         };
         let lost = computers.iter().find(is_planned);
@@ -304,7 +303,7 @@ impl Recovery {
         &self,
         session: &Session,
         state: &State,
-        lost: &LostComputer,
+        lost: &BackedUpComputer,
         may_write: impl Fn(&Path) -> bool,
     ) -> Result<RecoveryPlan, SessionError> {
         let RecoveryLocations { home, is_untrusted, .. } = &self.plan.locations;
@@ -315,11 +314,11 @@ impl Recovery {
     }
     /// Returns whether many files were deleted or rewritten between the current plan's backup and that of `newer_plan`.
     fn has_large_loss_before(&self, newer_plan: &RecoveryPlan) -> bool {
-        newer_plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms)
+        newer_plan.losses.iter().any(|loss| loss.baseline_ms >= self.plan.backup_ms)
     }
 
     /// Switches to the plan for a newer backup of the `lost` computer, and records the folders that this backup adds.
-    fn adopt_newer_plan(&mut self, mut newer_plan: RecoveryPlan, lost: &LostComputer) {
+    fn adopt_newer_plan(&mut self, mut newer_plan: RecoveryPlan, lost: &BackedUpComputer) {
         let keeps_older_files = self.has_large_loss_before(&newer_plan);
         if keeps_older_files {
             newer_plan
@@ -342,9 +341,9 @@ impl Recovery {
 
     /// Revokes the `old` computer's access if it has made its final backup, or if that backup is no longer expected.
     /// Its backups stay trusted.
-    async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
+    async fn end_handover(&mut self, session: &Session, old: Option<&BackedUpComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
-        let has_made_final_backup = old.is_some_and(LostComputer::has_made_final_backup);
+        let has_made_final_backup = old.is_some_and(BackedUpComputer::has_made_final_backup);
         let is_overdue = handover.is_overdue(session).await;
         let is_revoked = old.is_some_and(|old| old.is_revoked);
         let must_keep_waiting = !has_made_final_backup && !is_overdue && !is_revoked;
@@ -356,7 +355,7 @@ impl Recovery {
         if !are_all_retired {
             // The old computer can be retired only once its last changes to the vault have been merged. A key that may
             // prune can merge them, and so tries again at the next run. Any other key asks the user to revoke it.
-            let can_retry_later = session.may_remove().is_ok() && !is_overdue;
+            let can_retry_later = session.require_prune_right().is_ok() && !is_overdue;
             if can_retry_later {
                 return Ok(());
             }

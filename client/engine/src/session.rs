@@ -67,7 +67,7 @@ pub use self::access::devices::{Device, Devices};
 pub(crate) use self::access::sheet::outdated_sheet;
 pub use self::access::vault_policy::{LockStatus, VaultAccess};
 pub use self::capacity::Capacity;
-pub(crate) use self::capacity::free_on_nodes;
+pub(crate) use self::capacity::free_file_bytes_from_replies;
 pub(crate) use self::clock::ClockStatus;
 pub use self::copies::VaultCopies;
 pub use self::copies::open::FolderCredentials;
@@ -256,7 +256,7 @@ impl Session {
     }
 
     /// Changes the vault's settings in memory and, once setup is complete, on disk.
-    fn change_profile(
+    fn change_settings(
         &self,
         change: impl FnOnce(home::VaultSettings) -> home::VaultSettings,
     ) -> Result<(), SessionError> {
@@ -283,12 +283,12 @@ impl Session {
     }
 
     /// Fails unless this device may change the live files.
-    pub fn may_change(&self) -> Result<(), SessionError> {
+    pub fn require_change_right(&self) -> Result<(), SessionError> {
         if self.is_guest() { Err(SessionError::NoRight("change the present files")) } else { Ok(()) }
     }
 
     /// Fails unless this device may remove snapshots and prune.
-    pub fn may_remove(&self) -> Result<(), SessionError> {
+    pub fn require_prune_right(&self) -> Result<(), SessionError> {
         let has_right = self.rights().contains(Rights::PRUNE);
         if has_right { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
@@ -417,7 +417,12 @@ impl Session {
     /// Opens a state for reading. Later commits do not affect it.
     #[must_use]
     pub fn reader(&self, state: &State) -> Reader {
-        Reader::new(self.inner.readers.clone(), state.root.clone(), state.overlay.clone(), state.source.clone())
+        Reader::new(
+            self.inner.readers.clone(),
+            state.root.clone(),
+            state.merged_tree_nodes.clone(),
+            state.source.clone(),
+        )
     }
 
     /// Returns all snapshots that this program can decode, oldest first. Fails if part of the list is lost.

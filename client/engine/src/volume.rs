@@ -160,7 +160,7 @@ impl Volume {
         Box::pin(volume.rebaser().resume_staging()).await;
         // Deal with the files that were still being written when an earlier mount ended. If this fails, they stay
         // staged and unpublished, and the attempt is repeated when this mount ends.
-        let _ = Box::pin(volume.resolve_unfinished()).await;
+        let _ = Box::pin(volume.resolve_unfinished_files()).await;
         volume
     }
 
@@ -233,7 +233,7 @@ impl Volume {
             self.report_new_conflicts(old_base, &base).await;
         } else {
             // A mount of snapshots does not follow the live files. It only takes the new list of snapshots.
-            base.keep_files_of(old_base);
+            base.keep_showing_snapshot_of(old_base);
         }
         Ok(base)
     }
@@ -352,7 +352,7 @@ impl Volume {
             Err(_) if base.has_history() => {}
             Err(error) => return self.wait_to_retry_history(error).await,
         }
-        tree_nodes.has_history = true;
+        tree_nodes.is_history_fresh = true;
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use s3s::S3ErrorCode;
 
-pub(crate) use self::request::{ReadAhead, RequestBody};
+pub(crate) use self::request::{ReadAheadBudget, RequestBody};
 use crate::error::{GatewayError, GatewayResult};
 
 /// Most bytes of a response that are buffered to learn its length.
@@ -25,7 +25,7 @@ const MAX_BUFFERED_RESPONSE: usize = 64 << 20;
 pub(crate) const LISTING_BUFFER_LEN: usize = 1 << 20;
 
 /// Bytes of a download that are buffered before its response begins. One is enough to show that the file can be read.
-pub(crate) const FIRST_BYTE: usize = 1;
+pub(crate) const DOWNLOAD_BUFFER_LEN: usize = 1;
 
 pub(crate) type ByteStream = BoxStream<'static, GatewayResult<Bytes>>;
 
@@ -39,7 +39,7 @@ pub(crate) fn incomplete_body(why: impl std::fmt::Display) -> GatewayError {
 
 /// Buffers the first `min_len` bytes of a response, so that an early failure can still become an error status. A later
 /// failure aborts the connection.
-pub(crate) async fn buffer_start(buffers: ByteStream, min_len: usize) -> GatewayResult<Body> {
+pub(crate) async fn buffer_first_bytes(buffers: ByteStream, min_len: usize) -> GatewayResult<Body> {
     let mut buffers = buffers.fuse();
     let mut first_bytes = Vec::new();
     while first_bytes.len() < min_len {
@@ -59,7 +59,8 @@ pub(crate) async fn with_length(response: Response) -> GatewayResult<Response> {
     }
     let (head, body) = response.into_parts();
     let body =
-        buffer_start(body.into_data_stream().map_err(GatewayError::unavailable).boxed(), MAX_BUFFERED_RESPONSE).await?;
+        buffer_first_bytes(body.into_data_stream().map_err(GatewayError::unavailable).boxed(), MAX_BUFFERED_RESPONSE)
+            .await?;
     let why = "this answer is too long for HTTP/1.0. With nginx, set 'proxy_http_version 1.1'";
     body.size_hint().exact().ok_or_else(|| GatewayError::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, why))?;
     Ok(Response::from_parts(head, body))
@@ -91,7 +92,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_listing_never_looks_complete() {
         let buffers = || stream::iter([Ok(Bytes::from("first")), Err(GatewayError::unavailable("gone"))]).boxed();
-        assert_eq!(buffer_start(buffers(), LISTING_BUFFER_LEN).await.unwrap_err().status, 503);
-        assert!(axum::body::to_bytes(buffer_start(buffers(), 1).await.unwrap(), usize::MAX).await.is_err());
+        assert_eq!(buffer_first_bytes(buffers(), LISTING_BUFFER_LEN).await.unwrap_err().status, 503);
+        assert!(axum::body::to_bytes(buffer_first_bytes(buffers(), 1).await.unwrap(), usize::MAX).await.is_err());
     }
 }

@@ -125,7 +125,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::body::{ReadAhead, RequestBody};
+    use crate::body::{ReadAheadBudget, RequestBody};
 
     /// Returns what a client receives that sends 8 MiB while its request stalls for five minutes. `None` if it times
     /// out.
@@ -140,7 +140,7 @@ mod tests {
             let request_body = RequestBody::new(Body::new(body), &head.headers, IntCounter::new("n", "n").unwrap());
             async move {
                 let read = axum::body::to_bytes(request_body.body(), usize::MAX);
-                let ahead = ReadAhead::default();
+                let ahead = ReadAheadBudget::default();
                 let body = tokio::select! {
                     body = async { sleep(5 * client_timeout).await; read.await } => body.unwrap(),
                     never = request_body.keep_alive(&ahead, interim.sender(&head), || true) => match never {},

@@ -17,7 +17,7 @@ use potluck_engine::vault::path;
 use potluck_engine::{EntryKind, Reader};
 
 use crate::body;
-use crate::body::{LISTING_BUFFER_LEN, buffer_start, incomplete_body};
+use crate::body::{LISTING_BUFFER_LEN, buffer_first_bytes, incomplete_body};
 use crate::caller::{Caller, is_hash};
 use crate::error::{GatewayError, GatewayResult};
 
@@ -170,7 +170,7 @@ async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap)
     let range = part.unwrap_or(0..entry.size);
     response = response.header(header::CONTENT_LENGTH, range.end - range.start).header(header::ACCEPT_RANGES, "bytes");
     let body = if method == Method::GET {
-        buffer_start(caller.store.read(&view, entry, range), body::FIRST_BYTE).await?
+        buffer_first_bytes(caller.store.read(&view, entry, range), body::DOWNLOAD_BUFFER_LEN).await?
     } else {
         Body::empty()
     };
@@ -221,7 +221,7 @@ async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult
             Ok(Some(((text + "]").into(), ListCursor::Done)))
         }
     });
-    let body = buffer_start(buffers.boxed(), LISTING_BUFFER_LEN).await?;
+    let body = buffer_first_bytes(buffers.boxed(), LISTING_BUFFER_LEN).await?;
     Ok(([(header::CONTENT_TYPE, if has_sizes { V2 } else { V1 })], body).into_response())
 }
 

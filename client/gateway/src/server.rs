@@ -31,7 +31,7 @@ use prometheus::IntCounter;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::body::{self, ReadAhead, RequestBody};
+use crate::body::{self, ReadAheadBudget, RequestBody};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::interim::InterimSignal;
@@ -118,7 +118,7 @@ struct Gateway {
     s3: s3::Service,
     webdav: Arc<webdav::WebdavState>,
     /// The memory that all stalled uploads may use to buffer their bodies.
-    read_ahead: ReadAhead,
+    read_ahead: ReadAheadBudget,
 }
 
 /// Serves until the future is dropped. That is safe at any time, as nothing is acknowledged before it is stored.
@@ -134,7 +134,7 @@ pub async fn serve(session: Session, listeners: Listeners) -> Result<Infallible,
         metrics,
         s3,
         webdav: Arc::default(),
-        read_ahead: ReadAhead::default(),
+        read_ahead: ReadAheadBudget::default(),
     });
     let accept_loops = join_all(listeners.ports.into_iter().map(|(port, listener)| gateway.listen(port, listener)));
     let multipart_cleanup = Box::pin(s3::clear_abandoned_uploads(&gateway.store));

@@ -34,7 +34,7 @@ use self::plan::{ChangePlan, PlanStep, Precondition};
 pub(crate) use self::request::check_parser;
 use self::request::{MTIME_HEADER, PreparedBody};
 use self::snapshots::{SnapshotCache, SnapshotFolders};
-use crate::body::{self, FIRST_BYTE, LISTING_BUFFER_LEN, buffer_start};
+use crate::body::{self, DOWNLOAD_BUFFER_LEN, LISTING_BUFFER_LEN, buffer_first_bytes};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
@@ -259,8 +259,8 @@ impl Operation<'_> {
             error_source.first_error()?;
             buffer.map_err(GatewayError::unavailable)
         });
-        let buffered_len = if self.method == "GET" { FIRST_BYTE } else { LISTING_BUFFER_LEN };
-        let body = buffer_start(buffers.boxed(), buffered_len).await?;
+        let buffered_len = if self.method == "GET" { DOWNLOAD_BUFFER_LEN } else { LISTING_BUFFER_LEN };
+        let body = buffer_first_bytes(buffers.boxed(), buffered_len).await?;
         file_system.first_error()?;
 
         // Multi-Status is the normal answer to PROPFIND and PROPPATCH. For other methods it means that some files

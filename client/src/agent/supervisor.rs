@@ -149,11 +149,11 @@ impl Supervisors {
 
 /// Re-executes the agent, which returns all its memory and loads any new version. Returns only if that fails.
 fn reexec(folder: &AgentFolder, home: &Home, program: &Path) {
-    if let Err(error) = folder.begin_renewal() {
+    if let Err(error) = folder.begin_reexec() {
         tracing::debug!(%error, "commands may miss the agent while it renews itself");
     }
     let mut agent = std::process::Command::new(program);
     let error = crate::os::exec_replacing(agent.args(["agent", "--home"]).arg(home.path()));
-    folder.end_renewal();
+    folder.end_reexec();
     tracing::debug!(%error, "the agent cannot renew itself now");
 }

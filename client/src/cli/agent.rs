@@ -198,7 +198,7 @@ fn stop(context: &CommandContext<'_>) -> anyhow::Result<()> {
 /// Leaves a request for an immediate backup, and starts the agent unless it is running.
 fn request_backup(context: &CommandContext<'_>) -> anyhow::Result<()> {
     require_agent_enabled(context)?;
-    AgentFolder::of(&context.home).request_backup(&context.vault_folder()?)?;
+    AgentFolder::of(&context.home).request_run(&context.vault_folder()?)?;
     start_agent(context)?;
     Ok(context.screen.remark("The backup begins: 'potluck agent log' says how it goes.")?)
 }

@@ -62,12 +62,12 @@ fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
 
 /// Formats an error with its causes, followed by advice. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
-    explain::with_advice(error)
+    explain::terminal_text(error)
 }
 
 /// Like `text`, but also with the plain wording that the web UI shows.
 pub(super) fn message(error: &anyhow::Error) -> Message {
-    let mut message = explain::failure(error);
+    let mut message = explain::message_for_anyhow(error);
     let text = text(error);
     message.has_details |= text != message.text;
     message.text = text;

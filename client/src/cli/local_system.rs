@@ -42,7 +42,7 @@ pub(super) fn resume_node(context: &CommandContext<'_>) {
 }
 
 /// Adds a problem to `status` if the node that a join has set up here is not running.
-pub(super) fn note_absent_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
+pub(super) fn add_node_down_problem(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if let Ok(node) = find_default_node(context)
         && let Some(reason) = why_node_is_down(&node)
     {
@@ -73,10 +73,12 @@ impl SetupListener for CommandContext<'_> {
     fn report(&self, event: SetupEvent<'_>) {
         let screen = self.screen;
         match event {
-            SetupEvent::Warnings(lines) => eprint!("{lines}"),
+            SetupEvent::ChildWarnings(lines) => eprint!("{lines}"),
             // The setup has searched for what the thief of a stolen computer could read.
-            SetupEvent::ExposureSearched { exposure, knows_time } => warn_after_theft(screen, exposure, knows_time),
-            SetupEvent::Opened(session) => {
+            SetupEvent::PhraseExposureSearched { exposure, knows_time } => {
+                warn_after_theft(screen, exposure, knows_time)
+            }
+            SetupEvent::VaultOpened(session) => {
                 screen.track_offline_nodes(session.cluster().members().absent_members());
                 self.warn_if_ended(session);
                 self.warn_of_clock_skew(session);

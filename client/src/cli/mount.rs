@@ -91,7 +91,8 @@ pub(super) async fn mount(args: Mount, common_options: &CommonOptions, screen: &
         let context = CommandContext::new(common_options.clone(), screen)?;
         return Box::pin(super::serve::drive::mount(&context, args.mountpoint.as_deref())).await;
     }
-    let (mount_options, common_options) = args.mount_options.clone().with_list(&args.fstab_options, common_options)?;
+    let (mount_options, common_options) =
+        args.mount_options.clone().with_fstab_options(&args.fstab_options, common_options)?;
     let context = CommandContext::new(common_options, screen)?;
     let mountpoint = args.mountpoint.as_deref();
     if args.mounts()
@@ -137,11 +138,11 @@ async fn serve(
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let OpenedVault { session, offline_reason } = vault;
-    let settings = options.settings();
+    let settings = options.volume_settings();
     let InitialState { state, read_only_reason } =
         start::choose_state(context, &session, offline_reason, mountpoint, &settings, &options.selector).await?;
 
-    let mut flags = options.flags();
+    let mut flags = options.kernel_mount_flags();
     // A vault that is read from local folders (`--from`) is always mounted read-only.
     flags.read_only |= context.has_source_folders();
     if !flags.read_only
@@ -182,7 +183,7 @@ async fn serve(
 fn why_session_cannot_write(session: &Session) -> Option<&'static str> {
     if session.ended().is_some() {
         Some("the vault has ended")
-    } else if session.may_change().is_err() {
+    } else if session.require_change_right().is_err() {
         Some("this device may not change the present files")
     } else {
         None

@@ -177,7 +177,7 @@ pub(super) async fn run_outside_agent(
         let _ = screen
             .remark(format!("== {}", Vec::from_iter(report.finished_steps().iter().map(describe_step)).join(", ")));
     }
-    Ok(report.exit())
+    Ok(report.exit_code())
 }
 
 fn steps(profile: &Path, options: &CommonOptions) -> anyhow::Result<Vec<ProfileStep>> {

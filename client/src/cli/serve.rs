@@ -84,7 +84,7 @@ fn protocols() -> impl TypedValueParser<Value = GatewayProtocol> {
 
 /// Parses `IP`, `IP:PORT`, or a port on localhost.
 fn address(typed: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
-    let typed = text::bare(typed).replace("localhost", "127.0.0.1");
+    let typed = text::strip_blanks_and_quotes(typed).replace("localhost", "127.0.0.1");
     let with_port = typed.parse::<SocketAddr>().map(|address| (address.ip(), Some(address.port())));
     with_port
         .or_else(|_| typed.trim_matches(['[', ']']).parse().map(|ip| (ip, None)))
@@ -161,7 +161,7 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let session = Box::pin(context.open()).await?;
     let listeners = Listeners::open(session.folder(), settings, session.host()).await?;
-    if session.may_change().is_err() {
+    if session.require_change_right().is_err() {
         context.screen.warn("this device may not change the present files, so programs can only read");
     }
     on_ready()?;

@@ -37,7 +37,7 @@ pub(super) use self::actions::run_action;
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
 pub(super) use self::recover::{Recover, recover};
-pub(super) use self::service::Service;
+pub(super) use self::service::ServiceCommand;
 use self::terminal_prompter::TerminalPrompter;
 pub(super) use self::web_prompter::{delegate_and_print_reachability, run_wizard};
 use super::context::CommandContext;
@@ -314,7 +314,7 @@ fn print_advice(screen: &Screen, join_outcome: &JoinOutcome) {
              router to open a second way in, and 'potluck node doctor' says how to do it by hand",
 );
     }
-    if let Some(previous_snapshot) = &join_outcome.former_latest {
+    if let Some(previous_snapshot) = &join_outcome.previous_latest_snapshot {
         screen.warn(format!(
 "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
              --target restored",

@@ -55,11 +55,11 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
     if screen.json {
         screen.object(&status_json(&status, agent.as_ref(), error.as_deref()))?;
     } else if screen.is_interactive() && !args.all && status.vault.is_some() {
-        verdict::print(screen, &status.vault_verdict(), &[brief::table(&status, agent.as_ref())])?;
+        verdict::print(screen, &status.vault_answer(), &[brief::table(&status, agent.as_ref())])?;
     } else {
         let mut tables = vec![full::full_table(&status, agent.as_ref())];
         tables.extend(full::shares_table(&status));
-        verdict::print(screen, &status.vault_verdict(), &tables)?;
+        verdict::print(screen, &status.vault_answer(), &tables)?;
     }
 
     let code = status.exit_code(query_result.as_ref().err().map(failure::exit_code));
@@ -158,6 +158,6 @@ pub(super) async fn unattended_status(
 /// Adds a problem to `status` if this computer's own node is not running.
 fn check_local_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if status.may_miss_a_node() {
-        super::local_system::note_absent_node(context, status);
+        super::local_system::add_node_down_problem(context, status);
     }
 }

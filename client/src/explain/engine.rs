@@ -20,13 +20,14 @@ pub(super) const INVITER_UNREACHABLE: &str = "The club does not answer. Most lik
 
 impl Explain for SessionError {
     fn explain(&self) -> Explanation {
-        let explanation = Explanation::exit(self.exit());
+        let explanation = Explanation::for_exit_code(self.exit());
         let plain = match self {
-            Self::Join(error) => return explanation.plain(plain_join_error(error)),
+            Self::Join(error) => return explanation.with_web_text(plain_join_error(error)),
             Self::Home(HomeError::Io { path, source }) => {
-                return explanation.plain_with_cause(&format!("Potluck cannot use {}.", human::path(path)), source);
+                return explanation
+                    .with_web_text_and_cause(&format!("Potluck cannot use {}.", human::path(path)), source);
             }
-            Self::DeviceName { .. } => return explanation.plain_as_displayed(self),
+            Self::DeviceName { .. } => return explanation.with_web_text_from_display(self),
             Self::Disconnected(error) if error.is_revoked => "This computer was shut out of your backups.",
             Self::Disconnected(_) => "No machine of your club answers. Check this computer's connection.",
             Self::Put(error) if error.is_out_of_space() => "The disks of the club are full.",
@@ -38,11 +39,11 @@ impl Explain for SessionError {
             Self::NotFound(_) => "Your backups do not have that.",
             // An invalid vault path is a usage error, wherever it was noticed.
             Self::Vault(VaultError::Path(_)) => {
-                return Explanation { exit_code: Some(ExitCode::Usage), ..explanation.plain_by_exit_code() };
+                return Explanation { exit_code: Some(ExitCode::Usage), ..explanation.with_web_text_for_exit_code() };
             }
-            _ => return explanation.plain_by_exit_code(),
+            _ => return explanation.with_web_text_for_exit_code(),
         };
-        explanation.plain(plain)
+        explanation.with_web_text(plain)
     }
 }
 
@@ -71,43 +72,45 @@ fn plain_join_error(error: &JoinError) -> String {
 
 impl Explain for GiftError {
     fn explain(&self) -> Explanation {
-        let explanation = Explanation::exit(self.exit());
+        let explanation = Explanation::for_exit_code(self.exit());
         match self {
             Self::Session(error) => Explanation { web_text: error.explain().web_text, ..explanation },
-            Self::NoNode => explanation.plain("Only a member who gives space to the club can receive a gift."),
-            _ => explanation.plain_as_displayed(self),
+            Self::NoNode => explanation.with_web_text("Only a member who gives space to the club can receive a gift."),
+            _ => explanation.with_web_text_from_display(self),
         }
     }
 }
 
 impl Explain for CopyError {
     fn explain(&self) -> Explanation {
-        let explanation = Explanation::exit(self.exit());
+        let explanation = Explanation::for_exit_code(self.exit());
         match self {
             Self::Io(path, cause) => {
                 let what_failed = format!("Potluck cannot write to {}.", human::path(path));
-                let mut explanation = explanation.plain_with_cause(&what_failed, cause);
+                let mut explanation = explanation.with_web_text_and_cause(&what_failed, cause);
                 explanation.web_text.get_or_insert_default().push_str(" Choose another place.");
                 explanation
             }
             Self::OtherVault(path) => {
-                explanation.plain(format!("{} holds a copy of other backups.", human::path(path)))
+                explanation.with_web_text(format!("{} holds a copy of other backups.", human::path(path)))
             }
             Self::Full(path) | Self::TooSmall(path, _) => {
-                explanation.plain(format!("The disk with {} has too little room.", human::path(path)))
+                explanation.with_web_text(format!("The disk with {} has too little room.", human::path(path)))
             }
             Self::Absent(_) | Self::NotEmpty(_) | Self::UnreadableFormat(_) | Self::Busy(_) => {
-                explanation.plain_as_displayed(self)
+                explanation.with_web_text_from_display(self)
             }
-            Self::DiskUnresponsive(_) | Self::SourceUnresponsive => explanation.plain("That disk does not answer."),
-            _ => explanation.plain_by_exit_code(),
+            Self::DiskUnresponsive(_) | Self::SourceUnresponsive => {
+                explanation.with_web_text("That disk does not answer.")
+            }
+            _ => explanation.with_web_text_for_exit_code(),
         }
     }
 }
 
 impl Explain for CopyUpdateError {
     fn explain(&self) -> Explanation {
-        Explanation::exit(self.exit())
+        Explanation::for_exit_code(self.exit())
     }
 }
 
@@ -116,22 +119,21 @@ impl Explain for FileError {
         let (Self::Write(path, cause) | Self::NoSpaceForBoth(path, cause)) = self else {
             return Explanation::default();
         };
-        Explanation::default().plain_with_cause(&format!("Potluck cannot write {}.", human::path(path)), cause)
+        Explanation::default().with_web_text_and_cause(&format!("Potluck cannot write {}.", human::path(path)), cause)
     }
 }
 
 impl Explain for PatternError {
     fn explain(&self) -> Explanation {
-        Explanation::exit(ExitCode::Usage).plain_as_displayed(self)
+        Explanation::for_exit_code(ExitCode::Usage).with_web_text_from_display(self)
     }
 }
 
 impl Explain for ProfileError {
     fn explain(&self) -> Explanation {
         match self {
-            Self::Invalid(..) => {
-                Explanation::exit(ExitCode::Usage).plain("The file with the nightly backup's settings has a mistake.")
-            }
+            Self::Invalid(..) => Explanation::for_exit_code(ExitCode::Usage)
+                .with_web_text("The file with the nightly backup's settings has a mistake."),
             _ => Explanation::default(),
         }
     }

@@ -27,99 +27,117 @@ const ALREADY_JOINED: &str = "This computer is in a club already.";
 
 impl Explain for SystemError {
     fn explain(&self) -> Explanation {
-        let usage = Explanation::exit(ExitCode::Usage);
-        let missing = Explanation::exit(ExitCode::Missing);
-        let fault = Explanation::exit(ExitCode::Fault);
+        let usage = Explanation::for_exit_code(ExitCode::Usage);
+        let missing = Explanation::for_exit_code(ExitCode::Missing);
+        let fault = Explanation::for_exit_code(ExitCode::Fault);
         let inherit_from_cause = Explanation::default();
         match self {
             // Errors that wrap another error or a message.
             Self::Profile(ProfileError::Invalid(..)) => inherit_from_cause.advice(". Correct that file or remove it"),
             Self::Session(_) | Self::Io(_) | Self::Profile(_) => inherit_from_cause,
-            Self::Step(what_failed, cause) => inherit_from_cause.plain_with_cause(&what_failed.plain, cause.as_ref()),
+            Self::Step(what_failed, cause) => {
+                inherit_from_cause.with_web_text_and_cause(&what_failed.plain, cause.as_ref())
+            }
             Self::Process(_) => fault,
             Self::Node(error) => Explanation { web_text: node_failure_web_text(error.kind).map(Into::into), ..fault },
-            Self::Refused(message) => usage.plain(&message.plain),
-            Self::Unparsable(message) => Explanation::exit(ExitCode::Keys).plain(&message.plain),
-            Self::Unreachable(message) => Explanation::exit(ExitCode::Unavailable).plain(&message.plain),
+            Self::Refused(message) => usage.with_web_text(&message.plain),
+            Self::UnparsableSecret(message) => Explanation::for_exit_code(ExitCode::Keys).with_web_text(&message.plain),
+            Self::Unreachable(message) => {
+                Explanation::for_exit_code(ExitCode::Unavailable).with_web_text(&message.plain)
+            }
 
             // Recovering a lost computer.
             Self::NoAddress => usage
-                .plain_as_displayed(self)
+                .with_web_text_from_display(self)
                 .advice(": give the whole sheet, or an address from it or from any member with --at ADDRESS"),
-            Self::WhichComputer(_) | Self::WhichBackup(_) => usage.plain("That backup is not there any more."),
-            Self::NoBackupBefore => {
-                missing.plain_as_displayed(self).advice(": run this again with a later time, or with none")
+            Self::AmbiguousComputer(_) | Self::UnknownBackup(_) => {
+                usage.with_web_text("That backup is not there any more.")
             }
-            Self::NotBegun => fault.plain_as_displayed(self).advice(": 'potluck recover' begins again"),
-            Self::RecoveryBegun => usage
-                .plain("A recovery was begun here, and must go on first.")
+            Self::NoBackupBeforeTheft => {
+                missing.with_web_text_from_display(self).advice(": run this again with a later time, or with none")
+            }
+            Self::RecoveryNotStarted => {
+                fault.with_web_text_from_display(self).advice(": 'potluck recover' begins again")
+            }
+            Self::RecoveryLacksPlan => usage
+                .with_web_text("A recovery was begun here, and must go on first.")
                 .advice(": 'potluck recover' goes on, and 'potluck recover --computer none' calls it off"),
-            Self::RecoveryRuns => fault.plain("Your files are still coming back. Pause that first."),
-            Self::UnreadBackup => fault.plain_as_displayed(self),
+            Self::RecoveryIsRunning => fault.with_web_text("Your files are still coming back. Pause that first."),
+            Self::LastBackupUnreadable => fault.with_web_text_from_display(self),
 
             // Users and privileges.
-            Self::NoRights(_) => fault
-                .plain(NEEDS_ADMINISTRATOR)
+            Self::ElevationDenied(_) => fault
+                .with_web_text(NEEDS_ADMINISTRATOR)
                 .advice(". Try again, give no space for now, or run 'potluck join' at a terminal"),
-            Self::NoSudo(_) => fault.plain(NEEDS_ADMINISTRATOR).advice(": 'potluck join --no-service' does without"),
-            Self::NoHome => fault.plain(WRONG_USER),
-            Self::UnderSudo => usage.plain(WRONG_USER).advice(
+            Self::NoSudo(_) => {
+                fault.with_web_text(NEEDS_ADMINISTRATOR).advice(": 'potluck join --no-service' does without")
+            }
+            Self::NoHome => fault.with_web_text(WRONG_USER),
+            Self::UnderSudo => usage.with_web_text(WRONG_USER).advice(
                 ": run this without sudo, as it calls sudo itself where it must. For a vault of root's, use 'sudo su \
                  -' first. Nothing was changed",
             ),
 
             // Founding or joining a cluster.
-            Self::FounderGivesNothing => usage.plain_as_displayed(self),
-            Self::HasTimer => usage.plain("An older Potluck's timer still makes the backups on this computer."),
+            Self::FounderGivesNothing => usage.with_web_text_from_display(self),
+            Self::LegacyTimerInstalled => {
+                usage.with_web_text("An older Potluck's timer still makes the backups on this computer.")
+            }
             Self::NodeOfOtherCluster => {
-                usage.plain(IN_OTHER_CLUSTER).advice(": run 'potluck leave' first. Nothing was changed")
+                usage.with_web_text(IN_OTHER_CLUSTER).advice(": run 'potluck leave' first. Nothing was changed")
             }
             Self::VaultOfOtherCluster(_) => {
-                usage.plain(IN_OTHER_CLUSTER).advice(": name a new one with --vault. Nothing was changed")
+                usage.with_web_text(IN_OTHER_CLUSTER).advice(": name a new one with --vault. Nothing was changed")
             }
-            Self::AlreadyJoined => usage.plain(ALREADY_JOINED).advice(": 'potluck join' changes its settings"),
-            Self::OtherNode(_) => fault.plain(ALREADY_JOINED).advice(": run 'potluck leave' before you make another"),
-            Self::NotInvited => usage.plain(NEEDS_INVITATION).advice(
+            Self::AlreadyJoined => usage.with_web_text(ALREADY_JOINED).advice(": 'potluck join' changes its settings"),
+            Self::NodeInOtherFolder(_) => {
+                fault.with_web_text(ALREADY_JOINED).advice(": run 'potluck leave' before you make another")
+            }
+            Self::NotInvited => usage.with_web_text(NEEDS_INVITATION).advice(
                 ": give the token that a member has made for you with 'potluck invite'. Another computer of yours \
                  needs only your words (--words FILE), and after a loss 'potluck recover' does it all",
             ),
-            Self::SpaceWithoutInvitation => usage.plain(NEEDS_INVITATION),
-            Self::NoVaultYet => usage.plain(NEEDS_INVITATION).advice(": give the token again, or a new one"),
-            Self::SpaceWithoutClusterKey => usage
-                .plain("That needs the 24 words of the club's key.")
+            Self::SpaceNeedsInvite => usage.with_web_text(NEEDS_INVITATION),
+            Self::NoVaultYet => usage.with_web_text(NEEDS_INVITATION).advice(": give the token again, or a new one"),
+            Self::SpaceNeedsClusterKey => usage
+                .with_web_text("That needs the 24 words of the club's key.")
                 .advice(": run 'potluck join --cluster-key FILE', with its 24 words in that file"),
 
             // Starting and stopping the local node.
-            Self::NoContainer => fault.plain("The container “node” does not run. Start it, and try again."),
-            Self::NoNode => missing.plain("This computer gives no space.").advice(
+            Self::NoContainer => fault.with_web_text("The container “node” does not run. Start it, and try again."),
+            Self::NoNode => missing.with_web_text("This computer gives no space.").advice(
                 ": 'potluck join TOKEN' gives it one, with an invitation. 'potluck found' starts a new cluster",
             ),
-            Self::Stopped => fault.plain(NODE_STOPPED).advice(": 'potluck join' starts it"),
-            Self::DoesNotStart(_) => fault.plain(NODE_DOES_NOT_START).advice(". Mend that, and run this command again"),
+            Self::Stopped => fault.with_web_text(NODE_STOPPED).advice(": 'potluck join' starts it"),
+            Self::DoesNotStart(_) => {
+                fault.with_web_text(NODE_DOES_NOT_START).advice(". Mend that, and run this command again")
+            }
             Self::ServiceDoesNotStart => fault
-                .plain(NODE_DOES_NOT_START)
+                .with_web_text(NODE_DOES_NOT_START)
                 .advice(format!(": {} says why. Mend that, and run this command again", service_log())),
-            Self::DoesNotStop(_) => fault.plain(NODE_DOES_NOT_STOP),
-            Self::StartedOtherwise(_) => fault.plain(NODE_DOES_NOT_STOP).advice(": stop it, and run this again"),
+            Self::DoesNotStop(_) => fault.with_web_text(NODE_DOES_NOT_STOP),
+            Self::NodeNotStartedBySetup(_) => {
+                fault.with_web_text(NODE_DOES_NOT_STOP).advice(": stop it, and run this again")
+            }
 
             // Leaving the cluster.
-            Self::Leaving(_) => fault.plain("This machine is leaving the club, or has left it.").advice(
+            Self::Leaving(_) => fault.with_web_text("This machine is leaving the club, or has left it.").advice(
                 ". Until it has left, 'potluck leave --cancel' keeps it. Otherwise finish with 'potluck leave', remove \
                  the folder if it is still there, and join with a new token. A founder's folder has the cluster's key: \
                  first write that down, with 'potluck node show-key'",
             ),
-            Self::NothingSetUp => missing.plain_as_displayed(self).advice(
+            Self::NothingSetUp => missing.with_web_text_from_display(self).advice(
                 ", so nothing was changed. For a node that 'potluck join' did not make, add --data and its folder",
             ),
             Self::NoVaultChosen => missing
-                .plain("This computer has backups in several clubs, and none is chosen.")
+                .with_web_text("This computer has backups in several clubs, and none is chosen.")
                 .advice(": name it with --vault"),
             Self::CannotLeave(obstacle) => explain_leave_obstacle(obstacle),
             Self::VaultRemains => fault
-                .plain("Not all backups are deleted yet, so this machine stays. Try again.")
+                .with_web_text("Not all backups are deleted yet, so this machine stays. Try again.")
                 .advice(": run this again"),
-            Self::NotLeft => fault
-                .plain("This machine has not handed all its data over yet. Leave it on, and try again.")
+            Self::DrainFailed => fault
+                .with_web_text("This machine has not handed all its data over yet. Leave it on, and try again.")
                 .advice(": to go on, keep it running and run 'potluck leave' again"),
         }
     }
@@ -137,19 +155,19 @@ fn explain_leave_obstacle(obstacle: &LeaveObstacle) -> Explanation {
             "No other machine can be reached from outside. Another member must choose “Set the address” first.",
             ": first let a member open a port, as 'potluck node doctor' there says",
         ),
-        LeaveObstacle::Needed { up: online_count, all: node_count, .. } if online_count < node_count => (
+        LeaveObstacle::NeededForRedundancy { up: online_count, all: node_count, .. } if online_count < node_count => (
             "Too few machines with room would remain to keep all spare copies apart. Have all of them switched on \
              first.",
             ". To leave safely, wait for the machines that are away, or have another machine invited",
         ),
-        LeaveObstacle::Needed { .. } => (
+        LeaveObstacle::NeededForRedundancy { .. } => (
             "Too few machines with room would remain to keep all spare copies apart. Have one more invited first.",
             ". To leave safely, have another machine invited",
         ),
     };
-    Explanation::exit(ExitCode::Unavailable).plain(format!("{web_text} Nothing was changed.")).advice(format!(
-        "{terminal_suffix}. Nothing was changed. --force stops the node all the same, and keeps its data"
-    ))
+    Explanation::for_exit_code(ExitCode::Unavailable).with_web_text(format!("{web_text} Nothing was changed.")).advice(
+        format!("{terminal_suffix}. Nothing was changed. --force stops the node all the same, and keeps its data"),
+    )
 }
 
 /// Returns the web UI's wording for a request that the local node has failed.

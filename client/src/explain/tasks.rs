@@ -11,7 +11,7 @@ use super::{Explain, Explanation};
 
 impl Explain for TaskError {
     fn explain(&self) -> Explanation {
-        Explanation::exit(self.exit()).plain_by_exit_code().advice(task_advice(self))
+        Explanation::for_exit_code(self.exit()).with_web_text_for_exit_code().advice(task_advice(self))
     }
 }
 

@@ -162,7 +162,7 @@ async fn remove_from_leftover(
     .await?;
     let removed = server.volume().remove_erased(path).await;
     removed.map_err(|error| MountError::Io(staging_folder.path().into(), io::Error::other(error)))?;
-    let uploaded = server.drain(UploadScope::All, &mut events, &mut ignore_event).await;
+    let uploaded = server.run_final_upload(UploadScope::All, &mut events, &mut ignore_event).await;
     let upload_failure = uploaded.as_ref().err().map(ToString::to_string);
     // Any remaining changes stay staged, and the caller's warning says so.
     let _ = server.finish(uploaded).await;

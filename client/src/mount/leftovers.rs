@@ -48,7 +48,7 @@ pub(crate) async fn upload(
         &mut notify,
     )
     .await?;
-    let upload_result = server.drain(scope, &mut events, &mut notify).await;
+    let upload_result = server.run_final_upload(scope, &mut events, &mut notify).await;
     server.finish(upload_result).await
 }
 

@@ -127,7 +127,7 @@ impl StagingServer {
     }
 
     /// Uploads until nothing is staged, an attempt fails, or a new mount wants the staging folder.
-    pub(super) async fn drain(
+    pub(super) async fn run_final_upload(
         &self,
         scope: UploadScope,
         events: &mut mpsc::Receiver<VolumeEvent>,
@@ -150,8 +150,8 @@ impl StagingServer {
         result
     }
 
-    /// Syncs the remaining changes and sends callers the result. `upload_result` is the result of `drain`. Succeeds if
-    /// no changes remain, however the upload ended.
+    /// Syncs the remaining changes and sends callers the result. `upload_result` is the result of `run_final_upload`.
+    /// Succeeds if no changes remain, however the upload ended.
     pub(super) async fn finish(mut self, upload_result: Result<(), MountError>) -> Result<(), MountError> {
         let sync_result = self.shared.volume.sync().await;
         // The commits on which staged changes are based are pinned against pruning. Release those that no change needs
@@ -182,7 +182,7 @@ async fn upload_until_empty(volume: &Volume, scope: UploadScope) -> Result<(), M
     volume.await_closes().await;
     while volume.pending_changes().changes > 0 {
         // A file that was never closed becomes a conflict copy, so that it does not replace a complete version.
-        volume.resolve_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
+        volume.resolve_unfinished_files().await.map_err(|error| MountError::System(io::Error::other(error)))?;
         volume.flush_scope(scope).await?;
     }
     Ok(())

@@ -86,7 +86,7 @@ impl<'a> EraseOperation<'a> {
         observer: &dyn Observer,
     ) -> anyhow::Result<(EraseResult, Vec<Message>)> {
         let vault = self.session.folder();
-        self.session.may_remove()?;
+        self.session.require_prune_right()?;
         refuse_during_recovery(vault)?;
 
         // Lock out the agent, because a running backup would build on a snapshot that still contains the path.
@@ -108,7 +108,7 @@ impl<'a> EraseOperation<'a> {
         }))?;
         if is_excluded {
             // Back up now, because a recovery takes the list of folders from the last backup.
-            AgentFolder::of(home).request_backup(vault)?;
+            AgentFolder::of(home).request_run(vault)?;
         }
         let messages = self.describe_outcome(&erased, stagings, is_excluded);
         Ok((erased, messages))

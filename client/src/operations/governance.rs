@@ -55,7 +55,7 @@ fn refusal(why: &str) -> SystemError {
 }
 
 fn parse_cluster_key(words: &str) -> Result<[u8; 32], SystemError> {
-    phrase::read(words).map(|key| *key).map_err(|why| SystemError::Unparsable(Message::plain(why)))
+    phrase::parse(words).map(|key| *key).map_err(|why| SystemError::UnparsableSecret(Message::plain(why)))
 }
 
 impl<'a> ClusterAdmin<'a> {

@@ -5,7 +5,7 @@
 use potluck_node::admin;
 use potluck_node::admin::{CreatedInvite, InviteTerms, JoinForecast, NodeInfo, OpenInvite, Reply, Request};
 use potluck_proto::id::NodeId;
-use potluck_proto::text::{bare, same_name};
+use potluck_proto::text::{same_name, strip_blanks_and_quotes};
 
 use crate::system::SystemError;
 use crate::system::node::{LocalNode, unexpected_reply};
@@ -33,7 +33,7 @@ impl<'a> Inviter<'a> {
     /// share.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
         let table = self.node_info.member_table()?;
-        let zone = table.admin_records().zone_of(bare(name));
+        let zone = table.admin_records().zone_of(strip_blanks_and_quotes(name));
         let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.vault_states().has_ended(vault));
         let mut member_vaults =
             vaults.filter(|vault| table.admin_records().owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));

@@ -75,7 +75,7 @@ impl<'a> LeaveOperation<'a> {
         refuse_sudo()?;
         let node = LocalNode::find(host, data)?;
         // A node that this user has neither named nor set up may belong to another user.
-        let node_info = if node.is_configured { node.info()? } else { None };
+        let node_info = if node.has_known_data_dir { node.info()? } else { None };
         let vaults = vaults(host, node_info.as_ref())?;
         if node_info.is_none() && vaults.is_empty() && !node.is_set_up() {
             return Err(SystemError::NothingSetUp);
@@ -92,7 +92,7 @@ impl<'a> LeaveOperation<'a> {
 
     /// Fails unless the selected vault belongs to the node's cluster, which is required for deleting it in this leave.
     pub(crate) fn check_vault_may_end(&self) -> Result<(), SystemError> {
-        let is_in_cluster = self.host.folder().is_ok_and(|vault| self.vaults.contains(&vault));
+        let is_in_cluster = self.host.existing_vault().is_ok_and(|vault| self.vaults.contains(&vault));
         if is_in_cluster { Ok(()) } else { Err(SystemError::NoVaultChosen) }
     }
 
@@ -151,7 +151,7 @@ impl<'a> LeaveOperation<'a> {
         }
         // If the dry run gives no answer, refuse instead of guessing.
         let why = self.dry_run().unwrap_or_else(|error| Some(error.to_string()))?;
-        Some(LeaveObstacle::Needed { why, up: reachable_count, all: member_count })
+        Some(LeaveObstacle::NeededForRedundancy { why, up: reachable_count, all: member_count })
     }
 
     /// Asks the node why the others could not take over its shards. Returns `None` if they could.
@@ -287,7 +287,7 @@ async fn delete_vault<E: From<SystemError>>(
 /// Returns the local vaults in the cluster of the node, or only the selected vault if there is no node.
 fn vaults(host: HostContext<'_>, node_info: Option<&NodeInfo>) -> Result<Vec<VaultFolder>, SessionError> {
     // A vault that was named explicitly must exist, so that a typo is reported.
-    let chosen = if host.vault.is_some() { Some(host.folder()?) } else { host.folder().ok() };
+    let chosen = if host.vault.is_some() { Some(host.existing_vault()?) } else { host.existing_vault().ok() };
     let Some(node_info) = node_info else { return Ok(chosen.into_iter().collect()) };
     let mut vaults = Vec::new();
     for name in host.home.vaults()? {

@@ -6,8 +6,8 @@
 //! remaining questions, and `execution` makes the changes. No node is created before the last question about space,
 //! and an interrupted run can be repeated.
 //!
-//! A `Join` holds what an inspection (*survey*) of this computer has found, and has the methods that set it up. An
-//! `Admission` says how its node gets into the cluster: by founding it, by an invite, or by none, if the computer is
+//! A `LocalSetup` holds what an inspection (*survey*) of this computer has found, and has the methods that set it up.
+//! An `Admission` says how its node gets into the cluster: by founding it, by an invite, or by none, if the computer is
 //! already a member or gets no node. A node's *zone* is the name of its member.
 
 mod execution;
@@ -37,7 +37,7 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, ShortToken, TokenScope};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::node_name::NodeName;
-use potluck_proto::text::{bare, same_name};
+use potluck_proto::text::{same_name, strip_blanks_and_quotes};
 use zeroize::Zeroizing;
 
 use self::lost_computer::OpenedVault;
@@ -57,7 +57,7 @@ use self::succession::Succession;
 pub(crate) use self::succession::parse_cluster_key;
 use crate::system::error::SystemError;
 use crate::system::host::HostContext;
-use crate::system::join::{Admission, Join, JoinOptions, JoinOutcome};
+use crate::system::join::{Admission, JoinOptions, JoinOutcome, LocalSetup};
 
 /// The kind of setup to run.
 pub(crate) enum SetupMode {
@@ -140,7 +140,7 @@ pub(crate) struct RecoveryOptions {
 /// The result of a completed setup.
 pub(crate) struct SetupOutcome<'a> {
     /// The computer's state before the setup, the options that were applied, and the result.
-    pub(crate) join: Join<'a>,
+    pub(crate) join: LocalSetup<'a>,
     pub(crate) join_options: JoinOptions,
     pub(crate) join_outcome: JoinOutcome,
     /// Whether the agent is restoring a lost computer's files.
@@ -165,7 +165,7 @@ impl SetupMode {
             }
             Ok(Invitation::Short(token)) => Ok(Self::Invited(token)),
             // This token admits only a node or only a vault, and a setup needs both.
-            Ok(Invitation::Single(_)) => Err(SystemError::Unparsable(Message::new(
+            Ok(Invitation::Single(_)) => Err(SystemError::UnparsableSecret(Message::new(
                 "This invitation is of a kind that only a terminal takes. Ask your friend for one from the page.",
                 "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
                  both, ask for one from 'potluck invite'",
@@ -180,7 +180,7 @@ impl SetupMode {
 }
 
 fn unreadable_token(what: &str, why: String) -> SystemError {
-    SystemError::Unparsable(Message::new(
+    SystemError::UnparsableSecret(Message::new(
         format!("That is not one whole {what}. Copy it again, and paste all of it."),
         why,
     ))
@@ -259,8 +259,12 @@ pub(crate) async fn set_up<'a, P: Prompter>(
 }
 
 /// Inspects the computer without changing it.
-fn survey<'a>(host: HostContext<'a>, options: &SetupOptions, admission: Admission) -> Result<Join<'a>, SystemError> {
-    Join::survey(host, admission, options.data.clone(), options.no_service)
+fn survey<'a>(
+    host: HostContext<'a>,
+    options: &SetupOptions,
+    admission: Admission,
+) -> Result<LocalSetup<'a>, SystemError> {
+    LocalSetup::survey(host, admission, options.data.clone(), options.no_service)
 }
 
 /// Asks for the mode if `mode` is `Ask`, or if it is `Auto` and the computer has neither a node nor a vault.
@@ -286,7 +290,7 @@ async fn prepare_join<'a, P: Prompter>(
     options: &SetupOptions,
     admission: Admission,
     wants_node: bool,
-) -> Result<Join<'a>, P::Error> {
+) -> Result<LocalSetup<'a>, P::Error> {
     let surveyed = survey(host, options, admission);
     let lacks_invite = match &surveyed {
         // The survey also succeeds after an interrupted replacement, which has left an empty data directory.
@@ -303,7 +307,7 @@ async fn prepare_join<'a, P: Prompter>(
 /// Returns what an invited person without a vault may see of the cluster. A non-interactive run needs that only if it
 /// creates no node, because it otherwise learns the same from its node.
 async fn preview_cluster(
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     token: &ShortToken,
     options: &SetupOptions,
 ) -> Result<Option<ClusterPreview>, SystemError> {
@@ -343,11 +347,11 @@ async fn run_mode_specific_steps<P: Prompter>(
     options: &SetupOptions,
     mode: SetupMode,
 ) -> Result<(Admission, Option<OpenedVault>), P::Error> {
-    let is_recovery_begun = lost_computer::recovery_marker(&host.chosen_vault()?).exists();
+    let is_recovery_begun = lost_computer::recovery_marker(&host.existing_or_new_vault()?).exists();
     let recover = || Box::pin(lost_computer::recover(host, wizard, options, None));
     Ok(match mode {
         SetupMode::Auto | SetupMode::Invited(_) if is_recovery_begun && !options.is_interactive => {
-            return Err(SystemError::RecoveryBegun.into());
+            return Err(SystemError::RecoveryLacksPlan.into());
         }
         SetupMode::Invited(token) if is_recovery_begun => (Admission::Invited(token), Some(recover().await?)),
         SetupMode::Auto if is_recovery_begun => (Admission::AlreadyMember, Some(recover().await?)),
@@ -359,11 +363,12 @@ async fn run_mode_specific_steps<P: Prompter>(
             (Admission::AlreadyMember, None)
         }
         SetupMode::AddComputer(None) => {
-            (Admission::AlreadyMember, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
+            (Admission::AlreadyMember, Some(Box::pin(lost_computer::add_this_computer(host, wizard, options)).await?))
         }
-        SetupMode::ReplaceOld => {
-            (Admission::AlreadyMember, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?))
-        }
+        SetupMode::ReplaceOld => (
+            Admission::AlreadyMember,
+            Some(Box::pin(lost_computer::replace_working_computer(host, wizard, options)).await?),
+        ),
         SetupMode::NewKey => (Admission::AlreadyMember, Some(Box::pin(lost_computer::renew_key(host, wizard)).await?)),
         SetupMode::RecoverLost => (Admission::AlreadyMember, Some(recover().await?)),
     })
@@ -399,7 +404,7 @@ struct EarlyAnswers {
 
 /// Validates a member's name, which the other members will see.
 pub(crate) fn parse_member_name(typed: &str) -> Result<String, SystemError> {
-    match NodeName::new(bare(typed)) {
+    match NodeName::new(strip_blanks_and_quotes(typed)) {
         Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => reject("that name is too long"),
         Ok(name) => Ok(name.as_str().into()),
         Err(why) => reject(why),

@@ -10,13 +10,13 @@ use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::human::ByteSize;
 
 use crate::system::SystemError;
-use crate::system::join::{Join, JoinOptions};
+use crate::system::join::{JoinOptions, LocalSetup};
 
 /// The smallest offer, in bytes. A smaller node could hardly hold a shard, so the user has probably mistyped the unit.
 pub(crate) const MIN_OFFER: u64 = 10_000_000;
 
 /// Rejects an offer below `MIN_OFFER`, unless it is zero or the node's current capacity.
-pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, SystemError> {
+pub(crate) fn check_minimum(join: &LocalSetup<'_>, space: ByteSize) -> Result<ByteSize, SystemError> {
     if (1..MIN_OFFER).contains(&space.0) && join.current_capacity() != Some(space.0) {
         let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(MIN_OFFER));
         return Err(SystemError::Refused(Message::plain(why)));
@@ -26,14 +26,14 @@ pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize
 
 /// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
 /// already stores. The result is never less than the current capacity.
-pub(crate) fn largest_offer(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
+pub(crate) fn largest_offer(join: &LocalSetup<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
     let capacity = join.current_capacity().unwrap_or(0);
     // If the node does not report its usage, assume that it is full.
     Ok(join.free_space(disks)?.saturating_add(join.stored_bytes.unwrap_or(capacity)).max(capacity))
 }
 
 /// Rejects an offer that this computer cannot make. `max_offer` is the result of `largest_offer`.
-pub(crate) fn check_offer(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
+pub(crate) fn check_offer(join: &LocalSetup<'_>, space: ByteSize, max_offer: u64) -> Result<ByteSize, SystemError> {
     let refusal = match space.0 {
         0 if join.is_founding() => Message::plain("the first machine has to give some space"),
         0 if join.existing_node().is_some() => Message::new(
@@ -51,7 +51,7 @@ pub(crate) fn check_offer(join: &Join<'_>, space: ByteSize, max_offer: u64) -> R
 
 /// A change of an existing node's capacity.
 pub(crate) struct SpaceChange<'a> {
-    pub(crate) join: &'a Join<'a>,
+    pub(crate) join: &'a LocalSetup<'a>,
     pub(crate) space: ByteSize,
 }
 
@@ -76,7 +76,7 @@ impl SpaceChange<'_> {
     }
 }
 
-fn is_node_running(join: &Join<'_>) -> bool {
+fn is_node_running(join: &LocalSetup<'_>) -> bool {
     // Only a running node reports the cluster's members.
     join.existing_node().is_some_and(|node_info| node_info.member_counts.is_some())
 }

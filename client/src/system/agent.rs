@@ -59,7 +59,7 @@ pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_m
     }
     // If retention is switched off here, other computers must not apply it to this computer's backups either.
     if AgentSettings::read(vault).ok().flatten().is_some_and(|old| old.thin != settings.thin) {
-        UserChoices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
+        UserChoices::change(vault, |choices| choices.forbids_retention = !settings.thin).map_err(step(FAILED))?;
     }
     settings.write(vault).map_err(step(FAILED))?;
     // The health check reads the notification targets from its own state file.

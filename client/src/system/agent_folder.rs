@@ -102,7 +102,7 @@ impl AgentFolder {
                     let text =
                         format!("{:64}", serde_json::to_string(&RunningAgent { pid: std::process::id(), port })?);
                     file.write_all(text.as_bytes())?;
-                    self.end_renewal();
+                    self.end_reexec();
                     return Ok(Some(file));
                 }
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -125,11 +125,11 @@ impl AgentFolder {
     }
 
     /// Records that the agent is about to release its lock, and will take it again as a new process.
-    pub(crate) fn begin_renewal(&self) -> io::Result<()> {
+    pub(crate) fn begin_reexec(&self) -> io::Result<()> {
         self.write(RENEWING, &now_ms())
     }
 
-    pub(crate) fn end_renewal(&self) {
+    pub(crate) fn end_reexec(&self) {
         // If the removal fails, the marker expires by itself.
         let _ = fs::remove_file(self.path(RENEWING));
     }
@@ -186,7 +186,7 @@ impl AgentFolder {
     }
 
     /// Asks the agent to back `vault` up now.
-    pub(crate) fn request_backup(&self, vault: &VaultFolder) -> io::Result<()> {
+    pub(crate) fn request_run(&self, vault: &VaultFolder) -> io::Result<()> {
         self.open(&format!("now-{}", vault.name())).map(drop)
     }
 

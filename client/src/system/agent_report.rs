@@ -186,7 +186,7 @@ impl AgentReport {
             );
         }
         notifications.add_metrics(&mut gauges);
-        add_gaps(&mut gauges, &UserChoices::of(vault).apply(&journal.gaps));
+        add_gaps(&mut gauges, &UserChoices::of(vault).mark_accepted_gaps(&journal.gaps));
         gauges.into_text()
     }
 }

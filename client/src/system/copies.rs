@@ -108,7 +108,7 @@ pub(crate) fn open_and_register(
 
 /// Returns whether `path` is a registered copy whose disk is not mounted there now.
 fn is_registered_but_unplugged(vault: &VaultFolder, path: &Path) -> bool {
-    RegisteredCopies::of(vault).all.get(path).is_some_and(|status| !status.has_disk_in_place())
+    RegisteredCopies::of(vault).by_path.get(path).is_some_and(|status| !status.has_disk_in_place())
 }
 
 fn error_with_cause(message: Message, cause: CopyError) -> SystemError {
@@ -129,7 +129,7 @@ pub(crate) fn due_copies(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     if let Err(error) = RegisteredCopies::follow_disks(vault) {
         tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
     }
-    let mut copies = RegisteredCopies::of(vault).all;
+    let mut copies = RegisteredCopies::of(vault).by_path;
     let backup_ms = if copies.is_empty() { None } else { AgentJournal::read(vault).succeeded_ms };
     copies.retain(|path, status| {
         if status.is_due(backup_ms, now_ms) {
@@ -137,7 +137,7 @@ pub(crate) fn due_copies(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
         }
         // Several disks may be rotated through one mount point, and another one may be there now.
         let is_other_disk_due = status.other_disks.iter().any(|disk| disk.is_due(backup_ms, now_ms));
-        is_other_disk_due && status.failure.is_none() && is_available(path, status.disk)
+        is_other_disk_due && status.failure.is_none() && is_available(path, status.disk_id)
     });
     copies.into_keys().collect()
 }
@@ -158,11 +158,11 @@ fn describe_status(status: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, det
     let advice = match &status.failure {
         Some(why) if detail == Detail::WithCause => format!(". The last try failed: {why}"),
         Some(_) => ". The last try failed".into(),
-        None if status.is_old(now_ms) => ". Time to plug its disk in".into(),
+        None if status.needs_reminder(now_ms) => ". Time to plug its disk in".into(),
         None if status.lost_stripe_count > 0 => {
             format!(". It lacks {}", human::count(status.lost_stripe_count, "lost block"))
         }
-        None if status.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::OLD_MS) => {
+        None if status.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::REMINDER_AGE_MS) => {
             ". Damaged blocks had to be replaced: its disk may be failing".into()
         }
         None if status.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
@@ -183,7 +183,7 @@ pub(crate) fn status_lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: 
         let text = describe_status(status, backup_ms, now_ms, Detail::WithCause);
         format!("{}: {}", human::path(path), human::name(text.as_bytes()))
     };
-    RegisteredCopies::of(vault).all.iter().map(line).collect()
+    RegisteredCopies::of(vault).by_path.iter().map(line).collect()
 }
 
 /// Returns the status of each copy for `--json` and the web UI.
@@ -191,11 +191,11 @@ pub(crate) fn status_json(vault: &VaultFolder, now_ms: u64) -> Value {
     let backup_ms = AgentJournal::read(vault).succeeded_ms;
     let object = |(path, status): (&PathBuf, &CopyStatus)| {
         json!({
-            "folder": path, "updated_ms": status.updated_ms, "failure": status.failure, "old": status.is_old(now_ms),
+            "folder": path, "updated_ms": status.updated_ms, "failure": status.failure, "old": status.needs_reminder(now_ms),
             "lost": status.lost_stripe_count,
             "text": describe_status(status, backup_ms, now_ms, Detail::WithCause),
             "plain": describe_status(status, backup_ms, now_ms, Detail::Plain),
         })
     };
-    RegisteredCopies::of(vault).all.iter().map(object).collect()
+    RegisteredCopies::of(vault).by_path.iter().map(object).collect()
 }

@@ -59,7 +59,8 @@ pub(super) fn uses_desktop_prompt() -> bool {
 pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput, SystemError> {
     let mut cached = HELPER.lock();
     cached.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
-    let (mut helper, mut replies) = cached.take().map_or_else(start_helper, Ok).map_err(SystemError::NoRights)?;
+    let (mut helper, mut replies) =
+        cached.take().map_or_else(start_helper, Ok).map_err(SystemError::ElevationDenied)?;
     let mut ask = || {
         let request = serde_json::to_string(&(args, input))? + "\n";
         helper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(request.as_bytes())?;
@@ -67,7 +68,7 @@ pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput,
         replies.read_line(&mut reply)?;
         Ok::<ProcessOutput, io::Error>(serde_json::from_str(&reply)?)
     };
-    let ended = ask().map_err(|_| SystemError::NoRights(io::Error::other("the password was not given")))?;
+    let ended = ask().map_err(|_| SystemError::ElevationDenied(io::Error::other("the password was not given")))?;
     *cached = Some((helper, replies));
     Ok(ended)
 }

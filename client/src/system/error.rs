@@ -37,7 +37,7 @@ pub(crate) enum SystemError {
     Refused(Message),
     /// A token or a recovery phrase cannot be parsed.
     #[error("{0}")]
-    Unparsable(Message),
+    UnparsableSecret(Message),
     /// None of the addresses led to the cluster.
     #[error("{0}")]
     Unreachable(Message),
@@ -47,29 +47,29 @@ pub(crate) enum SystemError {
     NoAddress,
     /// The text has one line for each computer with backups.
     #[error("say which computer you mean, with --computer NAME or the digits before it. These have backups:{0}")]
-    WhichComputer(String),
+    AmbiguousComputer(String),
     /// The text has one line for each of the computer's backups.
     #[error("name one of that computer's backups by the digits before it:{0}")]
-    WhichBackup(String),
+    UnknownBackup(String),
     #[error("the thief is shut out, but that computer has no backup from before that time")]
-    NoBackupBefore,
+    NoBackupBeforeTheft,
     #[error("no file was brought back, and no backup is planned")]
-    NotBegun,
+    RecoveryNotStarted,
     #[error("a recovery was begun here, and has no plan yet")]
-    RecoveryBegun,
+    RecoveryLacksPlan,
     #[error("a running recovery cannot change its plan: run 'potluck pause', try again, and then 'potluck resume'")]
-    RecoveryRuns,
+    RecoveryIsRunning,
     /// A device was not revoked, because its last writes cannot be read now and revoking it could lose them.
     #[error("its last backup cannot be read now")]
-    UnreadBackup,
+    LastBackupUnreadable,
 
     // Founding or joining a cluster, and the rights that it needs.
     #[error("the first machine has to give some space")]
     FounderGivesNothing,
     #[error("giving space needs an administrator's rights, and the desktop has not given them ({0})")]
-    NoRights(io::Error),
+    ElevationDenied(io::Error),
     #[error("a timer still makes this vault's backups: 'potluck join' hands them to the agent")]
-    HasTimer,
+    LegacyTimerInstalled,
     #[error("HOME is not set")]
     NoHome,
     #[error("the node's service needs sudo ({0})")]
@@ -87,13 +87,13 @@ pub(crate) enum SystemError {
     #[error("this machine is in no cluster yet")]
     NotInvited,
     #[error("giving space needs an invitation: ask for one, and run 'potluck join TOKEN'")]
-    SpaceWithoutInvitation,
+    SpaceNeedsInvite,
     #[error("no machine can invite this one, so giving space needs the cluster's key")]
-    SpaceWithoutClusterKey,
+    SpaceNeedsClusterKey,
     #[error("this machine has a node but no vault yet")]
     NoVaultYet,
     #[error("this machine's node is in {}", human::path(.0))]
-    OtherNode(PathBuf),
+    NodeInOtherFolder(PathBuf),
 
     // Starting and stopping the local node.
     #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
@@ -109,7 +109,7 @@ pub(crate) enum SystemError {
     #[error("the node does not stop: its process is {0}")]
     DoesNotStop(u32),
     #[error("the node in {} was started in another way", human::path(.0))]
-    StartedOtherwise(PathBuf),
+    NodeNotStartedBySetup(PathBuf),
 
     // Leaving the cluster.
     #[error("the node in {} is leaving its cluster, or has left", human::path(.0))]
@@ -123,7 +123,7 @@ pub(crate) enum SystemError {
     #[error("the vault is not wholly deleted, so the node stays")]
     VaultRemains,
     #[error("the node has not left")]
-    NotLeft,
+    DrainFailed,
 }
 
 /// The reason why a node cannot be drained.
@@ -139,7 +139,7 @@ pub(crate) enum LeaveObstacle {
     OnlyReachableNode,
     /// The node's dry run gave the reason `why`, while `up` of `all` members were online.
     #[error("the others' data would be less safe without this machine. {why}")]
-    Needed { why: String, up: u64, all: u64 },
+    NeededForRedundancy { why: String, up: u64, all: u64 },
 }
 
 impl From<HomeError> for SystemError {

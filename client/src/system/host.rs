@@ -36,13 +36,13 @@ pub(crate) struct HostContext<'a> {
 
 impl HostContext<'_> {
     /// Returns the selected vault, or else the only or the default one.
-    pub(crate) fn folder(&self) -> Result<VaultFolder, SessionError> {
+    pub(crate) fn existing_vault(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault)?)
     }
 
-    /// Like `folder`, but if that vault does not exist, returns the folder in which a setup would create it.
-    pub(crate) fn chosen_vault(&self) -> Result<VaultFolder, SystemError> {
-        match self.folder() {
+    /// Like `existing_vault`, but if that vault does not exist, returns the folder in which a setup would create it.
+    pub(crate) fn existing_or_new_vault(&self) -> Result<VaultFolder, SystemError> {
+        match self.existing_vault() {
             Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
                 Ok(self.home.vault(self.vault.unwrap_or(DEFAULT_VAULT))?)
             }
@@ -51,14 +51,14 @@ impl HostContext<'_> {
     }
 
     pub(crate) fn has_vault(&self) -> bool {
-        self.folder().is_ok()
+        self.existing_vault().is_ok()
     }
 
     /// Opens `vault`, and unlocks it if the user has entered the recovery phrase.
     pub(crate) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
         let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
         let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
-        self.listener.report(SetupEvent::Opened(&session));
+        self.listener.report(SetupEvent::VaultOpened(&session));
         self.unlock(&session).map(|()| session)
     }
 

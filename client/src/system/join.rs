@@ -1,8 +1,8 @@
 //! Inspects this computer before a setup (a *join*), and answers the wizard's questions about what the setup must do.
 //!
-//! `Join::survey` only inspects the computer, so the wizard can ask all its questions first. Then `start_node` (in
-//! `node_setup`) and `run` (in `vault_setup`) make the changes. Every step checks what already exists, so a join can be
-//! interrupted anywhere and repeated.
+//! `LocalSetup::survey` only inspects the computer, so the wizard can ask all its questions first. Then `start_node`
+//! (in `node_setup`) and `run` (in `vault_setup`) make the changes. Every step checks what already exists, so a join
+//! can be interrupted anywhere and repeated.
 //!
 //! The *recovery sheet* is the paper with the recovery phrase. The *cluster key* lets the founder administer the
 //! cluster. A *profile* is a backup's configuration file. Scheduled backups need a key without a passphrase, and which
@@ -109,11 +109,11 @@ pub(crate) struct JoinOutcome {
     pub(crate) settings: AgentSettings,
     /// The vault's latest snapshot from before this computer began to make its own backups. The user is warned that
     /// the name `latest` will no longer refer to it.
-    pub(crate) former_latest: Option<ListedSnapshot>,
+    pub(crate) previous_latest_snapshot: Option<ListedSnapshot>,
 }
 
 /// The state of this computer before a join, with the methods that change it.
-pub(crate) struct Join<'a> {
+pub(crate) struct LocalSetup<'a> {
     host: HostContext<'a>,
     admission: Admission,
     pub(crate) node: LocalNode<'a>,
@@ -135,7 +135,7 @@ pub(crate) struct Join<'a> {
     pub(crate) former_capacity: Option<u64>,
 }
 
-impl<'a> Join<'a> {
+impl<'a> LocalSetup<'a> {
     /// Inspects the computer. A new node will use `data`, or be a system service unless that is unwanted or impossible.
     pub(crate) fn survey(
         host: HostContext<'a>,
@@ -149,9 +149,9 @@ impl<'a> Join<'a> {
         let facts = node.info_with_usage(waits_for_startup)?;
         let stored_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
         let node_before = facts.map(|facts| facts.info);
-        let vault = host.chosen_vault()?;
+        let vault = host.existing_or_new_vault()?;
         // A node that was set up here, or whose data directory has vanished, must not be mistaken for no node at all.
-        let may_lack_node = vault.is_set_up() && !node.is_configured && node.missing_folder().is_none();
+        let may_lack_node = vault.is_set_up() && !node.has_known_data_dir && node.missing_folder().is_none();
         check_cluster(&admission, node_before.as_ref(), may_lack_node, &vault)?;
         let nightly = NightlyBackup::of(&vault)?;
         Ok(Self {
@@ -214,7 +214,7 @@ impl<'a> Join<'a> {
 
     /// Returns whether the vault exists but was not set up by a join. Locking it could shut out other programs that use
     /// it.
-    pub(crate) fn has_vault_without_join(&self) -> bool {
+    pub(crate) fn has_vault_set_up_without_wizard(&self) -> bool {
         self.vault.is_set_up() && !self.nightly.profile().exists()
     }
 
@@ -277,12 +277,15 @@ pub(crate) fn record_sheet_shown(vault: &VaultFolder) -> Result<(), SystemError>
 }
 
 /// Returns how a key file is protected with this passphrase, if any.
-pub(crate) fn protection(passphrase: &Passphrase) -> Protection<'_> {
+pub(crate) fn protection_for_passphrase(passphrase: &Passphrase) -> Protection<'_> {
     passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, KdfCost::DEFAULT))
 }
 
 /// Switches the nightly backup of a newly locked computer to its own key, unless that key has a passphrase.
-pub(crate) async fn switch_to_own_key(host: HostContext<'_>, vault: &VaultFolder) -> Result<(), SystemError> {
+pub(crate) async fn switch_nightly_backup_to_device_key(
+    host: HostContext<'_>,
+    vault: &VaultFolder,
+) -> Result<(), SystemError> {
     let nightly = NightlyBackup::of(vault)?;
     if vault.is_locked_without_passphrase()? {
         if nightly.has_device() && nightly.profile().exists() {

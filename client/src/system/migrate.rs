@@ -70,7 +70,7 @@ fn systemctl(args: &[&str]) -> Result<(), SystemError> {
 /// Fails while a legacy timer starts the vault's nightly backup, because the agent's settings would not affect it.
 pub(crate) fn ensure_no_legacy_timer(vault: &VaultFolder) -> Result<(), SystemError> {
     match job::installed_timer(&std::path::absolute(vault.nightly_profile())?) {
-        Some(timer) if timer.starts_with(TIMER_NAME) => Err(SystemError::HasTimer),
+        Some(timer) if timer.starts_with(TIMER_NAME) => Err(SystemError::LegacyTimerInstalled),
         _ => Ok(()),
     }
 }

@@ -84,7 +84,7 @@ impl NightlyBackup {
     }
 
     /// Returns whether the backup has ever succeeded.
-    pub(crate) fn has_run(&self) -> bool {
+    pub(crate) fn has_ever_succeeded(&self) -> bool {
         let records = [&self.vault, &self.device_folder].into_iter().flat_map(ProfileRecord::all).flatten();
         records.into_iter().any(|record| record.profile == self.profile_path && record.succeeded_ms.is_some())
     }
@@ -191,7 +191,7 @@ impl NightlyBackup {
 
     /// Returns whether the backup was set up before 0.3 without a timer, so that the user may have scheduled it by
     /// hand.
-    pub(super) fn may_have_foreign_job(&self) -> bool {
+    pub(super) fn may_have_manual_schedule(&self) -> bool {
         (self.has_device() || self.uses_computer_key())
             && LegacyTimer::of(&self.vault).time().is_none()
             && matches!(AgentSettings::read(&self.vault), Ok(None))
@@ -205,8 +205,8 @@ impl NightlyBackup {
     /// Deletes the nightly device's keys, queues the device for revocation, and removes any legacy timer. The profile
     /// stays, as the default for a later join.
     pub(crate) fn remove(&self, host: HostContext<'_>) -> Result<(), SystemError> {
-        if self.may_have_foreign_job() {
-            host.listener.report(SetupEvent::ForeignScheduler);
+        if self.may_have_manual_schedule() {
+            host.listener.report(SetupEvent::ManualScheduleMayRemain);
         }
         LegacyTimer::of(&self.vault).remove()?;
         if self.uses_computer_key() {
@@ -220,7 +220,7 @@ impl NightlyBackup {
         // Delete the keys even if the folder is too damaged to identify its device.
         match self.has_device().then(|| self.device_folder.device()) {
             Some(Ok(device)) => self.revocations.add(device)?,
-            Some(Err(error)) => host.listener.report(SetupEvent::UnknownDevice(error)),
+            Some(Err(error)) => host.listener.report(SetupEvent::NightlyDeviceUnidentified(error)),
             None => {}
         }
         if self.device_home.exists() {

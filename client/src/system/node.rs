@@ -43,7 +43,7 @@ pub(crate) struct LocalNode<'a> {
     /// The folder that holds the vaults.
     home: PathBuf,
     /// Whether the user named `data`, or a join set it up. Otherwise a node in it may belong to another user.
-    pub(crate) is_configured: bool,
+    pub(crate) has_known_data_dir: bool,
     listener: &'a dyn SetupListener,
 }
 
@@ -90,7 +90,7 @@ impl<'a> LocalNode<'a> {
         let home = std::path::absolute(host.home.path())?;
         let data = named_data_dir.map(expanded).or_else(|| configured_data_dir(&home));
         Ok(Self {
-            is_configured: data.is_some(),
+            has_known_data_dir: data.is_some(),
             data: std::path::absolute(data.unwrap_or_else(service_data))?,
             home,
             listener: host.listener,
@@ -105,10 +105,10 @@ impl<'a> LocalNode<'a> {
     ) -> Result<Self, SystemError> {
         let current_node = Self::find(host, None)?;
         let requested = Self::find(host, named_data_dir)?;
-        if current_node.is_configured && current_node.data != requested.data {
-            return Err(SystemError::OtherNode(current_node.data));
+        if current_node.has_known_data_dir && current_node.data != requested.data {
+            return Err(SystemError::NodeInOtherFolder(current_node.data));
         }
-        let may_choose_location = !requested.is_configured;
+        let may_choose_location = !requested.has_known_data_dir;
         if may_choose_location && let Some(data) = container::offered_data_dir() {
             return Ok(Self { data, ..requested });
         }
@@ -182,7 +182,7 @@ impl<'a> LocalNode<'a> {
         // If there is no answer, standard error has the reason from sudo or the system.
         let answer: Result<Reply, RequestError> =
             serde_json::from_str(&out).map_err(|_| SystemError::Process(err.trim().into()))?;
-        self.listener.report(SetupEvent::Warnings(&err));
+        self.listener.report(SetupEvent::ChildWarnings(&err));
         Ok(answer?)
     }
 
@@ -242,8 +242,8 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Deletes the cluster key from the disk, and restarts the node to clear it from memory. `words` must be that key.
-    pub(crate) fn lock_key(&self, words: &str) -> Result<(), SystemError> {
-        let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
+    pub(crate) fn remove_cluster_key(&self, words: &str) -> Result<(), SystemError> {
+        let key = phrase::parse(words).map_err(step("the cluster's key cannot be read"))?;
         self.call(&Request::LockClusterKey { key: *key })?;
         let needs_restart = true;
         self.start(needs_restart, &[]).map(drop)
@@ -257,13 +257,13 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
-        let folder = if self.is_configured { self.data.clone() } else { self.home.join(NODE_ENTRY) };
-        let was_set_up = self.is_configured || self.home.join(PID_FILE).exists();
+        let folder = if self.has_known_data_dir { self.data.clone() } else { self.home.join(NODE_ENTRY) };
+        let was_set_up = self.has_known_data_dir || self.home.join(PID_FILE).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
 
     pub(crate) fn is_set_up(&self) -> bool {
-        self.is_configured && self.data.exists()
+        self.has_known_data_dir && self.data.exists()
     }
 
     /// Runs `potluck service` with these arguments as root.
@@ -277,7 +277,7 @@ impl<'a> LocalNode<'a> {
             // Strip the program's name, which is added again when this error is printed.
             return Err(SystemError::Process(exit.err.trim().trim_start_matches("potluck: ").into()));
         }
-        self.listener.report(SetupEvent::Warnings(&exit.err));
+        self.listener.report(SetupEvent::ChildWarnings(&exit.err));
         Ok(())
     }
 
@@ -336,10 +336,10 @@ impl<'a> LocalNode<'a> {
         match self.call_with(&Request::Leave, progress) {
             Err(SystemError::Node(why)) => {
                 self.listener.report(SetupEvent::Warning(Message::details_only(why.to_string())));
-                Err(SystemError::NotLeft)
+                Err(SystemError::DrainFailed)
             }
             // Ctrl-C ends the child process without any message.
-            Err(SystemError::Process(_)) => Err(SystemError::NotLeft),
+            Err(SystemError::Process(_)) => Err(SystemError::DrainFailed),
             other => other.map(drop),
         }
     }

@@ -65,7 +65,7 @@ impl RevocationQueue {
                 // `retire` revokes a device but keeps trusting its snapshots. It returns false if its last writes are
                 // unreadable.
                 if !session.devices().retire(DeviceId(*id)).await? {
-                    return Err(SystemError::UnreadBackup);
+                    return Err(SystemError::LastBackupUnreadable);
                 }
             }
             self.clear()

@@ -202,10 +202,10 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
         ApiCall::Status => status(&ui_session).await?,
         ApiCall::Activity => json!(AgentReport::of(vault, now_ms())?.map(|report| report.to_json())),
         ApiCall::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
-        ApiCall::BackUp => json!(agent_folder.request_backup(vault)?),
+        ApiCall::BackUp => json!(agent_folder.request_run(vault)?),
         ApiCall::Pause { minutes } => pause(&agent_folder, minutes)?,
         ApiCall::AcceptGap { kind, path } => {
-            json!(UserChoices::change(vault, |choices| _ = choices.accepted.insert((kind, path)))?)
+            json!(UserChoices::change(vault, |choices| _ = choices.accepted_gaps.insert((kind, path)))?)
         }
         ApiCall::IncludePath { path } => include_path(vault, &agent_folder, path).await?,
         ApiCall::Disks => {
@@ -309,7 +309,7 @@ fn pause(agent_folder: &AgentFolder, minutes: u16) -> anyhow::Result<Value> {
 async fn include_path(vault: &VaultFolder, agent_folder: &AgentFolder, path: PathBuf) -> anyhow::Result<Value> {
     let task_vault = vault.clone();
     let added_paths = tokio::task::spawn_blocking(move || include_missing_path(&task_vault, &path)).await??;
-    agent_folder.request_backup(vault)?;
+    agent_folder.request_run(vault)?;
     Ok(added_paths.iter().map(|path| potluck_engine::human::path(path)).collect())
 }
 
@@ -365,7 +365,7 @@ fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = public_addresses.get(&node).map(ToString::to_string);
         let name = table.names().name(&node).or(table.record(&node).map(|record| record.cert.zone()));
-        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegations().delegation(&node).is_some() })
+        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegations().permission(&node).is_some() })
     });
     let potluck_home = vault.path().with_file_name("");
     Ok(json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&potluck_home) }))
@@ -376,7 +376,7 @@ fn settings_json(UiSession { vault, .. }: &UiSession) -> anyhow::Result<Value> {
     let mut settings = settings(vault)?;
     let selection = BackupSelection::read(vault);
     settings.notify.smtp = mask_password(&settings.notify.smtp);
-    let why = selection.as_ref().err().map(explain::failure);
+    let why = selection.as_ref().err().map(explain::message_for_anyhow);
     Ok(
         json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.can_prune_unattended()? }),
     )
@@ -438,7 +438,7 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
         })
     });
     Ok(
-        json!({ "devices": Value::from_iter(devices), "may_change": session.may_remove().is_ok(), "needs_words": !session.is_owner() }),
+        json!({ "devices": Value::from_iter(devices), "may_change": session.require_prune_right().is_ok(), "needs_words": !session.is_owner() }),
     )
 }
 

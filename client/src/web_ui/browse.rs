@@ -52,8 +52,8 @@ fn entry_json(source: &BrowseSource, key: &[u8], entry: &Entry) -> Value {
 fn source_json(session: &Session, source: &BrowseSource) -> Value {
     let snapshot = source.snapshot.as_ref().map(|listed| &listed.snapshot);
     json!({
-        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_local_paths(session),
-        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|origin| &origin.name),
+        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.may_restore_in_place(session),
+        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|origin| &origin.host),
         "paths": snapshot.map(|snapshot| human::names(&snapshot.paths)),
         "complete": snapshot.is_none_or(|snapshot| snapshot.complete), "bytes": snapshot.map(|snapshot| snapshot.size()),
     })
@@ -173,7 +173,7 @@ async fn run_search(opened: &OpenVault, vault: &VaultFolder, query: &SearchQuery
         result = find_hits => result,
     };
     let has_more = has_more_deleted || hits.is_full();
-    let error = result.err().map(|error| explain::failure(&error.into()));
+    let error = result.err().map(|error| explain::message_for_anyhow(&error.into()));
     let _ = lines.try_send(json!({ "end": true, "more": has_more, "why": error }));
 }
 

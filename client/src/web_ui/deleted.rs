@@ -101,7 +101,7 @@ fn folders_of(source: &BrowseSource) -> Vec<PathBuf> {
 fn newest_backups(session: &Session, sources: &[BrowseSource], nightly_folders: &[PathBuf]) -> Vec<BrowseSource> {
     let mut seen_folder_sets = BTreeSet::new();
     let mut newest = Vec::new();
-    for source in sources.iter().filter(|source| source.is_own() && source.has_local_paths(session)) {
+    for source in sources.iter().filter(|source| source.is_own() && source.may_restore_in_place(session)) {
         let folders = folders_of(source);
         let is_nightly = folders.iter().all(|folder| nightly_folders.contains(folder));
         if seen_folder_sets.insert(folders) && (newest.is_empty() || is_nightly) {

@@ -42,7 +42,9 @@ impl LanAccess {
     pub(super) async fn listen(folder: &AgentFolder) -> io::Result<Option<(Self, BoundedListener)>> {
         let Some(wanted) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
         let fail = |why: &dyn std::fmt::Display| io::Error::other(format!("{VARIABLE}={wanted:?}: {why}"));
-        let address = wanted.to_str().and_then(|text| potluck_proto::text::bare(text).parse::<SocketAddr>().ok());
+        let address = wanted
+            .to_str()
+            .and_then(|text| potluck_proto::text::strip_blanks_and_quotes(text).parse::<SocketAddr>().ok());
         let address = address.ok_or_else(|| fail(&"give an address and a port, as in 0.0.0.0:4703"))?;
         let listener = TcpListener::bind(address).await.map_err(|why| fail(&why))?;
         let chain = folder.path(CERTIFICATE);

@@ -48,7 +48,7 @@ pub(super) fn start(
         tokio::select! {
             () = cancel.notified() => update_progress(&ui_session, |it| it.cancelled = true),
             done = Box::pin(restore_all(&ui_session, &items, &placing)) => if let Err(why) = done {
-                record_failure(&ui_session, items.len() as u64, explain::failure(&why));
+                record_failure(&ui_session, items.len() as u64, explain::message_for_anyhow(&why));
             }
         }
         update_progress(&ui_session, |it| it.ended = true);
@@ -79,7 +79,7 @@ pub(super) async fn has_conflict(ui_session: &UiSession, items: &[SnapshotItem])
 
 /// Returns the message for `error`, prefixed with the name of the affected file.
 fn file_error(name: &str, error: &anyhow::Error) -> Message {
-    let mut message = explain::failure(error);
+    let mut message = explain::message_for_anyhow(error);
     message.plain = if message.plain.is_empty() { format!("{name}.") } else { format!("{name}: {}", message.plain) };
     message
 }
@@ -175,7 +175,7 @@ async fn restore_one(
     })?;
     update_progress(ui_session, |it| {
         it.files += stats.files;
-        it.same += stats.same;
+        it.same += stats.already_in_place;
         it.left_out += stats.left_out + stats.kept;
         if it.places.len() < MAX_LISTED {
             it.places.push(human::path(&target));

@@ -79,7 +79,7 @@ async fn list_computers(opened: &OpenVault) -> anyhow::Result<StorageLevel> {
     let mut entries = Vec::new();
     for computer in last_backups_by_computer(opened.sources()).await? {
         let top_folder = computer.common_folder().await?;
-        let computer_name = top_folder.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.name);
+        let computer_name = top_folder.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.host);
         entries.push(StorageEntry::new(&top_folder, computer_name.as_bytes()));
     }
     entries.sort_by_key(|entry| Reverse(entry.bytes));

@@ -77,7 +77,7 @@ async fn a_backup_is_stopped_resumed_and_restored() {
                 )
                 .await
                 .unwrap();
-            assert_eq!((stats.files, stats.same), created_and_same);
+            assert_eq!((stats.files, stats.already_in_place), created_and_same);
             assert_is_copy(&target.join(paths[0].strip_prefix("/").unwrap()));
         }
     })

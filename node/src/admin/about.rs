@@ -206,6 +206,6 @@ impl RunningNode {
     /// back.
     fn absent_node_ids(&self) -> Vec<String> {
         let is_up = |node: &NodeId| self.status.up.iter().any(|id| **id == node.0);
-        self.table.members_ignoring_votes().filter(|node| !is_up(node)).map(|node| node.to_string()).collect()
+        self.table.members_including_voted_lost().filter(|node| !is_up(node)).map(|node| node.to_string()).collect()
     }
 }

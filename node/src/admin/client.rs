@@ -12,7 +12,7 @@ use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::peer::Peer;
-use potluck_proto::member::{MemberTable, TableSync};
+use potluck_proto::member::{MemberTable, TableRequester};
 use potluck_proto::wire;
 use potluck_proto::wire::{admin, reply, request};
 use potluck_sys::durable;
@@ -107,7 +107,7 @@ impl AdminClient {
     /// Fetches the node's member table.
     pub async fn members(&self) -> Result<MemberTable, AdminError> {
         let mut table = MemberTable::new(self.cluster);
-        let mut sync = TableSync::new(None);
+        let mut sync = TableRequester::new(None);
         loop {
             let digest = table.digest();
             let call = request::Kind::Members(sync.next_request(digest, table.exchange().entry_hashes(&digest)));

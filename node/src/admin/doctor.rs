@@ -41,8 +41,8 @@ pub struct ReachabilityReport {
 /// A reachability test with the raw replies that it is based on.
 pub struct Diagnosis {
     /// The node's test result, with its `Reachability` and an explanation.
-    pub reach: wire::Reach,
-    /// The node's status, without `reach`.
+    pub findings: wire::Reach,
+    /// The node's status, without `findings`.
     pub status: wire::StatusReply,
     /// The summary and the advice.
     pub report: ReachabilityReport,
@@ -69,7 +69,7 @@ pub async fn test_reachability(client: &AdminClient) -> Result<Diagnosis, AdminE
         steps,
         suggested_delegate,
     };
-    Ok(Diagnosis { reach: findings, status, report })
+    Ok(Diagnosis { findings, status, report })
 }
 
 /// The node that has run the test.
@@ -116,7 +116,7 @@ fn advise(table: &MemberTable, this_node: &TestedNode) -> Advice {
 
 fn has_other_delegate(table: &MemberTable, this_node: NodeId) -> bool {
     let mut other_nodes = table.members().map(|record| record.node()).filter(|node| *node != this_node);
-    other_nodes.any(|node| table.delegations().delegation(&node).is_some())
+    other_nodes.any(|node| table.delegations().permission(&node).is_some())
 }
 
 /// Returns the instructions for getting another publicly reachable node.

@@ -13,7 +13,7 @@ use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::records::advertisement::is_global_ipv4;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 use potluck_proto::wire::admin;
 use potluck_proto::{clocks, wire};
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ impl OpenInvite {
 
 /// Returns the open invites. If `cancel` is a name or an id, cancels the matching invites and returns those.
 pub async fn list_or_cancel(client: &AdminClient, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
-    let call = admin::Invites { cancel: cancel.map(|name_or_id| bare(name_or_id).into()) };
+    let call = admin::Invites { cancel: cancel.map(|name_or_id| strip_blanks_and_quotes(name_or_id).into()) };
     let invites = client.admin(admin::Kind::Invites(call)).await?.invites;
     if cancel.is_some() && invites.is_empty() {
         return Err(AdminError::NoSuchInvite);
@@ -102,7 +102,7 @@ pub async fn list_or_cancel(client: &AdminClient, cancel: Option<&str>) -> Resul
 
 /// Creates an invite on the running node.
 pub async fn create(client: &AdminClient, terms: &InviteTerms) -> Result<CreatedInvite, AdminError> {
-    let name = if bare(&terms.name).is_empty() {
+    let name = if strip_blanks_and_quotes(&terms.name).is_empty() {
         String::new()
     } else {
         zone::normalize(&terms.name).map_err(AdminError::InvalidZone)?

@@ -119,7 +119,7 @@ pub async fn preview_join(
     };
     let capacity = cluster.median_disk_size();
     let mut changes = vec![ClusterChange::Join { zone: zone.into(), capacity }];
-    changes.extend(replaced.map(ClusterChange::Retire));
+    changes.extend(replaced.map(ClusterChange::DeclareLostOrEvict));
     let consequences = cluster.preview(&changes);
     let hint = disk_size_hint(&cluster, &consequences);
     Ok(JoinForecast { capacity, consequences, hint })
@@ -144,6 +144,7 @@ pub(crate) async fn scheme_choices(client: &AdminClient) -> Result<Vec<SchemeCho
     let mut schemes = cluster.schemes_to_offer();
     // Sort the current scheme first.
     schemes.sort_by_key(|scheme| *scheme != cluster.scheme());
-    let choice = |scheme| SchemeChoice { scheme, consequences: cluster.preview(&[ClusterChange::Choose(scheme)]) };
+    let choice =
+        |scheme| SchemeChoice { scheme, consequences: cluster.preview(&[ClusterChange::ChooseScheme(scheme)]) };
     Ok(schemes.into_iter().map(choice).collect())
 }

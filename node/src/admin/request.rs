@@ -206,9 +206,9 @@ impl ClusterDecision {
     /// Returns the decision's effect on the cluster's capacity and redundancy, if it has any.
     pub(super) fn effect(self) -> Option<ClusterChange> {
         match self {
-            Self::Lost(node) | Self::Evict(node) => Some(ClusterChange::Retire(node)),
-            Self::End(vault) => Some(ClusterChange::End(vault)),
-            Self::Choose(scheme) => Some(ClusterChange::Choose(scheme)),
+            Self::Lost(node) | Self::Evict(node) => Some(ClusterChange::DeclareLostOrEvict(node)),
+            Self::End(vault) => Some(ClusterChange::EndVault(vault)),
+            Self::Choose(scheme) => Some(ClusterChange::ChooseScheme(scheme)),
             Self::Confirm(_) | Self::Delegate(_) | Self::Assign(..) => None,
         }
     }

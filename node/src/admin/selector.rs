@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::text::bare;
 use potluck_proto::text::node_name::NodeName;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 use crate::config::zone;
 
@@ -49,7 +49,7 @@ impl FromStr for NodeSelector {
     type Err = NodeSelectorError;
 
     fn from_str(text: &str) -> Result<Self, NodeSelectorError> {
-        let text = bare(text);
+        let text = strip_blanks_and_quotes(text);
         let lowercase = text.to_ascii_lowercase();
         let is_id =
             (MIN_PREFIX_LEN..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -94,7 +94,7 @@ impl NodeSelector {
     pub fn find(&self, table: &MemberTable) -> Result<NodeId, NodeSelectorError> {
         let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0));
         // Nodes that were voted lost still count as current, because they may come back.
-        let named: Vec<NodeId> = table.members_ignoring_votes().filter(is_named).collect();
+        let named: Vec<NodeId> = table.members_including_voted_lost().filter(is_named).collect();
         let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
             by_name || (self.0.len() >= MIN_PREFIX_LEN && node.to_string().starts_with(&self.0))
@@ -141,7 +141,7 @@ mod tests {
                 left: false,
                 leaving: false,
                 full: false,
-                fill: 0,
+                used_sixteenths: 0,
                 software: String::new(),
             };
             table.add_record(record.sign(&key));

@@ -6,22 +6,22 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, ParseValueError};
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 use serde::de::{Deserialize, Deserializer, Error};
 use toml::Value;
 
 /// Parses the numeric address to listen on. The port is optional.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, ParseValueError> {
-    Address::numeric(text, NODE_PORT)
+    Address::parse_numeric(text, NODE_PORT)
 }
 
 /// Parses one advertised address. A missing port becomes 0, which stands for the listening port.
 pub fn parse_advertised_address(text: &str) -> Result<Address, ParseValueError> {
     // Quotes around the whole list stick to its first and last entry.
-    let text = bare(text).trim_matches(['"', '\'']);
+    let text = strip_blanks_and_quotes(text).trim_matches(['"', '\'']);
     // Validate with the default port, so that the example in an error shows it.
-    Address::read(text, NODE_PORT)?;
-    Address::numeric(text, 0).map(Address::Numeric).or_else(|_| Address::read(text, 0))
+    Address::parse(text, NODE_PORT)?;
+    Address::parse_numeric(text, 0).map(Address::Numeric).or_else(|_| Address::parse(text, 0))
 }
 
 /// Passes a TOML value to a flag's parser as command-line text.
@@ -61,5 +61,5 @@ pub(super) fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Sock
 }
 
 pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
-    like_flag(source, |text| Address::list(text).map(parse_advertised_address).collect::<Result<_, _>>())
+    like_flag(source, |text| Address::split_list(text).map(parse_advertised_address).collect::<Result<_, _>>())
 }

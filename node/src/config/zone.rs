@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::cert::ZONE_LIMIT;
-use potluck_proto::text::{bare, composed, folded};
+use potluck_proto::text::{case_fold, composed, strip_blanks_and_quotes};
 
 /// Normalises a zone name: strips surrounding blanks and quotes, and composes Unicode characters.
 pub(crate) fn normalize(typed: &str) -> Result<String, String> {
-    let name = composed(bare(typed));
+    let name = composed(strip_blanks_and_quotes(typed));
     if name.is_empty() || name.len() > ZONE_LIMIT || name.chars().any(char::is_control) {
         return Err(format!("must be 1 to {ZONE_LIMIT} bytes of plain text"));
     }
@@ -19,7 +19,7 @@ pub(crate) fn normalize(typed: &str) -> Result<String, String> {
 
 /// Returns the form in which names are compared: case-folded, and without surrounding blanks and quotes.
 fn key(zone: &str) -> String {
-    folded(bare(zone))
+    case_fold(strip_blanks_and_quotes(zone))
 }
 
 /// Returns whether two names are spellings of the same zone.

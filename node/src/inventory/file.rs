@@ -41,7 +41,7 @@ pub(super) struct InventoryFile {
 }
 
 /// Splits a range of entries into pages, newest first.
-pub(crate) fn pages(range: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
+pub(crate) fn pages_newest_first(range: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
     let page_count = range.end.saturating_sub(range.start).div_ceil(ENTRIES_PER_PAGE);
     (0..page_count).map(move |page| {
         let end = range.end - page * ENTRIES_PER_PAGE;
@@ -117,7 +117,7 @@ impl InventoryFile {
         durable::replace_streaming(&self.path, |file| {
             let mut file = BufWriter::new(file);
             file.write_all(&VERSION.to_le_bytes())?;
-            for page in pages(0..self.len()).rev() {
+            for page in pages_newest_first(0..self.len()).rev() {
                 let mut entries = self.read(page, &|_| true)?;
                 retain(&mut entries);
                 retained_count += entries.len() as u64;

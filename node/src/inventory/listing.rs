@@ -16,7 +16,7 @@ use std::time::Duration;
 use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
 
-use super::file::{FileEntry, pages};
+use super::file::{FileEntry, pages_newest_first};
 use super::stripes::{Claimant, ListState, prefix};
 use super::vault::ListChange;
 use super::{Inventory, InventoryState, ListedStripe, ROWS_PER_LOCK, UNPROVEN_LIMIT};
@@ -166,7 +166,7 @@ impl Inventory {
         }
         let entry_count = self.file_len();
         let mut intact_count = 0;
-        for page in pages(0..entry_count) {
+        for page in pages_newest_first(0..entry_count) {
             let entries = self.file().read(page, &|_| true).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
                 Vec::new()
@@ -229,7 +229,7 @@ impl Inventory {
     /// Removes the stripes with the `dropped` prefixes from the checksums. That needs their full ids, which only the
     /// file has.
     fn remove_from_checksums(&self, tag: VaultTag, mut dropped: BTreeSet<u64>) -> io::Result<()> {
-        for page in pages(0..self.file_len()) {
+        for page in pages_newest_first(0..self.file_len()) {
             if dropped.is_empty() {
                 break;
             }

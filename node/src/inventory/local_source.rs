@@ -38,7 +38,7 @@ struct Loss {
 }
 
 /// This node's recent losses and its candidates for listing.
-pub(crate) struct LocalSource {
+pub(crate) struct LocalShards {
     /// Identifies this process, because the store numbers its changes anew at each start. It is never 0.
     pub(crate) run_id: u64,
     /// Notified when the store's live shards change.
@@ -51,7 +51,7 @@ pub(crate) struct LocalSource {
     candidates: Mutex<Candidates>,
 }
 
-impl LocalSource {
+impl LocalShards {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run_id: run.max(1),

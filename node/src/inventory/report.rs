@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::verdict::VAULTS_LIMIT;
-use potluck_proto::wire::{HolderSet, Count as InventorySummary, Margin, Share, Source, VaultCount as VaultSummary};
+use potluck_proto::wire::{Count as InventorySummary, HolderSet, Margin, Share, Source, VaultCount as VaultSummary};
 use tokio::time::Instant;
 
 use super::count::{NodeInfo, SummaryInputs};
@@ -59,7 +59,7 @@ impl InventoryState {
             self.vaults.get(tag).is_some_and(|vault| vault.applied_live_set < *live_set)
         };
         let has_newer_live_set =
-            source.last_result.as_ref().is_some_and(|result| result.live_sets.iter().any(is_unapplied));
+            source.last_result.as_ref().is_some_and(|result| result.live_set_numbers.iter().any(is_unapplied));
         let can_be_polled = view.is_up(node) && !self.tracked_vaults.is_empty() && !source.is_unresponsive();
         can_be_polled && (has_newer_live_set || !self.sources.is_up_to_date(view, node, source))
     }
@@ -125,7 +125,7 @@ impl InventoryState {
 impl Inventory {
     /// Summarizes the vaults that this node tracks. `excluded` has the nodes that fail audits, whose shards do not
     /// count.
-    pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> InventorySummary {
+    pub(crate) fn summary(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> InventorySummary {
         let state = &mut *self.state.lock();
         state.update_all_reported_at(view);
         let tags = state.vaults_to_report(view);

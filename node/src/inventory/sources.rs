@@ -37,7 +37,7 @@ struct Session {
 pub(crate) struct PollResult {
     pub(crate) cursor: Cursor,
     /// The number of the newest live set that the node has accepted, for each vault that it was asked about.
-    pub(crate) live_sets: BTreeMap<VaultTag, u64>,
+    pub(crate) live_set_numbers: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
     pub(crate) compared_at: Instant,
 }
@@ -88,7 +88,7 @@ fn session(view: &View, node: &NodeId) -> Option<Session> {
 
 impl Poll {
     /// Returns whether the node is still in the session in which this poll began.
-    pub(crate) fn is_same_session(&self, view: &View, node: &NodeId) -> bool {
+    pub(crate) fn is_node_continuously_up(&self, view: &View, node: &NodeId) -> bool {
         session(view, node) == self.session
     }
 }
@@ -110,7 +110,7 @@ impl Sources {
     pub(super) fn sync_with_members(&mut self, view: &View) -> bool {
         let mut previous = std::mem::take(&mut self.by_node);
         // A node that the others have voted lost stays a source, since it may return with its shards.
-        for node in view.table.members_ignoring_votes() {
+        for node in view.table.members_including_voted_lost() {
             if let Some(source) = previous.remove(&node) {
                 self.by_node.insert(node, source);
             } else if let Ok(number) = u16::try_from(self.node_by_number.len()) {

@@ -54,7 +54,7 @@ pub(crate) struct InventorySync {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
     /// This node's entry in the member table, which says whether it is leaving.
-    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) own_record: Arc<OwnRecord>,
     pub(crate) scores: Arc<PeerScores>,
     pub(crate) store: Arc<SegmentStore>,
     pub(crate) alerts: Arc<Alerts>,
@@ -73,7 +73,7 @@ impl Subsystem for InventorySync {
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool>) {
-    sync.store.watch(sync.inventory.local_source.changed.clone());
+    sync.store.watch(sync.inventory.local_shards.changed.clone());
     update_inventory(&sync);
     tokio::select! {
         biased;
@@ -88,15 +88,15 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
 
 /// Returns the summary of the inventory for this node's status, given a snapshot of the membership. It also reports
 /// this node's own lost shards, so that a reader can tell whether other replicas' summaries have missed them.
-pub(crate) fn count(sync: &InventorySync, view: &View) -> wire::Count {
+pub(crate) fn summary(sync: &InventorySync, view: &View) -> wire::Count {
     detect_missed_commits(sync);
-    let summary = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
-    let local_shards = &sync.inventory.local_source;
+    let summary = sync.inventory.summary(view, &sync.scores.excluded(), sync.own_record.is_leaving());
+    let local_shards = &sync.inventory.local_shards;
     wire::Count { run: local_shards.run_id, losses: local_shards.reportable_losses(Instant::now()), ..summary }
 }
 
 /// Waits until every node that is up has been polled and all live sets are applied, but at most for `max_wait`.
-pub(crate) async fn wait_for_complete_count(sync: &InventorySync, max_wait: Duration) {
+pub(crate) async fn wait_for_complete_summary(sync: &InventorySync, max_wait: Duration) {
     update_inventory(sync);
     let _ = timeout(max_wait, sync.inventory.wait_until_settled(|| sync.membership.view())).await;
 }
@@ -104,7 +104,7 @@ pub(crate) async fn wait_for_complete_count(sync: &InventorySync, max_wait: Dura
 /// Returns the vaults whose holders this node tracks: those whose heads it replicates. A leaving node is no replica any
 /// more, but tracks all vaults so that it can still report what is missing.
 fn vaults_to_track(sync: &InventorySync, view: &View) -> Vec<VaultId> {
-    if sync.record.is_leaving() {
+    if sync.own_record.is_leaving() {
         view.table.vaults().map(|cert| cert.vault()).collect()
     } else {
         replicated_vaults(view)
@@ -122,7 +122,7 @@ fn update_inventory(sync: &InventorySync) {
     let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);
     if have_vaults_changed {
         // Local stripes of a newly tracked vault may be missing from its list.
-        sync.inventory.local_source.propose_all_for_listing();
+        sync.inventory.local_shards.make_all_listing_candidates();
         sync.inventory.poll_due.notify_one();
     }
 }

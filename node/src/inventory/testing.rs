@@ -36,7 +36,7 @@ static TABLE: LazyLock<MemberTable> = LazyLock::new(|| {
             left,
             leaving,
             full,
-            fill,
+            used_sixteenths: fill,
             software,
         };
         table.add_record(record.sign(&key));
@@ -53,7 +53,7 @@ pub(super) struct Club {
 
 impl Club {
     pub(super) fn open(folder: &Path) -> Self {
-        let ids = Vec::from_iter(TABLE.members_ignoring_votes());
+        let ids = Vec::from_iter(TABLE.members_including_voted_lost());
         let now = Instant::now();
         let view = View::new(ids[0], &TABLE, Arc::new(TABLE.ring()), ids.iter().map(|node| (*node, now)).collect());
         let inventory = Inventory::open(folder, 1);
@@ -66,12 +66,12 @@ impl Club {
     pub(super) fn count(&self, answering: impl IntoIterator<Item = usize>) -> Count {
         for node in answering.into_iter().map(|node| self.ids[node]) {
             let cursor = Cursor { run_id: 1, next_change: 0 };
-            let live_sets = BTreeMap::new();
-            let answered = PollResult { cursor, live_sets, compared_at: Instant::now() };
+            let live_set_numbers = BTreeMap::new();
+            let answered = PollResult { cursor, live_set_numbers, compared_at: Instant::now() };
             let question = self.inventory.begin_poll(&self.view, &node);
             question.inspect(|question| _ = self.inventory.end_poll(&node, question, Some(answered)));
         }
-        self.inventory.count(&self.view, &BTreeSet::new(), false)
+        self.inventory.summary(&self.view, &BTreeSet::new(), false)
     }
 }
 

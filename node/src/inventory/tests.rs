@@ -3,7 +3,7 @@
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
-use super::file::pages;
+use super::file::pages_newest_first;
 use super::holdings::{HeldShards, Holding, range_bounds, shard_checksum};
 use super::polling::HoldingsReport;
 use super::stripes::Prefix;
@@ -12,7 +12,7 @@ use super::*;
 
 impl Club {
     fn listed(&self) -> Vec<(u8, u64)> {
-        let lines = pages(0..self.inventory.file_len())
+        let lines = pages_newest_first(0..self.inventory.file_len())
             .flat_map(|page| self.inventory.read_entries(page, &|it| it == TAG).unwrap());
         BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.live_set))).into_iter().collect()
     }
@@ -154,7 +154,7 @@ fn the_holders_outlast_a_restart_but_count_only_after_their_answer() {
 
     let club = Club::open(folder.path());
     assert_eq!(club.holders(5), [(1, 0), (4, 1), (4, 3)]);
-    assert!(club.inventory.count(&club.view, &BTreeSet::new(), false).sources.iter().all(|it| !it.is_counted));
+    assert!(club.inventory.summary(&club.view, &BTreeSet::new(), false).sources.iter().all(|it| !it.is_counted));
     for at in 0..saved.len() {
         let mut damaged = saved.clone();
         damaged[at] ^= 0x40;

@@ -62,7 +62,7 @@ struct Observation {
 
 impl Observation {
     fn from_view(view: &View, now_ms: u64) -> Self {
-        let down_nodes = view.table.members_ignoring_votes().filter(|node| !view.is_up(node));
+        let down_nodes = view.table.members_including_voted_lost().filter(|node| !view.is_up(node));
         let with_generations = down_nodes.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
         let all_nodes = view.table.records().map(|record| record.node());
         let lost = all_nodes.filter(|node| view.table.status(node) == Some(MemberStatus::Lost));
@@ -201,7 +201,8 @@ fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     if !is_newcomer || !is_everyone_a_witness {
         return;
     }
-    for record in table.members_ignoring_votes().filter(|node| *node != view.me).filter_map(|node| table.record(&node))
+    for record in
+        table.members_including_voted_lost().filter(|node| *node != view.me).filter_map(|node| table.record(&node))
     {
         let node = record.node();
         let earlier_members = table.members().map(|record| record.node()).filter(|member| *member != view.me);
@@ -223,7 +224,7 @@ pub(crate) async fn run(
 ) {
     repeat_earlier_votes(&ctx, &membership);
     let lost_after = ctx.config.lost_after;
-    let mut absences = WitnessState::resume(scores.absences(), scores.checked_ms());
+    let mut absences = WitnessState::resume(scores.absences(), scores.absences_checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
     let mut uptime_at_last_check = ctx.uptime();
     loop {
@@ -246,7 +247,7 @@ pub(crate) async fn run(
             }
         }
         scores.set_absences(&absences.down);
-        scores.set_checked_ms(absences.checked_ms);
+        scores.set_absences_checked_ms(absences.checked_ms);
     }
 }
 

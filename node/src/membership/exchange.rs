@@ -1,8 +1,8 @@
 //! Spreads the member table by exchanging it with random peers (anti-entropy).
 //!
 //! In an exchange, the two sides first compare their tables' digests. If those differ, lists of short hashes show which
-//! entries each side lacks, and those entries are sent, in pages if there are many. `TableSync` builds each call and
-//! decides when the exchange is over. Each exchange also informs `swim`, the failure detector, which nodes are up.
+//! entries each side lacks, and those entries are sent, in pages if there are many. `TableRequester` builds each call
+//! and decides when the exchange is over. Each exchange also informs `swim`, the failure detector, which nodes are up.
 //!
 //! Three tasks run:
 //!
@@ -24,7 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::peer::Peer;
-use potluck_proto::member::{MemberStatus, TableSync};
+use potluck_proto::member::{MemberStatus, TableRequester};
 use potluck_proto::verdict::CUT_OFF_ADVICE;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
@@ -140,7 +140,7 @@ pub(crate) async fn exchange_with(
     let connected_peer =
         || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
     let Some(peer) = membership.view().peer(&node).or_else(connected_peer) else { return Ok(()) };
-    let mut sync = TableSync::new(new_entries);
+    let mut sync = TableRequester::new(new_entries);
     let mut paging_guard = None;
     loop {
         let view = membership.view();

@@ -53,7 +53,7 @@ impl MemberGate {
             ));
         }
         let table = self.membership.view().table.clone();
-        let has_valid_issuer = table.delegations().is_valid(vault.delegation());
+        let has_valid_issuer = table.delegations().is_issuer_valid(vault.delegation());
         if has_valid_issuer {
             // Check the device first, so that a refused device adds nothing to the table.
             self.check_not_revoked_or_expired(&cert)?;
@@ -293,8 +293,8 @@ mod tests {
         let gate = gate();
         let delegate = key(7);
         let table = || gate.membership.view().table.clone();
-        gate.membership.merge(&table().delegations().sign_delegation(&key(1), delegate.public().into()));
-        let delegation = table().delegations().delegation(&delegate.public().into()).cloned();
+        gate.membership.merge(&table().delegations().sign_permission(&key(1), delegate.public().into()));
+        let delegation = table().delegations().permission(&delegate.public().into()).cloned();
         let issuer = potluck_proto::cert::Issuer { key: &delegate, delegation: delegation.as_ref() };
         let device = |vault: u8| {
             let vault_cert = VaultCert::issue(issuer, key(vault).public().into(), 0, 0).as_bytes().clone();

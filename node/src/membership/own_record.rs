@@ -151,7 +151,7 @@ impl OwnRecord {
                 left,
                 leaving: self.is_leaving(),
                 full: self.store.is_full(),
-                fill: self.fill_level(old.map(|old| old.fill), capacity),
+                used_sixteenths: self.fill_level(old.map(|old| old.used_sixteenths), capacity),
                 software: SOFTWARE.into(),
             }
         })
@@ -190,7 +190,7 @@ impl OwnRecord {
         Ok(record.full != self.store.is_full()
             || record.addresses != (self.add_mapped_addresses)(self.addresses())
             || record.capacity != self.capacity_to_publish()?
-            || record.fill != self.fill_level(Some(record.fill), record.capacity)
+            || record.used_sixteenths != self.fill_level(Some(record.used_sixteenths), record.capacity)
             || is_declared_lost(&view))
     }
 

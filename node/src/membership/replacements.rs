@@ -47,7 +47,7 @@ fn declare_lost(membership: &Membership, key: Option<&SecretKey>) {
     let table = &view.table;
     for (node, generation) in abandoned_nodes(table).filter(|(node, _)| !view.is_up(node)) {
         // Skip a node that has left or that the cluster key has already removed.
-        if !table.members_ignoring_votes().any(|member| member == node) {
+        if !table.members_including_voted_lost().any(|member| member == node) {
             continue;
         }
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);

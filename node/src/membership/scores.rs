@@ -17,7 +17,7 @@ mod file;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use potluck_proto::capacity::shares::INITIAL_CREDIT;
+use potluck_proto::capacity::shares::NEWCOMER_SHARE_FRACTION;
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
@@ -162,13 +162,13 @@ impl PeerScore {
 
     /// Returns the peer's uptime relative to the cluster's `mean_uptime`, at most 1.
     ///
-    /// Until a week is known, the result is a weighted mean with `INITIAL_CREDIT`. For example, after two days those
-    /// days weigh 2/7, and `INITIAL_CREDIT` 5/7.
+    /// Until a week is known, the result is a weighted mean with `NEWCOMER_SHARE_FRACTION`. For example, after two days
+    /// those days weigh 2/7, and `NEWCOMER_SHARE_FRACTION` 5/7.
     fn uptime_credit(&self, mean_uptime: f64) -> f64 {
         let windows = self.window_counts();
         let credited_windows = (windows.up as f64 / mean_uptime).min(windows.total() as f64);
         let missing_windows = MIN_WINDOWS.saturating_sub(windows.total()) as f64;
-        (credited_windows + INITIAL_CREDIT * missing_windows) / windows.total().max(MIN_WINDOWS) as f64
+        (credited_windows + NEWCOMER_SHARE_FRACTION * missing_windows) / windows.total().max(MIN_WINDOWS) as f64
     }
 
     /// Returns whether the peer has failed more than this fraction of its audits.
@@ -277,11 +277,11 @@ impl PeerScores {
     /// passed. For example, a peer that passes all audits and is up 40 % of the time gets 0.5 if the mean is 80 %. The
     /// mean downtime costs nothing, because the scheme's parity covers it.
     ///
-    /// A peer without audits gets at most `INITIAL_CREDIT`. It gets nothing after a month if it
+    /// A peer without audits gets at most `NEWCOMER_SHARE_FRACTION`. It gets nothing after a month if it
     /// `should_have_been_audited`, because it ought to hold enough shards for that.
     pub(crate) fn credited_fraction(&self, node: &NodeId, should_have_been_audited: bool, mean_uptime: f64) -> f64 {
         let peers = self.peers.lock();
-        let Some(peer) = peers.get(node) else { return INITIAL_CREDIT };
+        let Some(peer) = peers.get(node) else { return NEWCOMER_SHARE_FRACTION };
         let uptime_credit = peer.uptime_credit(mean_uptime);
         let audits = peer.passed + peer.failed;
         if audits > 0.0 {
@@ -289,12 +289,12 @@ impl PeerScores {
         } else if should_have_been_audited && peer.history.len() >= WINDOWS {
             0.0
         } else {
-            uptime_credit.min(INITIAL_CREDIT)
+            uptime_credit.min(NEWCOMER_SHARE_FRACTION)
         }
     }
 
     /// Returns whether the history shows that a peer was continuously down for at least `time`, in whole windows.
-    pub(crate) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
+    pub(crate) fn was_down_for_at_least(&self, node: &NodeId, time: Duration) -> bool {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return false };
         let mut downtime = Duration::ZERO;

@@ -25,7 +25,7 @@ fn persist_is_durable_despite_concurrent_writers() {
             left: false,
             leaving: false,
             full: false,
-            fill: 0,
+            used_sixteenths: 0,
             software: String::new(),
         })
     };

@@ -35,7 +35,7 @@ impl NodePage {
     /// The running node, or a sentence about its start.
     fn monitor(&self) -> Result<&Arc<Monitor>, String> {
         self.running.get().ok_or_else(|| {
-            let (read, segments) = self.replay_progress.now();
+            let (read, segments) = self.replay_progress.read_and_total();
             format!("the node is starting: {read} of the log's {segments} segments are read")
         })
     }
@@ -83,7 +83,7 @@ impl PageSource for NodePage {
                 status
             }
             None => {
-                let (read, segments) = self.replay_progress.now();
+                let (read, segments) = self.replay_progress.read_and_total();
                 let verdict = Verdict::pending("the node is starting");
                 serde_json::json!({ "starting": { "segments_read": read, "segments": segments }, "verdict": verdict })
             }

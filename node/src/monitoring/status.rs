@@ -97,7 +97,7 @@ impl Monitor {
             if last_progress.is_some_and(|last_progress| !self.is_survey_outdated(&last_progress)) {
                 return;
             }
-            self.repair.alerts.pass_wanted.notify_one();
+            self.repair.alerts.survey_wanted.notify_one();
             // A running survey publishes interim figures. Wait for its final ones.
             while progress.changed().await.is_ok() {
                 let is_interim = progress.borrow().as_ref().is_some_and(|progress| progress.is_interim);
@@ -107,10 +107,10 @@ impl Monitor {
             }
         };
         let started_at = Instant::now();
-        let inventory = sync::wait_for_complete_count(&self.inventory_sync, limits.inventory);
+        let inventory = sync::wait_for_complete_summary(&self.inventory_sync, limits.inventory);
         let _ = join(inventory, tokio::time::timeout(limits.survey, survey)).await;
         // A commit may have changed the inventory while the survey ran, so wait for the inventory once more.
-        sync::wait_for_complete_count(&self.inventory_sync, limits.inventory.saturating_sub(started_at.elapsed()))
+        sync::wait_for_complete_summary(&self.inventory_sync, limits.inventory.saturating_sub(started_at.elapsed()))
             .await;
     }
 
@@ -210,7 +210,7 @@ impl Monitor {
         if let Some(record) = view.table.record(&view.me) {
             status.capacity = record.weight();
             // This is set only if the disks hold clearly less than the node offers.
-            status.disk_holds = self.record.disk_limit_if_too_small(record.capacity);
+            status.disk_holds = self.own_record.disk_limit_if_too_small(record.capacity);
         }
         status.used = usage.live;
         status.trash = usage.trash;
@@ -262,7 +262,7 @@ impl Monitor {
     /// Fills in the inventory summary, and the work that repair has done and has left. `counts` are the last survey's.
     fn fill_inventory_and_repair(&self, status: &mut wire::StatusReply, view: &View, counts: &StripeCounts) {
         let progress = self.repair.progress.borrow().clone();
-        let inventory_summary = sync::count(&self.inventory_sync, view);
+        let inventory_summary = sync::summary(&self.inventory_sync, view);
         // The *margin* is a digest of the summary, which clients of version 0.6 need. It also carries two of repair's
         // figures.
         let mut margin = report::margin(&inventory_summary);
@@ -280,7 +280,7 @@ impl Monitor {
         status.repair_rate = bytes_per_second;
 
         // The *excess* is what the node holds beyond its capacity, and has to move to other nodes.
-        status.excess = self.record.excess_bytes();
+        status.excess = self.own_record.excess_bytes();
         let is_excess_stuck = counts.is_stuck;
         status.excess_left_ms =
             if is_excess_stuck { NEVER_MS } else { status.excess.saturating_mul(1000) / bytes_per_second };
@@ -295,8 +295,8 @@ impl Monitor {
 
     /// Fills in the state of this node's own membership, and what it knows about its peers.
     fn fill_membership(&self, status: &mut wire::StatusReply, view: &View) {
-        status.leaving = self.record.is_leaving();
-        status.left = self.record.has_left();
+        status.leaving = self.own_record.is_leaving();
+        status.left = self.own_record.has_left();
         status.members = view.table.members().count() as u64;
         status.members_up = view.table.members().filter(|record| view.is_up(&record.node())).count() as u64;
         status.up = view.up_on_wire();

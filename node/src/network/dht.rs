@@ -124,7 +124,7 @@ pub(crate) fn should_announce(network: &Network, view: &View) -> bool {
     };
     // A node whose reachability is still untested is not known to be behind NAT, so it may announce.
     let is_behind_nat = view.table.routes().reachability(&view.me).is_behind_nat();
-    has_consent && may_contact_dht(network) && !is_behind_nat && !network.record.has_left()
+    has_consent && may_contact_dht(network) && !is_behind_nat && !network.own_record.has_left()
 }
 
 /// Announces and searches as needed, until `stop` is set.
@@ -263,6 +263,6 @@ async fn search(network: &Network, view: &View) {
 fn is_cut_off(view: &View) -> bool {
     let may_be_public = |node: &NodeId| *node != view.me && !view.table.routes().reachability(node).is_behind_nat();
     // Nodes that were voted lost are included, because they may only have moved to another address.
-    let public_peers = Vec::from_iter(view.table.members_ignoring_votes().filter(may_be_public));
+    let public_peers = Vec::from_iter(view.table.members_including_voted_lost().filter(may_be_public));
     !public_peers.is_empty() && !public_peers.iter().any(|node| view.is_up(node))
 }

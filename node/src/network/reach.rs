@@ -68,7 +68,7 @@ async fn keep_connections(network: &Network) {
     let mut published_uptime = None;
     views.mark_changed();
     loop {
-        let uptime = network.record.uptime_percent();
+        let uptime = network.own_record.uptime_percent();
         if views.has_changed().unwrap_or(false) || uptime != published_uptime {
             published_uptime = uptime;
             let view = views.borrow_and_update().clone();
@@ -258,7 +258,7 @@ fn publish_advertisement(network: &Network) {
 /// Returns the services that this node offers.
 fn capabilities(network: &Network) -> Capabilities {
     Capabilities {
-        uptime_percent: network.record.uptime_percent(),
+        uptime_percent: network.own_record.uptime_percent(),
         // A helper node encodes stripes for a device, and distributes their shards.
         is_helper: network.ctx.config.helper_budget > 0,
         uses_dht: network.ctx.config.dht == Some(true),

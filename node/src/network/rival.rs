@@ -95,7 +95,7 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
 /// Signs a record as for a new start of this node, which supersedes all records that are known so far.
 async fn supersede(network: &Arc<Network>) {
     let job_network = network.clone();
-    match network.ctx.executor.run(move || job_network.record.renew(Renewal::NewIncarnation)).await {
+    match network.ctx.executor.run(move || job_network.own_record.renew(Renewal::NewIncarnation)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::error!(%error, "this node's record cannot be written to disk"),
         Err(error) => tracing::error!(%error, "this node's record cannot be written to disk"),

@@ -63,7 +63,7 @@ pub(super) struct Subsystems {
     pub(super) repair: Arc<Repair>,
     pub(super) inventory_sync: Arc<InventorySync>,
     pub(super) vaults: Arc<Vaults>,
-    pub(super) record: Arc<OwnRecord>,
+    pub(super) own_record: Arc<OwnRecord>,
     pub(super) membership: Arc<Membership>,
     pub(super) ctx: Arc<NodeContext>,
 }
@@ -156,7 +156,7 @@ impl Subsystems {
         let inventory_sync = Arc::new(InventorySync {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: own_record.clone(),
+            own_record: own_record.clone(),
             scores: scores.clone(),
             store: store.clone(),
             alerts: alerts.clone(),
@@ -187,7 +187,7 @@ impl Subsystems {
         let storage = Arc::new(Storage {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: own_record.clone(),
+            own_record: own_record.clone(),
             store: store.clone(),
             throttle: throttle.clone(),
             vaults: vaults.clone(),
@@ -200,7 +200,7 @@ impl Subsystems {
             ctx: ctx.clone(),
             membership: membership.clone(),
             swim: swim.clone(),
-            record: own_record.clone(),
+            own_record: own_record.clone(),
             mapping,
             dht_consent_source,
             last_reach_test: Default::default(),
@@ -208,7 +208,7 @@ impl Subsystems {
         let monitor = Arc::new(Monitor {
             ctx: ctx.clone(),
             membership: membership.clone(),
-            record: own_record.clone(),
+            own_record: own_record.clone(),
             store: store.clone(),
             vaults: vaults.clone(),
             inventory_sync: inventory_sync.clone(),
@@ -243,18 +243,8 @@ impl Subsystems {
             helper_budget: HelperBudget::new(ctx.config.helper_budget),
         });
 
-        let subsystems = Self {
-            rpc,
-            monitor,
-            network,
-            storage,
-            repair,
-            inventory_sync,
-            vaults,
-            record: own_record,
-            membership,
-            ctx,
-        };
+        let subsystems =
+            Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, own_record, membership, ctx };
         Ok((subsystems, GossipInputs { swim_queue, seed: gossip_seed }))
     }
 
@@ -262,18 +252,7 @@ impl Subsystems {
     ///
     /// Tasks draw their random seeds in the order in which they start, so that order determines a seeded simulation.
     pub(super) fn start(&self, gossip: GossipInputs, tasks: &mut JoinSet<()>, stop: &watch::Receiver<bool>) {
-        let Self {
-            rpc,
-            monitor,
-            network,
-            storage,
-            repair,
-            inventory_sync,
-            vaults,
-            record: own_record,
-            membership,
-            ctx,
-        } = self;
+        let Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, own_record, membership, ctx } = self;
         let Rpc { swim, .. } = &**rpc;
         let endpoint = &ctx.endpoint;
         let cluster_key = &ctx.identity.cluster_key;

@@ -1,7 +1,7 @@
 //! The audit task, which challenges the other holders of local stripes to prove that they still have their shards.
 //!
-//! The task runs one round of audits every `INTERVAL`. A round asks the peers which shards they hold (a `Census`), and
-//! then makes three kinds of audit:
+//! The task runs one round of audits every `ROUND_INTERVAL`. A round asks the peers which shards they hold (a
+//! `Census`), and then makes three kinds of audit:
 //!
 //! - Scheduled audits. The rounds sweep through all stripe ids once per cycle, which is about twice a week, and a
 //!   stripe is *due* when the sweep passes its id. A large node audits only a random sample of the due stripes, so its
@@ -23,7 +23,8 @@ use tokio::time::Instant;
 
 use super::policy::agenda::ASSESSMENT_BATCH;
 use super::policy::audit_schedule::{
-    AUDITS_PER_ROUND, INTERVAL, SUSPECT_AUDITS_PER_ROUND, challenge_target, cycle, due_positions, position_of,
+    AUDITS_PER_ROUND, FAILING_PEER_AUDITS_PER_ROUND, ROUND_INTERVAL, challenge_target, cycle_number, due_positions,
+    position_of,
 };
 use super::policy::census::{Census, shards};
 use super::{Repair, challenge, poll};
@@ -58,7 +59,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(ROUND_INTERVAL) => {}
         }
         let began = Instant::now();
         let now_ms = disk_hours::working_ms(repair.ctx.now_ms());
@@ -86,7 +87,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
     let failing_peers = failing_peers_to_audit(repair, &view, rng);
     let mut stripes = stripes_to_find_failing_shards(repair, &failing_peers, rng);
     stripes.extend(due_stripes.iter().chain(&new_stripes));
-    let mut extra_audits = ExtraAudits { failing_peers, remaining_count: SUSPECT_AUDITS_PER_ROUND };
+    let mut extra_audits = ExtraAudits { failing_peers, remaining_count: FAILING_PEER_AUDITS_PER_ROUND };
 
     for batch in Vec::from_iter(stripes).chunks(ASSESSMENT_BATCH) {
         let context = repair.repair_context();
@@ -106,7 +107,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
             if new_stripes.contains(&stripe) {
                 audit_new_stripe(repair, &view, stripe, &census, &peer_shards, rng).await;
             } else if due_stripes.contains(&stripe)
-                && let Some((node, index)) = challenge_target(&census.live, view.me, cycle(now_ms))
+                && let Some((node, index)) = challenge_target(&census.live, view.me, cycle_number(now_ms))
             {
                 challenge::challenge(repair, &view, stripe, node, index).await;
             }
@@ -116,7 +117,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
 
 /// Records which peers are up now, for the uptime in their scores. That includes the peers that were voted lost.
 fn record_peer_uptimes(repair: &Repair, view: &View) {
-    let peers = view.table.members_ignoring_votes().filter(|node| *node != view.me);
+    let peers = view.table.members_including_voted_lost().filter(|node| *node != view.me);
     repair.scores.sample_uptime(peers.map(|node| (node, view.is_up(&node))), repair.ctx.running_ms());
 }
 
@@ -150,7 +151,7 @@ fn stripes_to_find_failing_shards(
     failing_peers: &BTreeSet<NodeId>,
     rng: &mut StdRng,
 ) -> BTreeSet<StripeId> {
-    let stripe_count = if failing_peers.is_empty() { 0 } else { SCAN_FACTOR * SUSPECT_AUDITS_PER_ROUND };
+    let stripe_count = if failing_peers.is_empty() { 0 } else { SCAN_FACTOR * FAILING_PEER_AUDITS_PER_ROUND };
     stripes_after(repair, StripeId(rng.random()), stripe_count)
 }
 
@@ -202,7 +203,7 @@ fn decide_on_new_stripe(
     let is_first_holder = census.live.keys().next() == Some(&view.me);
     let min_holders_of_successful_upload = census.scheme.degraded_minimum();
     let has_enough_holders = census.live.len() >= min_holders_of_successful_upload;
-    if census.complete {
+    if census.was_ever_readable {
         // The census may say so only because the vault's inventory lists the stripe. That is no proof.
         let needs_proof = is_first_holder && has_enough_holders && repair.inventory.is_listed(census.vault, stripe);
         return if needs_proof { NewStripeAction::Prove } else { NewStripeAction::TrustPeer };

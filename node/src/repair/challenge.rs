@@ -131,7 +131,7 @@ pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
     if let Err(error) = marked.await.map_err(StoreError::Io).flatten() {
         tracing::error!(%error, "a stripe cannot be marked complete");
     }
-    repair.inventory.local_source.propose_for_listing([stripe]);
+    repair.inventory.local_shards.add_listing_candidates([stripe]);
 }
 
 /// The timeout for a call about one shard, not counting the transfer of its bytes.

@@ -282,7 +282,7 @@ impl DamagedShardRepair<'_> {
             // The newest live set number that a writer has sent with the stripe. Only a later live set can trash the
             // shard.
             let live_set_number =
-                shard_info.protected_through_live_set.max(repair.vaults.live_sets.max_touched(&key.stripe));
+                shard_info.protected_through_live_set.max(repair.vaults.live_sets.max_protected_through(&key.stripe));
             repair.store.put(&header, key.index, &shard, &tree, live_set_number)?;
             repair.ctx.metrics.repaired_shards.inc();
             repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);

@@ -7,7 +7,7 @@
 //! - `Send`: the shard goes to its home. If that is down, full or distrusted, the shard goes to another node, so that
 //!   one full disk cannot block the departure.
 //! - `Drop`: another node, the *keeper*, already has a copy. The local copy is dropped.
-//! - `DropAfterVettedCopy`: the keeper is too new a member to be trusted with the only copy, so the shard is first sent
+//! - `CopyThenDrop`: the keeper is too new a member to be trusted with the only copy, so the shard is first sent
 //!   to an older member.
 //! - `DropWithoutReplacement`: fewer nodes remain than the stripe has shards. The shard is dropped if the stripe still
 //!   has more than k shards without it.
@@ -74,7 +74,7 @@ pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -
                 }
                 Handoff::DropWithoutReplacement(holders) => stripe_handoff.trash_if_holders_prove(index, holders).await,
                 Handoff::Send(targets) => stripe_handoff.send(index, targets).await,
-                Handoff::DropAfterVettedCopy { keeper, takers: targets } => {
+                Handoff::CopyThenDrop { keeper, takers: targets } => {
                     stripe_handoff.copy_and_trash(index, keeper, targets).await
                 }
             }

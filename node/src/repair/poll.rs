@@ -44,11 +44,11 @@ pub(crate) async fn take_census(
             continue;
         };
         // A stripe that was never known to be readable may be the remains of a failed upload, if no head refers to it.
-        if !census.complete {
+        if !census.was_ever_readable {
             census.head_reference = head_reference_if_unlisted(repair, view, census.vault);
         }
         // If a client is still uploading the stripe, further shards may arrive until this time.
-        census.arrives_until = repair.uploads.until(stripe, view);
+        census.upload_deadline = repair.uploads.until(stripe, view);
         let nodes = nodes_to_ask(stripe, census.scheme);
         for node in &nodes {
             stripes_by_node.entry(*node).or_default().push(*stripe);
@@ -68,13 +68,13 @@ fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> He
     let is_head_replica = vault.is_some_and(|vault| view.head_replicas(&vault).contains(&view.me));
     if !is_head_replica {
         // This node keeps no inventory of the vault.
-        HeadReference::Unknown
+        HeadReference::NoInventory
     } else if repair.inventory.is_list_complete(view) {
         // The inventory is complete, so no head refers to the stripe yet.
-        HeadReference::NotListed
+        HeadReference::Unreferenced
     } else {
         // The inventory may have missed a head.
-        HeadReference::NotSeen
+        HeadReference::InventoryIncomplete
     }
 }
 
@@ -154,7 +154,7 @@ async fn ask_and_add_replies(
             if holding.home {
                 census.homes.insert(node);
             }
-            census.complete |= holding.complete;
+            census.was_ever_readable |= holding.complete;
         }
     }
 }

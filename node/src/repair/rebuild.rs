@@ -42,7 +42,7 @@ use self::turn::{AwaitedTurn, RepairPermits};
 use super::Repair;
 use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, mark_complete};
 use super::policy::ledger::RepairOutcome;
-use super::policy::links::{MAX_SLOTS, SourceLinks};
+use super::policy::links::{MAX_SLOTS_PER_STRIPE, SourceLinks};
 use super::policy::moves::AssessedBatch;
 use super::policy::plan::{RepairPlan, RepairStep, StripeCondition};
 use crate::context::Subsystem;
@@ -52,7 +52,7 @@ use crate::store::ShardKey;
 
 /// The number of slots for fetching stripes, and likewise for placing them. That is enough for two stripes of 16 MiB at
 /// once, or four small ones. Small stripes need more concurrency because with k = 2 each uses only one link.
-const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS as usize;
+const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS_PER_STRIPE as usize;
 
 /// The number of slots for stripes in memory, which lets some be placed while others are fetched. Since a stripe takes
 /// at least one slot, this is also the most stripes that are repaired at once.
@@ -130,7 +130,7 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
     let fetch_slots = &Semaphore::new(TRANSFER_SLOTS);
     let placement_slots = &Semaphore::new(TRANSFER_SLOTS);
     let permits_by_target = &Mutex::default();
-    let links = &Mutex::new(SourceLinks::new(Instant::now()));
+    let link_speeds = &Mutex::new(SourceLinks::new(Instant::now()));
     let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
         let RepairBatch { assessed, slow } = &*batch;
         let stripe_repair = StripeRepair {
@@ -138,7 +138,7 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
             view: &assessed.view,
             batch: assessed,
             slow_nodes: slow,
-            links,
+            link_speeds,
             memory_slots,
             fetch_slots,
             placement_slots,
@@ -161,7 +161,7 @@ struct StripeRepair<'a> {
     batch: &'a AssessedBatch,
     slow_nodes: &'a SlowNodes,
     /// The measured speeds of the links to other nodes.
-    links: &'a Mutex<SourceLinks>,
+    link_speeds: &'a Mutex<SourceLinks>,
     /// Slots to hold a stripe's shards, to fetch them, and to place one.
     memory_slots: &'a Semaphore,
     fetch_slots: &'a Semaphore,
@@ -249,14 +249,14 @@ impl StripeRepair<'_> {
         let outcome = tokio::select! {
                     biased;
                     outcome = rebuild_and_place => {
-                        if outcome == RepairOutcome::Repaired && self.is_contested(&header) {
-                            self.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
+                        if outcome == RepairOutcome::Repaired && self.is_shared_repair(&header) {
+                            self.link_speeds.lock().record_repair(header.shard_len, turn_began_at.elapsed());
                         }
                         outcome
                     }
                     // Stop if a faster holder places the shard first. With several missing shards, this node's own
                     // placement of the first one would look the same.
-        () = self.wait_until_overtaken(&header, reserved_shard), if still_missing == 1 && self.is_contested(&header) => {
+        () = self.wait_until_overtaken(&header, reserved_shard), if still_missing == 1 && self.is_shared_repair(&header) => {
         changed_nodes.insert(reserved_shard.target);
         RepairOutcome::Repaired
         }
@@ -266,7 +266,7 @@ impl StripeRepair<'_> {
 
     /// Returns how many slots a stripe of this size takes.
     fn slots_needed(&self, header: &SignedHeader) -> u32 {
-        self.links.lock().slots(header.data_len.into())
+        self.link_speeds.lock().slots(header.data_len.into())
     }
 
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
@@ -283,7 +283,7 @@ impl StripeRepair<'_> {
         loop {
             let fetch_began_at = Instant::now();
             let source_shards = self.fetch(header, &bad_sources, is_urgent).await;
-            self.links.lock().record_transfer(
+            self.link_speeds.lock().record_transfer(
                 fetch_began_at.elapsed(),
                 transfer_timeout(header.shard_len as usize),
                 Instant::now(),
@@ -429,7 +429,7 @@ pub(crate) async fn take_from_trash(
     // With `hold`, the peer revives the stripe's shards, and keeps them despite live sets up to that number.
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes,
-        hold: Some(repair.vaults.live_sets.max_touched(&stripe)),
+        hold: Some(repair.vaults.live_sets.max_protected_through(&stripe)),
     });
     let Ok((reply::Kind::HaveShards(reply), _)) = repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await
     else {

@@ -64,7 +64,7 @@ enum SurveyWork {
 struct Schedule {
     next_pass: Instant,
     /// A pass that a caller requests does not start before this time.
-    soonest_pass: Instant,
+    earliest_requested_pass: Instant,
     catch_up_due: Option<Instant>,
     /// The view with which the next change of the membership is compared.
     view: Arc<View>,
@@ -87,7 +87,7 @@ struct Survey<'a> {
     shedding: Shedding,
     running: RunningRepairs,
     /// When the last round of repairs ended.
-    last_repair_step: Instant,
+    last_repair_round_at: Instant,
     /// Progress is not published again between passes before this time.
     next_publish_at: Instant,
     last_pass: Option<CompletedPass>,
@@ -105,7 +105,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         ledger,
         shedding: Shedding::default(),
         running,
-        last_repair_step: now,
+        last_repair_round_at: now,
         next_publish_at: now,
         last_pass: None,
         has_moved_shards: false,
@@ -128,7 +128,8 @@ impl<'a> Survey<'a> {
         let mut views = repair.membership.watch();
         let view = repair.membership.view();
         let first_pass = Instant::now() + VIEW_BATCH_DELAY;
-        let mut schedule = Schedule { next_pass: first_pass, soonest_pass: first_pass, catch_up_due: None, view };
+        let mut schedule =
+            Schedule { next_pass: first_pass, earliest_requested_pass: first_pass, catch_up_due: None, view };
         loop {
             if self.has_moved_shards && self.ledger.can_refill_window() {
                 schedule.pass_no_later_than(Instant::now() + VIEW_BATCH_DELAY);
@@ -141,8 +142,8 @@ impl<'a> Survey<'a> {
                     self.on_view_change(&mut schedule);
                     continue;
                 }
-                () = repair.alerts.pass_wanted.notified() => {
-                    schedule.pass_no_later_than(schedule.soonest_pass);
+                () = repair.alerts.survey_wanted.notified() => {
+                    schedule.pass_no_later_than(schedule.earliest_requested_pass);
                     continue;
                 }
                 () = repair.alerts.move_reported.notified(), if self.ledger.has_short_stripes() => {
@@ -153,7 +154,7 @@ impl<'a> Survey<'a> {
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => SurveyWork::Agenda,
                 () = repair.alerts.wait_for_loss() => SurveyWork::Agenda,
                 () = std::future::ready(()), if self.has_repairs() => SurveyWork::Repair,
-                () = std::future::ready(()), if self.shedding.is_cut_short => SurveyWork::Shed,
+                () = std::future::ready(()), if self.shedding.has_work_left => SurveyWork::Shed,
             };
             self.perform(work, &mut schedule).await;
         }
@@ -181,15 +182,15 @@ impl<'a> Survey<'a> {
                 self.has_moved_shards = false;
                 self.pass().await;
                 repair.ctx.metrics.surveyed(repair.ctx.uptime());
-                schedule.soonest_pass = Instant::now() + self.min_pause();
+                schedule.earliest_requested_pass = Instant::now() + self.min_pause();
                 schedule.next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.min_pause());
             }
             SurveyWork::CatchUp => {
                 schedule.catch_up_due = None;
                 self.catch_up().await;
             }
-            SurveyWork::Agenda => self.work_agenda().await,
-            SurveyWork::Repair => self.repair_step().await,
+            SurveyWork::Agenda => self.assess_due_stripes().await,
+            SurveyWork::Repair => self.repair_round().await,
             SurveyWork::Shed => self.shed(schedule.next_pass.saturating_duration_since(began)).await,
         }
         for background_loop in LOOPS {
@@ -240,7 +241,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Assesses all stripes that are due, with a repair step and the moves after each batch.
-    async fn work_agenda(&mut self) {
+    async fn assess_due_stripes(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
             // If a node has gone down, postpone routine checks and their moves, so that the next pass can begin.
@@ -253,7 +254,7 @@ impl<'a> Survey<'a> {
             }
             let batch = self.assess(&stripes, cause).await;
             self.publish_progress_if_due();
-            self.repair_step().await;
+            self.repair_round().await;
             self.rebalance(&batch, cause).await;
             // Two batches of alerts never run back to back, or a stream of them would keep the pass from ending.
             if cause != AssessmentCause::Loss {

@@ -70,7 +70,7 @@ fn internal_error(error: impl ToString) -> wire::Error {
 /// that the cluster key has given the right to invite. Fails if it has no such right.
 fn require_issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = admission.ctx.identity.node();
-    match (admission.ctx.identity.usable_cluster_key(), table.delegations().delegation(&node)) {
+    match (admission.ctx.identity.usable_cluster_key(), table.delegations().permission(&node)) {
         (Some(key), _) => Ok(key.into()),
         (None, _) if table.status(&node) != Some(MemberStatus::Member) => {
             let message = format!(

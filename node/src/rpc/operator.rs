@@ -166,7 +166,7 @@ async fn remove_node(
     // A node that holds the cluster key dismisses a lost delegate later by itself. A lent key is available only now.
     let is_key_lent = rpc.ctx.identity.usable_cluster_key().is_none();
     let must_dismiss_now = removal == Removal::Evicted || (is_key_lent && view.has_majority());
-    if must_dismiss_now && view.table.delegations().delegation(&node).is_some() {
+    if must_dismiss_now && view.table.delegations().permission(&node).is_some() {
         dismiss(rpc, cluster_key, node).await?;
     }
     rpc.membership.add_statement(RemovalStatement::issue(cluster_key.key()?, node, reason, rpc.ctx.now_ms()));
@@ -180,7 +180,7 @@ fn loss_reason(view: &View, node: NodeId, status: MemberStatus) -> Result<Remova
         return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
     }
     // A node that only its peers' votes have declared lost may still be declared lost by the cluster key.
-    if !view.table.members_ignoring_votes().any(|member| member == node) {
+    if !view.table.members_including_voted_lost().any(|member| member == node) {
         return Err(wire::Error::new(Code::BadRequest, format!("that node is {status:?} already").to_lowercase()));
     }
     let generation = view.table.record(&node).map_or(0, |record| record.generation);
@@ -198,7 +198,7 @@ async fn delegate(
     if view.table.status(&node) != Some(MemberStatus::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    rpc.membership.merge(&view.table.delegations().sign_delegation(key, node));
+    rpc.membership.merge(&view.table.delegations().sign_permission(key, node));
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -228,7 +228,7 @@ async fn dismiss(
     rpc.membership.wait_until_caught_up().await;
     let key = cluster_key.key()?;
     let view = rpc.membership.view();
-    if view.table.delegations().delegation(&node).is_none() {
+    if view.table.delegations().permission(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
     if !view.has_majority() {

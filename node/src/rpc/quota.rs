@@ -74,7 +74,7 @@ fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> 
 
 /// Admits a shard or refuses it, and updates its vault's baseline. `is_from_repair` means that a node sent the shard on
 /// its own behalf, not for a device. May block on the disk.
-pub(crate) fn check(
+pub(crate) fn admit(
     rpc: &Rpc,
     header: &SignedHeader,
     index: usize,
@@ -88,7 +88,7 @@ pub(crate) fn check(
         // other node could confirm.
         return Ok(AdmissionReason::Repair);
     }
-    let balance = if has_share { rpc.vaults.shares.balance_and_request_round(&vault) } else { None };
+    let balance = if has_share { rpc.vaults.shares.balance_and_request_refresh(&vault) } else { None };
     let account = match balance {
         Some(balance) => Some(account_by_share(rpc, header, balance)),
         None => account_by_quota(rpc, header),
@@ -124,7 +124,7 @@ fn fits_reserve(rpc: &Rpc, header: &SignedHeader, account: &QuotaAccount) -> boo
         rpc.membership.view().table.vault_states().vault_policy(&header.vault).map_or(0, |policy| policy.epoch);
     // Prunes are numbered, and `born` is the one for which the stripe was written. Only a prune writes for a future
     // one.
-    let is_prune = header.born > rpc.vaults.live_sets.number(&header.vault);
+    let is_prune = header.born > rpc.vaults.live_sets.followed_number(&header.vault);
     account.fits_reserve(u64::from(header.shard_len), is_prune, key_epoch)
 }
 
@@ -140,7 +140,7 @@ fn refusal(balance: Option<ShareBalance>) -> wire::Error {
 }
 
 /// Raises the baseline after a repaired shard is stored, so that the repair uses none of the reserve. `reason` is the
-/// result of `check`. Blocks on the disk.
+/// result of `admit`. Blocks on the disk.
 pub(crate) fn after_put(rpc: &Rpc, header: &SignedHeader, reason: AdmissionReason) {
     if reason == AdmissionReason::Repair
         && let Some(baseline) = rpc.vaults.quotas.baseline(&header.vault)
@@ -150,7 +150,7 @@ pub(crate) fn after_put(rpc: &Rpc, header: &SignedHeader, reason: AdmissionReaso
 }
 
 /// If a shard from the node `sender` exceeds the quota, finds out whether its stripe was stored before, and caches that
-/// for `check`. It asks other nodes, because the sender's own claim does not count.
+/// for `admit`. It asks other nodes, because the sender's own claim does not count.
 pub(crate) async fn confirm_repair(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
     let exceeds_quota =

@@ -23,7 +23,7 @@ use potluck_proto::stripe::SHARDS_LIMIT;
 use potluck_proto::wire;
 use potluck_proto::wire::Code;
 
-pub(super) use self::read::{get, get_given};
+pub(super) use self::read::{get, get_gift};
 pub(super) use self::write::{put, read_header};
 use super::{Rpc, require_rights};
 use crate::context::Subsystem;
@@ -92,7 +92,7 @@ pub(super) fn assign_rebuild(
 }
 
 /// Returns whether a local stripe is hidden from the caller. A hidden stripe is reported as absent.
-fn is_hidden(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Result<bool, wire::Error> {
+fn belongs_to_other_vault(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Result<bool, wire::Error> {
     let Visibility::OnlyVault(vault) = visibility else { return Ok(false) };
     // Use the vault tag in memory, since reading the header costs a seek. Only shards that old versions stored have no
     // tag.
@@ -134,7 +134,7 @@ pub(super) async fn list_given(
     Ok(reply)
 }
 
-/// Returns the damaged shards of a stripe that the caller may see. See `is_hidden`.
+/// Returns the damaged shards of a stripe that the caller may see. See `belongs_to_other_vault`.
 fn visible_damaged(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) -> Vec<ShardInfo> {
     let mut damaged = rpc.store.impaired_shards(stripe);
     if let Visibility::OnlyVault(vault) = visibility {
@@ -198,7 +198,7 @@ fn find_and_hold(
     hold: Option<u64>,
 ) -> Result<Vec<ShardInfo>, wire::Error> {
     let shards = rpc.repair.local_shards(stripe);
-    if shards.is_empty() || is_hidden(rpc, stripe, visibility)? {
+    if shards.is_empty() || belongs_to_other_vault(rpc, stripe, visibility)? {
         return Ok(Vec::new());
     }
     let Some(live_set) = hold else { return Ok(shards) };
@@ -242,7 +242,7 @@ async fn on_shard<T: Send + 'static>(
     let visibility = Visibility::of_caller(caller, Rights::READ)?;
     let stripe: StripeId = wire::id("stripe", stripe)?;
     run_blocking(rpc, move |rpc| {
-        if is_hidden(rpc, &stripe, visibility)? {
+        if belongs_to_other_vault(rpc, &stripe, visibility)? {
             return Err(store_error(StoreError::NotFound));
         }
         action(rpc, ShardKey { stripe, index: index as usize })
@@ -316,7 +316,7 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
     run_blocking(rpc, move |rpc| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
         let local_shards = rpc.store.shards_of(&stripe);
-        if live_indices(&local_shards).next().is_some() && !is_hidden(rpc, &stripe, visibility)? {
+        if live_indices(&local_shards).next().is_some() && !belongs_to_other_vault(rpc, &stripe, visibility)? {
             rpc.repair.alerts.add_loss(stripe);
         }
         Ok(wire::AlertReply {})

@@ -99,7 +99,7 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
 
     let stranger = device_of_vault(&key(4));
     // Its member has no node.
-    assert_eq!(shards::get_given(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
+    assert_eq!(shards::get_gift(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
     assert_eq!(shards::list_given(rpc, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
     assert_eq!(shards::get(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(shards::check(rpc, &stranger, check.clone()).await.unwrap_err().code(), Code::NotFound);
@@ -304,7 +304,7 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
         answer(rpc, caller, call, Bytes::new()).await.map(drop).map_err(|error| error.code())
     };
     assert_eq!([hold(&device, 1).await, hold(&device, 99).await], [Ok(()), Err(Code::BadRequest)]);
-    assert_eq!(rpc.vaults.live_sets.max_touched(&stripe), 1);
+    assert_eq!(rpc.vaults.live_sets.max_protected_through(&stripe), 1);
     // Nodes are believed, which saves stripes that have few shards.
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();

@@ -175,7 +175,7 @@ fn collect_first_losses<'a>(model: &'a ClusterModel, max_states: usize, rng: &mu
     let mut loss_count = 0;
     let horizon_seconds = model.time.as_secs_f64();
     let mut seconds_run = horizon_seconds;
-    let is_repair_on = model.budget > 0;
+    let is_repair_on = model.repair_bytes_per_second > 0;
     world.begin();
     while world.step() {
         if is_repair_on && loss_count >= FIRST_LOSSES && world.now() >= WARM_UP {
@@ -202,7 +202,7 @@ fn collect_first_losses<'a>(model: &'a ClusterModel, max_states: usize, rng: &mu
     } else {
         model.repair_lazy_after.as_secs_f64() + repair_times.quantile(0.5)
     };
-    let stripe_count = model.files * model.stripes;
+    let stripe_count = model.files * model.stripes_per_file;
     let expected_times_reached = loss_count as f64 / stripe_count as f64 * horizon_seconds / seconds_run;
     FirstLosses { states, expected_times_reached, repair_seconds }
 }

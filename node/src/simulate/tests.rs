@@ -13,12 +13,12 @@ fn model(scheme: &str, nodes: usize, churn: Churn) -> ClusterModel {
         zones: 0,
         scheme: scheme.parse().unwrap(),
         files: 1000,
-        stripes: 10,
+        stripes_per_file: 10,
         time: 365 * DAY,
         churn,
         silent_loss_after: None,
         stored: 1 << 30,
-        budget: 20_000_000,
+        repair_bytes_per_second: 20_000_000,
         repair_lazy_after: 3 * DAY,
         lost_after: 3 * DAY,
         steady_after: DAY,
@@ -41,7 +41,9 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
     let mut deaths = 0.0;
     const RUNS: u64 = 8;
     for seed in 0..RUNS {
-        let report = ClusterModel { seed, budget: 0, files: 300, ..model("4+2", 1000, churn.clone()) }.run().unwrap();
+        let report = ClusterModel { seed, repair_bytes_per_second: 0, files: 300, ..model("4+2", 1000, churn.clone()) }
+            .run()
+            .unwrap();
         lost += report.lost_stripes as f64 / report.stripes as f64 / RUNS as f64;
         deaths += report.deaths as f64 / RUNS as f64;
         assert!(report.lost_files > 0 && report.repair_times.is_empty());
@@ -55,7 +57,7 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
 fn stripes_can_be_read_as_often_as_the_binomial_says() {
     for (scheme, away) in [("4+4", 0.2), ("2+2", 0.3)] {
         let churn = random(away, DAY / 4, None);
-        let report = ClusterModel { budget: 0, files: 50, ..model(scheme, 200, churn) }.run().unwrap();
+        let report = ClusterModel { repair_bytes_per_second: 0, files: 50, ..model(scheme, 200, churn) }.run().unwrap();
         let expected = 1.0 - stripe_availability(scheme.parse().unwrap(), 1.0 - away);
         let found = report.stripe_unreadable / expected;
         assert!((0.85..1.15).contains(&found), "{scheme}: {} of {expected}", report.stripe_unreadable);
@@ -70,7 +72,9 @@ fn stripes_can_be_read_as_often_as_the_binomial_says() {
 fn repair_prevents_losses() {
     // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
-    let with = |budget, files| ClusterModel { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
+    let with = |repair_bytes_per_second, files| {
+        ClusterModel { repair_bytes_per_second, files, ..model("4+6", 100, churn.clone()) }.run().unwrap()
+    };
     let repaired = with(20_000_000, 3);
     let left = with(0, 40);
     assert!(left.lost_stripes > 10, "{}", left.lost_stripes);
@@ -105,8 +109,11 @@ fn silent_losses_are_detected_before_stripes_are_lost() {
 #[test]
 fn a_small_budget_makes_repair_slow() {
     let churn = random(0.0, DAY, Some(300 * DAY));
-    let with =
-        |budget| ClusterModel { budget, stored: 1 << 40, files: 8, ..model("4+6", 50, churn.clone()) }.run().unwrap();
+    let with = |repair_bytes_per_second| {
+        ClusterModel { repair_bytes_per_second, stored: 1 << 40, files: 8, ..model("4+6", 50, churn.clone()) }
+            .run()
+            .unwrap()
+    };
     let slow = with(2_000_000);
     let fast = with(200_000_000);
     assert!(slow.repair_times.quantile(0.9) > 10.0 * fast.repair_times.quantile(0.9));
@@ -143,7 +150,9 @@ fn invalid_models_are_refused() {
 fn the_rare_loss_estimate_matches_the_binomial() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
-    let rare = ClusterModel { budget: 0, files: 2, ..model("8+8", 100, churn) }.estimate_rare_loss_with(1000).unwrap();
+    let rare = ClusterModel { repair_bytes_per_second: 0, files: 2, ..model("8+8", 100, churn) }
+        .estimate_rare_loss_with(1000)
+        .unwrap();
     let [least, middle, most] = rare.yearly_loss().map(|lost| lost * 365.0 / 365.25);
     assert!((3e-6..12e-6).contains(&middle) && least < 5.9e-6 && 5.9e-6 < most, "{least:e} {middle:e} {most:e}");
 }

@@ -7,7 +7,7 @@ mod desktops;
 use std::collections::BTreeMap;
 
 use potluck_proto::human::decimal;
-use potluck_proto::text::{Text, bare, excerpt, folded, plain};
+use potluck_proto::text::{Text, case_fold, excerpt, normalize_secret, strip_blanks_and_quotes};
 
 /// Largest trace, in bytes.
 pub const TRACE_LIMIT: u64 = 1 << 30;
@@ -68,7 +68,7 @@ impl Trace {
         let mut heading = None;
         let mut spellings = BTreeMap::new();
         for line in text.lines() {
-            let text = String::from_utf8_lossy(line.bytes);
+            let text = String::from_utf8_lossy(line.trimmed);
             let invalid = || TraceError { line: line.number, text: excerpt(&text), fault: LineFault::NoSession };
             match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
                 // Names that differ only in undecodable letters would count as one node.
@@ -169,12 +169,12 @@ impl Trace {
 
 /// Normalises a node's name. A host name may have a trailing dot.
 fn normalized_name(name: &str) -> String {
-    folded(plain(name).trim_end_matches('.'))
+    case_fold(normalize_secret(name).trim_end_matches('.'))
 }
 
 /// Parses a line into a node's name and an interval.
 fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64))> {
-    let mut fields = line.split(separators).map(bare).filter(|field| !field.is_empty());
+    let mut fields = line.split(separators).map(strip_blanks_and_quotes).filter(|field| !field.is_empty());
     let name = fields.next()?;
     let mut time = || decimal(fields.next()?).ok().filter(|time| *time < TIME_LIMIT).map(|time| time as u64);
     let begin = time()?;
@@ -187,7 +187,7 @@ fn is_heading(line: &str) -> bool {
     let is_plain = |word: &str| !word.starts_with(char::is_numeric) && !OTHER_UNITS.contains(&word);
     // An open quote starts a cell that continues on the next line.
     line.matches('"').count().is_multiple_of(2)
-        && folded(line).split(|letter: char| !letter.is_alphanumeric()).all(is_plain)
+        && case_fold(line).split(|letter: char| !letter.is_alphanumeric()).all(is_plain)
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ struct SimNode {
     id: NodeId,
     is_up: bool,
     /// When it last came up or went away.
-    since: u64,
+    state_since: u64,
     /// Until when its peers remember a long absence, and keep copies of its shards.
     unsteady_until: u64,
     /// When it joins the ring.
@@ -92,7 +92,7 @@ struct Shard {
     node: usize,
     index: usize,
     /// When it is deleted, if it is in the trash.
-    deleted_at: Option<u64>,
+    trash_expires_at: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -134,15 +134,15 @@ pub(super) struct World<'a> {
     nodes: Vec<SimNode>,
     ring: Arc<Ring>,
     /// The ring's nodes that are up.
-    present: PresentNodes,
+    up_nodes_on_ring: PresentNodes,
     /// The nodes on the ring, in order.
-    on_ring: Vec<usize>,
+    ring_members: Vec<usize>,
     /// When the ring was last rebuilt.
     ring_built_at: u64,
     stripes: Vec<Stripe>,
     files: Vec<File>,
     /// Real stripes per stripe of the sample.
-    scale: f64,
+    real_stripes_per_sample: f64,
     /// The number of nodes with a job.
     busy_nodes: usize,
     /// The results so far. Its fields are plain sums until `finish` turns them into averages.
@@ -167,12 +167,12 @@ impl<'a> World<'a> {
             sequence: 0,
             nodes: Vec::new(),
             ring: Arc::default(),
-            present: PresentNodes::default(),
-            on_ring: Vec::new(),
+            up_nodes_on_ring: PresentNodes::default(),
+            ring_members: Vec::new(),
             ring_built_at: 0,
             stripes: Vec::new(),
             files: Vec::new(),
-            scale: 0.0,
+            real_stripes_per_sample: 0.0,
             busy_nodes: 0,
             report: SimulationReport::default(),
             bytes_moved_today: 0.0,
@@ -192,7 +192,7 @@ impl<'a> World<'a> {
 
     /// Returns the number of nodes on the ring.
     pub(super) fn member_count(&self) -> usize {
-        self.on_ring.len()
+        self.ring_members.len()
     }
 
     /// Runs the whole simulation.
@@ -246,18 +246,22 @@ impl<'a> World<'a> {
     fn place_sample(&mut self) {
         let model = self.model;
         let scheme = self.model.scheme;
-        let count = model.files * model.stripes;
+        let count = model.files * model.stripes_per_file;
         self.files.resize_with(model.files, File::default);
         let in_sample = (count * scheme.n()) as f64 * model.shard_len() as f64;
-        self.scale = model.stored as f64 * self.member_count() as f64 / in_sample;
+        self.real_stripes_per_sample = model.stored as f64 * self.member_count() as f64 / in_sample;
         for stripe_index in 0..count {
             let id = StripeId(self.rng.random());
             let preference_list = self.ring.stripe_preference_list(&id, scheme);
-            let away = preference_list.iter().filter(|node| !self.nodes[number_of(node)].is_up);
-            let nodes =
-                preference_list.among(&self.present).iter().chain(away).map(|node| number_of(&node)).take(scheme.n());
+            let away = preference_list.iter().filter(|node| !self.nodes[node_index_of(node)].is_up);
+            let nodes = preference_list
+                .among(&self.up_nodes_on_ring)
+                .iter()
+                .chain(away)
+                .map(|node| node_index_of(&node))
+                .take(scheme.n());
             let shards: Vec<Shard> =
-                nodes.zip(0..).map(|(node, index)| Shard { node, index, deleted_at: None }).collect();
+                nodes.zip(0..).map(|(node, index)| Shard { node, index, trash_expires_at: None }).collect();
             for shard in &shards {
                 self.nodes[shard.node].held_stripes.push(stripe_index);
             }
@@ -322,7 +326,7 @@ impl<'a> World<'a> {
 }
 
 /// Returns a node's number, which is embedded in its id.
-fn number_of(node: &NodeId) -> usize {
+fn node_index_of(node: &NodeId) -> usize {
     let [.., a, b, c, d, e, f, g, h] = node.0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]) as usize
 }

@@ -34,10 +34,11 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         }
         // Verify first, and write only once nothing is left to verify. Both return the number of files that they have
         // accessed.
-        let step = |storage: &Storage| match Checkpointer::new(&storage.store).verify_lists(SEGMENTS_PER_STEP)? {
-            0 => Checkpointer::new(&storage.store).write_step(),
-            compared => Ok(compared),
-        };
+        let step =
+            |storage: &Storage| match Checkpointer::new(&storage.store).verify_some_segments(SEGMENTS_PER_STEP)? {
+                0 => Checkpointer::new(&storage.store).write_step(),
+                compared => Ok(compared),
+            };
         match storage.blocking(step).await.flatten() {
             Ok(0) => {}
             Ok(files) => {

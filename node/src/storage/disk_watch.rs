@@ -68,7 +68,7 @@ async fn announce_losses(storage: &Arc<Storage>, announced_lineage: &mut bytes::
     }
     let lineage = storage.store.lineage();
     if lineage != *announced_lineage {
-        match storage.blocking(|storage| storage.record.renew(Renewal::NewIncarnation)).await.flatten() {
+        match storage.blocking(|storage| storage.own_record.renew(Renewal::NewIncarnation)).await.flatten() {
             Ok(()) => *announced_lineage = lineage,
             Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
         }

@@ -145,7 +145,7 @@ pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: RecordKind, key: [u8; 
     let written = match kind {
         RecordKind::Head => storage.vaults.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
         RecordKind::LiveSet => {
-            let written = storage.blocking(move |storage| storage.vaults.live_sets.write(VaultId(key))).await;
+            let written = storage.blocking(move |storage| storage.vaults.live_sets.save(VaultId(key))).await;
             written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
         }
         _ => {

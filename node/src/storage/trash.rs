@@ -167,7 +167,7 @@ async fn delete_expired(
         return Ok(None);
     };
     let expired =
-        storage.blocking(move |storage| storage.store.trashed_by(cutoff_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
+        storage.blocking(move |storage| storage.store.trashed_until(cutoff_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
     let uncondemned =
         expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.was_trashed_as_garbage(stripe));
     let stripes = Vec::from_iter(BTreeSet::from_iter(uncondemned));
@@ -258,7 +258,7 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
     let mut reclaimable = Reclaimable::default();
     let mut after = None;
     loop {
-        let keys = storage.store.trashed_by(cutoff_ms, after, BATCH_SIZE);
+        let keys = storage.store.trashed_until(cutoff_ms, after, BATCH_SIZE);
         let Some(last) = keys.last() else { return reclaimable };
         after = Some(*last);
         for key in keys.into_iter().filter(|key| storage.vaults.live_sets.was_trashed_as_garbage(&key.stripe)) {
@@ -273,7 +273,7 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
 async fn delete(storage: &Arc<Storage>, key: ShardKey, cutoff_ms: u64) -> Result<bool, StoreError> {
     let was_deleted = storage.blocking(move |storage| storage.store.delete(key, cutoff_ms)).await??;
     if storage.store.shards_of(&key.stripe).is_empty() {
-        storage.vaults.live_sets.clear_condemned(&key.stripe);
+        storage.vaults.live_sets.clear_trashed_as_garbage(&key.stripe);
     }
     Ok(was_deleted)
 }

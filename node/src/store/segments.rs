@@ -129,7 +129,7 @@ pub struct SegmentStore {
     pub(crate) losses: Losses,
     locks: KeyLocks,
     /// The progress of compaction, while it is emptying a segment.
-    compaction: Mutex<Option<compaction::Compaction>>,
+    compaction: Mutex<Option<compaction::CompactionProgress>>,
     /// The record list of the segment that is being scrubbed.
     scrub_listing: Mutex<Option<scrub::ScrubListing>>,
     segment_bytes: u64,
@@ -170,7 +170,7 @@ impl SegmentStore {
             recovery::open_with_checkpoint(&disk, options.new_id, options.index.as_deref(), table, &options.progress)?;
         tracing::info!(
             segments = recovered.report.segments,
-            indexed = recovered.report.indexed,
+            indexed = recovered.report.cached_segments,
             records = recovered.report.records,
             gaps = recovered.report.gaps.len(),
             written = disk.describe(),
@@ -321,7 +321,7 @@ fn index_segment(store: &SegmentStore, index: &SegmentIndex, segment: u64) {
     if let Ok(file) = store.reader.open_segment(segment)
         && let Ok(contents) = recovery::read_segment(&*file, store.id, segment)
         && let Ok(fingerprint) = recovery::read_fingerprint(&*file, store.id, segment)
-        && contents.is_complete()
+        && contents.may_be_indexed()
         && (contents.sealed || is_from_earlier_run)
     {
         index.put(segment, fingerprint, &contents.records);

@@ -30,7 +30,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_CALLS: usize = 16;
 
 /// Answers a `ReadHeads` call.
-pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
+pub(crate) async fn answer_read_heads(
+    vaults: &Arc<Vaults>,
+    call: &wire::ReadHeads,
+) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     if call.history {
         let newest_past_grace_period = vaults.live_sets.newest_past_grace_period(&vault);
@@ -107,7 +110,7 @@ pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: Vault
         let call = call.clone();
         async move {
             if node == view.me {
-                return read_heads(vaults, &call).await.ok();
+                return answer_read_heads(vaults, &call).await.ok();
             }
             let peer = view.peer(&node)?;
             match vaults.ctx.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), CALL_TIMEOUT).await {

@@ -219,8 +219,8 @@ impl HeadReplicas {
             settled: replica.settled(),
             past: replica.past().iter().map(list_of).collect(),
             known: !replica.heads().is_empty(),
-            behind: replica.behind(),
-            loss: replica.loss(),
+            behind: replica.has_lost_heads(),
+            loss: replica.loss_number(),
             memory: Some(wire::Memory { step: 0, forgotten: replica.forgotten() }),
             ..Default::default()
         }
@@ -265,9 +265,13 @@ impl HeadReplicas {
             // The replica has a newer head. The reply shows that one, and is not marked as accepted.
             Err(RefusedHead::Dominated) => return Ok(Self::build_reply(&replica)),
             // The head names an older live set than the replica's heads do, so the writer has missed a prune.
-            Err(error @ RefusedHead::LiveSet) => return Err(wire::Error::new(Code::StaleSweep, error.to_string())),
+            Err(error @ RefusedHead::WrongLiveSet) => {
+                return Err(wire::Error::new(Code::StaleSweep, error.to_string()));
+            }
             // The replica cannot hold another concurrent head.
-            Err(error @ RefusedHead::Concurrent) => return Err(wire::Error::new(Code::Overloaded, error.to_string())),
+            Err(error @ RefusedHead::TooManyConcurrent) => {
+                return Err(wire::Error::new(Code::Overloaded, error.to_string()));
+            }
         };
         if is_new_head {
             updated_replica.keep_superseded(&replica, (self.clock)());
@@ -337,7 +341,7 @@ impl HeadReplicas {
             *replica = updated_replica;
         }
         // Tell the caller which value of its step counter this node remembers, so that it can detect a rollback.
-        let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
+        let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().exchange_peer_step(caller, steps));
         let memory = Some(wire::Memory { step, forgotten: replica.forgotten() });
         Ok(wire::HeadsReply { memory, ..Self::build_reply(&replica) })
     }

@@ -105,7 +105,7 @@ impl LiveSets {
     pub(crate) fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = GcState::default();
         // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
-        let is_log_complete = !store.with_table(LogTable::needs_any_rewrite);
+        let is_log_complete = !store.with_table(LogTable::may_any_differ_from_log);
         for vault in store.fact_keys(RecordKind::LiveSet).into_iter().map(VaultId) {
             let record = store.read_fact(RecordKind::LiveSet, vault.0).map_err(|error| error.to_string());
             match record.and_then(|bytes| FollowedLiveSet::decode(&bytes).map_err(|error| error.to_string())) {
@@ -134,7 +134,7 @@ impl LiveSets {
     /// Like `condemns`, with the protection that is recorded for the local shards.
     #[must_use]
     pub(crate) fn condemns_local_shards(&self, header: &SignedHeader) -> bool {
-        self.condemns(header, self.max_touched(&header.id()))
+        self.condemns(header, self.max_protected_through(&header.id()))
     }
 
     /// Returns whether the followed live set omits a stripe that is protected through this number. Unlike `condemns`,
@@ -165,7 +165,7 @@ impl LiveSets {
 
     /// Returns the number of the followed live set, or 0 if there is none.
     #[must_use]
-    pub(crate) fn number(&self, vault: &VaultId) -> u64 {
+    pub(crate) fn followed_number(&self, vault: &VaultId) -> u64 {
         self.state.lock().followed.get(vault).map_or(0, |followed| followed.live_set.number())
     }
 
@@ -242,9 +242,10 @@ impl LiveSets {
         self.state.lock().ended.contains(vault)
     }
 
-    /// Revives a stripe for a caller that names live set `number`, unless it is still condemned. Blocks on the disk.
+    /// Revives a stripe for a caller that names live set `followed_number`, unless it is still condemned. Blocks on the
+    /// disk.
     pub(crate) fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
-        let protected_through = self.max_touched(stripe).max(number);
+        let protected_through = self.max_protected_through(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, protected_through) {
             return Ok(());
         }
@@ -257,12 +258,12 @@ impl LiveSets {
 
     /// Returns the highest live set number through which a stripe's local shards are protected.
     #[must_use]
-    pub(crate) fn max_touched(&self, stripe: &StripeId) -> u64 {
+    pub(crate) fn max_protected_through(&self, stripe: &StripeId) -> u64 {
         self.store.shards_of(stripe).iter().map(|shard| shard.protected_through_live_set).max().unwrap_or(0)
     }
 
     /// Forgets that a stripe is condemned, as when its last local shard is deleted.
-    pub(crate) fn clear_condemned(&self, stripe: &StripeId) {
+    pub(crate) fn clear_trashed_as_garbage(&self, stripe: &StripeId) {
         self.state.lock().trashed_as_garbage.remove(stripe);
     }
 
@@ -312,7 +313,7 @@ impl LiveSets {
     }
 
     /// Saves a vault's followed live set. Blocks on the disk.
-    pub(crate) fn write(&self, vault: VaultId) -> Result<(), StoreError> {
+    pub(crate) fn save(&self, vault: VaultId) -> Result<(), StoreError> {
         let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
         followed.encode().map_or(Ok(()), |record| self.store.put_fact(RecordKind::LiveSet, vault.0, &record))
     }

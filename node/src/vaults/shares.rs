@@ -64,7 +64,7 @@ impl ShareAccounts {
     }
 
     /// Returns a vault's balance if it is known, and requests a new round.
-    pub(crate) fn balance_and_request_round(&self, vault: &VaultId) -> Option<ShareBalance> {
+    pub(crate) fn balance_and_request_refresh(&self, vault: &VaultId) -> Option<ShareBalance> {
         self.round_requested.notify_one();
         self.balances.lock().get(vault).copied()
     }
@@ -99,7 +99,7 @@ impl UnchargedBytes {
     }
 
     /// Subtracts an extra copy that is no longer on this node.
-    pub(crate) fn remove(&mut self, copy: &ShardInfo) {
+    pub(crate) fn remove_extra_copy(&mut self, copy: &ShardInfo) {
         self.by_vault.entry(copy.vault).and_modify(|bytes| *bytes = bytes.saturating_sub(copy.len.into()));
     }
 

@@ -173,9 +173,9 @@ impl EndpointContext {
     ) -> Arc<Link> {
         let now = Instant::now();
         let peer_limits = PeerLimits {
-            request_slots: self.request_slots.shares_of(&admitted.caller),
-            request_bytes: self.request_budget.shares_of(&admitted.caller),
-            response_bytes: self.response_budget.shares_of(&admitted.caller),
+            request_slots: self.request_slots.shares_of(&admitted.peer),
+            request_bytes: self.request_budget.shares_of(&admitted.peer),
+            response_bytes: self.response_budget.shares_of(&admitted.peer),
         };
         let link = Arc::new(Link::new(admitted, direction, now, peer_limits, permits));
         // Until the Hello has passed, QUIC's limits on streams and bytes are kept low.
@@ -198,10 +198,9 @@ impl EndpointContext {
 
     /// Closes the connections that were relayed by the peer at `relay_address`, which has stopped.
     pub(crate) fn close_relayed_by(&self, relay_address: SocketAddr) {
-        let relayed: Vec<Arc<Link>> =
-            self.pool().open_links().filter(|link| link.caller.is_relayed()).cloned().collect();
+        let relayed: Vec<Arc<Link>> = self.pool().open_links().filter(|link| link.peer.is_relayed()).cloned().collect();
         for link in relayed {
-            let route = self.demux.routes.lock().route_of(link.caller.address);
+            let route = self.demux.routes.lock().route_of(link.peer.address);
             if route.is_some_and(|(relay, _)| relay.address == relay_address) {
                 link.connection.close(quic::close_code::UNUSED, b"its relay has stopped");
             }
@@ -303,7 +302,7 @@ struct ClosingLink {
 impl ClosingLink {
     /// The first datagram after closing is the close frame. None is due if the link had already ended otherwise.
     fn is_close_frame_unsent(&self) -> bool {
-        self.link.closed_here() && self.link.datagrams_sent() == self.datagrams_before_close
+        self.link.was_closed_locally() && self.link.datagrams_sent() == self.datagrams_before_close
     }
 }
 /// Counts a call or request as running until dropped.

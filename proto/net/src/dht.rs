@@ -61,7 +61,7 @@ impl Dht {
 
     /// Joins the DHT through its bootstrap nodes.
     pub(crate) async fn join() -> Result<Self, DhtError> {
-        let addresses = bootstrap_names().into_iter().map(|name| Address::read(&name, BOOTSTRAP_PORT));
+        let addresses = bootstrap_names().into_iter().map(|name| Address::parse(&name, BOOTSTRAP_PORT));
         let addresses: Vec<_> =
             addresses.collect::<Result<_, _>>().map_err(|why| failed(format!("{BOOTSTRAP_VARIABLE}: {why}")))?;
         let found = join_all(addresses.iter().map(look_up)).await.into_iter().flatten().flatten();

@@ -126,7 +126,7 @@ impl Endpoint {
     /// Whether calls to `key` go through a relay, at another member's cost.
     #[must_use]
     pub fn is_relayed(&self, key: PublicKey) -> bool {
-        self.context.pool().active_link(key).is_some_and(|link| link.caller.is_relayed())
+        self.context.pool().active_link(key).is_some_and(|link| link.peer.is_relayed())
     }
 
     /// Returns the round-trip time to `key` without queueing delay; `None` without a connection.
@@ -200,7 +200,7 @@ impl Endpoint {
         Box::pin(async move {
             match self.context.stop_error() {
                 Some(error) => Err(error),
-                None => Ok(dial::connect_to_address(&self.context, address).await?.caller.key),
+                None => Ok(dial::connect_to_address(&self.context, address).await?.peer.key),
             }
         })
     }
@@ -252,13 +252,13 @@ impl Endpoint {
     /// Packet bytes sent and received on the open connections. It shows whether transfers make progress.
     #[must_use]
     pub fn traffic(&self) -> u64 {
-        self.context.pool().open_links().map(|link| link.traffic()).sum()
+        self.context.pool().open_links().map(|link| link.total_packet_bytes()).sum()
     }
 
     /// Returns the packet bytes sent on the open connections, minus those lost. Its growth is the upload throughput.
     #[must_use]
     pub fn delivered(&self) -> u64 {
-        self.context.pool().open_links().map(|link| link.delivered()).sum()
+        self.context.pool().open_links().map(|link| link.delivered_packet_bytes()).sum()
     }
 
     /// Returns the packet bytes received from `key` on its current connection. It shows the progress of a long

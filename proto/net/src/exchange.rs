@@ -70,13 +70,13 @@ pub(crate) async fn exchange(
         if link.close_if_rtt_inflated() {
             return Err(CallError::Closed("its connection has outlasted a pause".into()));
         }
-        let silence = link.silence();
+        let silence = link.ping_and_measure_silence();
         let is_past_deadline = Instant::now() >= deadline;
         let unreachable =
-            || CallError::Unreachable { peer: link.caller.key, reason: "its connection has fallen silent".into() };
+            || CallError::Unreachable { peer: link.peer.key, reason: "its connection has fallen silent".into() };
         if silence >= DEAD_AFTER {
             link.connection.close(close_code::UNUSED, b"silent");
-            if link.caller.is_relayed() && !is_past_deadline {
+            if link.peer.is_relayed() && !is_past_deadline {
                 // The relay may be gone rather than the peer, so another relay is worth a try.
                 return Err(CallError::Closed("its relayed connection has fallen silent".into()));
             }
@@ -115,7 +115,7 @@ async fn send_and_receive(
     };
     let head = frame::read_header(&mut recv, limit).await.map_err(to_call_error)?;
     send.is_answered = true;
-    let body = link.receive(head.frame_len(), frame::read_body::<wire::Reply>(&mut recv, head));
+    let body = link.read_with_timestamps(head.frame_len(), frame::read_body::<wire::Reply>(&mut recv, head));
     let (message, payload) = body.await.map_err(to_call_error)?;
     context.stats.lock().bytes_in += head.frame_len() as u64;
     match message.kind {

@@ -33,9 +33,9 @@ use crate::{Caller, PeerRole};
 pub(crate) struct AdmittedConnection {
     pub(crate) connection: quinn::Connection,
     /// The other side, whichever side has dialled.
-    pub(crate) caller: Caller,
+    pub(crate) peer: Caller,
     /// Whether the peer has said in its Hello that it understands timestamps.
-    pub(crate) reads_timestamps: bool,
+    pub(crate) peer_reads_timestamps: bool,
 }
 
 /// How much of this endpoint's resources one peer may hold at a time, so that no peer can starve the others. All links
@@ -53,7 +53,7 @@ pub(crate) struct PeerLimits {
 pub(crate) struct Link {
     pub(crate) connection: quinn::Connection,
     /// The other side, with the address that it had at the Hello.
-    pub(crate) caller: Caller,
+    pub(crate) peer: Caller,
     /// Whether this side dialled.
     pub(crate) is_outgoing: bool,
     pub(crate) established_at: Instant,
@@ -86,7 +86,7 @@ pub(crate) enum Direction {
 
 impl Link {
     pub(crate) fn new(
-        AdmittedConnection { connection, caller, reads_timestamps }: AdmittedConnection,
+        AdmittedConnection { connection, peer, peer_reads_timestamps }: AdmittedConnection,
         direction: Direction,
         now: Instant,
         peer_limits: PeerLimits,
@@ -95,15 +95,15 @@ impl Link {
         // By default, a link slows down when it sees queueing delay, to leave the uplink to other traffic. On loopback
         // there is no uplink to protect, and a busy processor would look like queueing delay. So a local link does not
         // slow down.
-        let is_local = caller.address.ip().is_loopback() && !caller.is_relayed();
+        let is_local = peer.address.ip().is_loopback() && !peer.is_relayed();
         if is_local {
             congestion::set_foreground(&connection);
         }
         Self {
-            sends_timestamps: reads_timestamps && !is_local && caller.role != PeerRole::Stranger,
+            sends_timestamps: peer_reads_timestamps && !is_local && peer.role != PeerRole::Stranger,
             last_timestamp_sent: Mutex::new(None),
             connection,
-            caller,
+            peer,
             is_outgoing: direction == Direction::Outgoing,
             established_at: now,
             scheduler: FrameScheduler::new(),
@@ -118,7 +118,7 @@ impl Link {
 
     /// Whether the other side has shown no certificate.
     pub(crate) fn is_stranger(&self) -> bool {
-        self.caller.role == PeerRole::Stranger
+        self.peer.role == PeerRole::Stranger
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -136,7 +136,7 @@ impl Link {
     }
 
     /// Whether this side closed it, rather than the peer or a timeout.
-    pub(crate) fn closed_here(&self) -> bool {
+    pub(crate) fn was_closed_locally(&self) -> bool {
         self.connection.close_reason() == Some(quinn::ConnectionError::LocallyClosed)
     }
 
@@ -145,20 +145,20 @@ impl Link {
     }
 
     /// Returns the packet bytes sent and received.
-    pub(crate) fn traffic(&self) -> u64 {
+    pub(crate) fn total_packet_bytes(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes + stats.udp_rx.bytes
     }
 
     /// Returns the packet bytes sent, minus those lost.
-    pub(crate) fn delivered(&self) -> u64 {
+    pub(crate) fn delivered_packet_bytes(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes)
     }
 
     /// Returns the peer with its current address, which changes when a connection migrates.
     pub(crate) fn current_peer(&self) -> Caller {
-        Caller { address: address_of(&self.connection), ..self.caller.clone() }
+        Caller { address: address_of(&self.connection), ..self.peer.clone() }
     }
 
     /// Returns the peer's address and the local IP address that the peer knows. A relay needs both, because it forwards
@@ -172,9 +172,9 @@ impl Link {
     ///
     /// The interval is the link's age at the last attempt, within fixed bounds. So each attempt comes when the link is
     /// twice as old as at the one before.
-    pub(crate) fn start_direct_attempt(&self, now: Instant) -> bool {
+    pub(crate) fn claim_direct_attempt_if_due(&self, now: Instant) -> bool {
         // Both sides try, because one direction may get through where the other does not.
-        if !self.caller.is_relayed() || !matches!(self.caller.role, PeerRole::Node(_)) {
+        if !self.peer.is_relayed() || !matches!(self.peer.role, PeerRole::Node(_)) {
             return false;
         }
 
@@ -191,12 +191,12 @@ impl Link {
 
     /// Returns the key of the side that dialled.
     pub(crate) fn dialler(&self, local_key: PublicKey) -> PublicKey {
-        if self.is_outgoing { local_key } else { self.caller.key }
+        if self.is_outgoing { local_key } else { self.peer.key }
     }
 
     /// Pings the peer if it has been quiet for a while. Returns how long the ping has gone unanswered beyond normal
     /// round trips, or zero if the peer seems healthy.
-    pub(crate) fn silence(&self) -> Duration {
+    pub(crate) fn ping_and_measure_silence(&self) -> Duration {
         let datagram_count = self.connection.stats().udp_rx.datagrams;
         let now = Instant::now();
         let mut liveness = self.liveness.lock();
@@ -223,7 +223,7 @@ impl Link {
 
     /// Awaits `read`, which receives a request or reply of `frame_len` bytes. If that is large, it sends timestamps
     /// meanwhile, from which the sender detects a queue on this side's uplink.
-    pub(crate) async fn receive<T>(&self, frame_len: usize, read: impl Future<Output = T>) -> T {
+    pub(crate) async fn read_with_timestamps<T>(&self, frame_len: usize, read: impl Future<Output = T>) -> T {
         if !self.sends_timestamps || frame_len <= SMALL_REQUEST {
             return read.await;
         }
@@ -278,7 +278,7 @@ impl Drop for Link {
     fn drop(&mut self) {
         let path = self.connection.stats().path;
         tracing::debug!(
-            peer = ?self.caller.key,
+            peer = ?self.peer.key,
             packets = path.sent_packets,
             lost = path.lost_packets,
             packet_size = path.current_mtu,

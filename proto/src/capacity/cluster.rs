@@ -41,7 +41,7 @@ pub use self::preview::{ChangePreview, MemberCapacity, NeededDisks};
 pub use self::voting::{SchemeChoiceError, VOTERS_LIMIT};
 use super::planner::{SchemePlanner, replication_scheme};
 use super::shares;
-use super::shares::{AccountUsage, INITIAL_CREDIT, MAX_USAGE_REPORTS, MemberDisk, UsableSpace};
+use super::shares::{AccountUsage, MAX_USAGE_REPORTS, MemberDisk, NEWCOMER_SHARE_FRACTION, UsableSpace};
 use crate::id::{NodeId, VaultId};
 use crate::member::{AgedNodes, MemberTable, SchemeChoice, SignedRecord};
 use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeDecision};
@@ -109,7 +109,7 @@ impl CapacityModel {
                 stored_bytes: record.used(),
                 is_full: record.full,
                 is_behind_nat: table.routes().reachability(&id).is_behind_nat(),
-                can_invite: record.cert.is_founder() || table.delegations().delegation(&id).is_some(),
+                can_invite: record.cert.is_founder() || table.delegations().permission(&id).is_some(),
                 last_voted_ring: voting::vote_of(table, &id).map(|vote| vote.current.ring_hash),
             };
             (id, node)
@@ -129,11 +129,11 @@ impl CapacityModel {
             earned_fractions: BTreeMap::new(),
         };
 
-        model.members = shares::usage_by_account(table, &model.disks(), &[]);
+        model.members = shares::usage_by_account(table, &model.usable_space(), &[]);
         model.ring_hash = model.hash_of_ring();
         if let Some(vote) = model.median_vote(table) {
             model.decision = vote.current.decision;
-            model.previous_decision = vote.former;
+            model.previous_decision = vote.previous;
             model.is_decided_by_votes = true;
         }
         model.adapt_scheme_to_ring();
@@ -148,7 +148,7 @@ impl CapacityModel {
         reports: impl IntoIterator<Item = (NodeId, &'a UsageReport)>,
     ) -> Self {
         let reports = Vec::from_iter(reports.into_iter().take(MAX_USAGE_REPORTS));
-        let space = self.disks();
+        let space = self.usable_space();
         self.members = shares::usage_by_account(table, &space, &reports);
 
         let reported_bytes = shares::total_bytes_by_node(&reports);
@@ -176,8 +176,9 @@ impl CapacityModel {
             if let Some(zone) = member.zone.as_deref()
                 && let Some(contribution) = contributions.get(zone)
             {
-                let fraction =
-                    member.latest_earned_bytes.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
+                let fraction = member
+                    .latest_earned_bytes
+                    .map_or(NEWCOMER_SHARE_FRACTION, |bytes| bytes / contribution.usable.max(1.0));
                 self.earned_fractions.insert(zone.into(), fraction.min(1.0));
             }
         }
@@ -213,7 +214,7 @@ impl CapacityModel {
     /// Returns the scheme for new stripe headers. With two nodes it names a third copy, so that repair can add it
     /// later.
     #[must_use]
-    pub fn signed_scheme(&self) -> Scheme {
+    pub fn header_scheme(&self) -> Scheme {
         if self.nodes.len() == 2 && self.decision.reserve == CapacityReserve::ForThreeCopies {
             replication_scheme(3)
         } else {
@@ -222,16 +223,16 @@ impl CapacityModel {
     }
 
     /// Returns the scheme by which an upload places a stripe whose header names `scheme_in_header`. It omits the third
-    /// copy that `signed_scheme` names on two nodes.
+    /// copy that `header_scheme` names on two nodes.
     #[must_use]
-    pub fn placed_as(&self, scheme_in_header: Scheme) -> Scheme {
-        if scheme_in_header == self.signed_scheme() { self.scheme() } else { scheme_in_header }
+    pub fn placement_scheme_for(&self, scheme_in_header: Scheme) -> Scheme {
+        if scheme_in_header == self.header_scheme() { self.scheme() } else { scheme_in_header }
     }
 
     /// Returns the part of each disk that stripes can fill. A node holds only one shard of each stripe, so a disk that
     /// is far larger than the others is partly unusable.
     #[must_use]
-    pub fn disks(&self) -> UsableSpace {
+    pub fn usable_space(&self) -> UsableSpace {
         // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
         // the reserve for those copies at once.
         let awaits_vote = self.decision.reserve == CapacityReserve::ForThreeCopies && self.nodes.len() > 2;
@@ -310,7 +311,7 @@ impl CapacityModel {
 
     /// Returns the fraction of their usable space that a member has earned.
     fn earned_fraction(&self, zone: &str) -> f64 {
-        self.earned_fractions.get(zone).copied().unwrap_or(INITIAL_CREDIT)
+        self.earned_fractions.get(zone).copied().unwrap_or(NEWCOMER_SHARE_FRACTION)
     }
 
     /// Returns the handle that computes how much each member may store.

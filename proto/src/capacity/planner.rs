@@ -110,7 +110,7 @@ impl SchemePlanner {
 
     /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
     #[must_use]
-    pub fn best_scheme(&self) -> Scheme {
+    pub fn best_scoring_scheme(&self) -> Scheme {
         // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
         // durability needs this much parity too.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);

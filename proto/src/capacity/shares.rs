@@ -29,7 +29,7 @@ use crate::member::MemberTable;
 use crate::wire::UsageReport;
 
 /// The fraction of its usable space that a new node earns before others have observed it: a whole share.
-pub const INITIAL_CREDIT: f64 = SHARE_FRACTION;
+pub const NEWCOMER_SHARE_FRACTION: f64 = SHARE_FRACTION;
 
 /// The most usage reports that are read. In a larger cluster they are a sample.
 pub const MAX_USAGE_REPORTS: usize = 64;
@@ -83,7 +83,7 @@ pub(crate) fn compute_shares(space: &UsableSpace, usages: &[AccountUsage]) -> Ve
         // A member whose vaults have all ended needs no share, and so counts as contributing nothing.
         let contribution =
             if usage.is_active { contributions.get(zone).copied().unwrap_or_default() } else { Default::default() };
-        let earned_bytes = usage.earned_bytes.unwrap_or(INITIAL_CREDIT * contribution.usable);
+        let earned_bytes = usage.earned_bytes.unwrap_or(NEWCOMER_SHARE_FRACTION * contribution.usable);
         // A member who owns all nodes competes with nobody, and needs no limit. The exception is a cluster's first
         // node, which keeps space free for the copies and the members that come with further nodes.
         let is_limited = usage.has_share && (has_other_contributors(zone) || space.is_lone_node_with_reserve());

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::{ParseFault, ParseValueError, parsed};
-use crate::text::{bare, is_blank, trimmed};
+use super::{ParseFault, ParseValueError, parse_unquoted};
+use crate::text::{is_blank, strip_blanks_and_quotes, trimmed};
 
 /// The default UDP port of a node.
 pub const NODE_PORT: u16 = 4701;
@@ -26,16 +26,16 @@ pub enum Address {
 
 impl Address {
     /// Parses an address, which gets `default_port` if it names no port.
-    pub fn read(text: &str, default_port: u16) -> Result<Self, ParseValueError> {
-        parsed(text, |text| parse_address(text, default_port))
+    pub fn parse(text: &str, default_port: u16) -> Result<Self, ParseValueError> {
+        parse_unquoted(text, |text| parse_address(text, default_port))
     }
 
     /// Parses an address that needs no lookup: an IP address, or `localhost`.
-    pub fn numeric(text: &str, default_port: u16) -> Result<SocketAddr, ParseValueError> {
-        parsed(text, |text| match parse_address(text, default_port)? {
+    pub fn parse_numeric(text: &str, default_port: u16) -> Result<SocketAddr, ParseValueError> {
+        parse_unquoted(text, |text| match parse_address(text, default_port)? {
             Self::Numeric(address) => Ok(address),
             Self::Named(name, port) if name.eq_ignore_ascii_case("localhost") => Ok((Ipv4Addr::LOCALHOST, port).into()),
-            Self::Named(_, port) => Err(ParseFault::Name(port)),
+            Self::Named(_, port) => Err(ParseFault::NameInsteadOfIp(port)),
         })
     }
 
@@ -62,8 +62,8 @@ impl Address {
     }
 
     /// Splits a list at commas, semicolons, quotes and blanks.
-    pub fn list(text: &str) -> impl Iterator<Item = &str> {
-        bare(text)
+    pub fn split_list(text: &str) -> impl Iterator<Item = &str> {
+        strip_blanks_and_quotes(text)
             .split(|character| is_blank(character) || ",;\"'".contains(character))
             .filter(|entry| !entry.is_empty())
     }
@@ -97,7 +97,7 @@ fn parse_address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
     };
     // `2001:db8::7:4701` is a valid IP address, but was probably meant as `[2001:db8::7]:4701`.
     if host.parse::<Ipv6Addr>().is_ok() && port_text.is_some_and(is_likely_port) {
-        return Err(ParseFault::Brackets(default_port));
+        return Err(ParseFault::NeedsBrackets(default_port));
     }
     // An IP address alone: `192.0.2.7`, `2001:db8::7` or `[2001:db8::7]`.
     if let Some(ip) = parse_ip(text) {
@@ -108,7 +108,8 @@ fn parse_address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
         return Err(ParseFault::OnlyPort(port));
     }
 
-    let parse_port = || port_text.map_or(Ok(default_port), str::parse).map_err(|_| ParseFault::Port(default_port));
+    let parse_port =
+        || port_text.map_or(Ok(default_port), str::parse).map_err(|_| ParseFault::InvalidPort(default_port));
     if let Some(ip) = parse_ip(host) {
         // An IP address with blanks before its port, or with an invalid port: `192.0.2.7 : 4701`.
         Ok(Address::Numeric((ip, parse_port()?).into()))
@@ -116,7 +117,7 @@ fn parse_address(text: &str, default_port: u16) -> Result<Address, ParseFault> {
         // A name, but not a URL: `nas.example.org` or `nas.example.org:4701`.
         Ok(Address::Named(host.into(), parse_port()?))
     } else {
-        Err(ParseFault::Address(default_port))
+        Err(ParseFault::NotAnAddress(default_port))
     }
 }
 

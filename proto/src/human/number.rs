@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use super::{ParseFault, ParseValueError, parsed};
+use super::{ParseFault, ParseValueError, parse_unquoted};
 use crate::text::trimmed;
 
 /// Most decimal places that count: enough to express each byte of a PB.
@@ -65,7 +65,7 @@ impl Number {
 
 /// A number without a unit: `2`, `0.5`, `0,5`. `1,500` is refused.
 pub fn decimal(text: &str) -> Result<f64, ParseValueError> {
-    parsed(text, |text| match Number::split(text)? {
+    parse_unquoted(text, |text| match Number::split(text)? {
         (number, "") if number.may_be_thousands() => Err(ParseFault::Thousands),
         (number, "") => Ok(number.value()),
         _ => Err(ParseFault::Digits),
@@ -88,7 +88,7 @@ impl Percent {
     /// Reads a percentage that must be a whole number.
     pub fn whole(text: &str) -> Result<u8, ParseValueError> {
         let Self(value) = text.parse()?;
-        parsed(text, |_| if value.fract() == 0.0 { Ok(value as u8) } else { Err(ParseFault::WholePercent) })
+        parse_unquoted(text, |_| if value.fract() == 0.0 { Ok(value as u8) } else { Err(ParseFault::WholePercent) })
     }
 }
 
@@ -96,7 +96,7 @@ impl FromStr for Percent {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| {
+        parse_unquoted(text, |text| {
             let (number, sign) = Number::split(text).map_err(|_| ParseFault::Percent)?;
             let value = number.value();
             match sign.to_lowercase().as_str() {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::Serialize;
 
 use super::number::Number;
-use super::{ParseFault, ParseValueError, parsed};
+use super::{ParseFault, ParseValueError, parse_unquoted};
 use crate::text::trimmed;
 
 /// A number of bytes.
@@ -46,12 +46,12 @@ const MIN_UNITLESS_SPACE: u64 = 1_000_000;
 impl ByteSize {
     /// Reads a capacity or a quota. A number below a million needs a unit here.
     pub fn space(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| size(text, MIN_UNITLESS_SPACE))
+        parse_unquoted(text, |text| size(text, MIN_UNITLESS_SPACE))
     }
 
     /// Parses bytes per second: `2MB`, `2MB/s`, or in bits, `16Mbit/s` and `16Mbps`.
     pub fn speed(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| {
+        parse_unquoted(text, |text| {
             let each_second = strip_any_suffix(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
             let amount = each_second.unwrap_or(text);
             match strip_any_suffix(amount, &["bit", "bits", "bps"]) {
@@ -73,7 +73,7 @@ impl FromStr for ByteSize {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| size(text, MIN_UNITLESS))
+        parse_unquoted(text, |text| size(text, MIN_UNITLESS))
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::number::Number;
-use super::{ParseFault, ParseValueError, parsed};
+use super::{ParseFault, ParseValueError, parse_unquoted};
 use crate::text::trimmed;
 
 /// A span of time.
@@ -89,7 +89,7 @@ impl FromStr for Span {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| {
+        parse_unquoted(text, |text| {
             let mut millis = 0_u64;
             for (number, unit) in terms(text, Unit::Millis(MINUTE))? {
                 let Unit::Millis(factor) = unit else { return Err(ParseFault::Months) };
@@ -104,7 +104,7 @@ impl FromStr for CalendarSpan {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        parsed(text, |text| {
+        parse_unquoted(text, |text| {
             let in_these_units = |fault| if fault == ParseFault::SpanUnit { ParseFault::Calendar } else { fault };
             let mut span = Self::default();
             for (number, unit) in terms(text, Unit::Months(1)).map_err(in_these_units)? {

@@ -140,15 +140,15 @@ fn addresses() {
         ("[::]", at("[::]:4701")),
         ("[fe80::1%2]:5", at("[fe80::1%2]:5")),
         ("localhost:5", at("127.0.0.1:5")),
-        ("nas.example.org:5", Err(ParseFault::Name(5))),
-        ("2001:db8::1:4701", Err(ParseFault::Brackets(4701))),
+        ("nas.example.org:5", Err(ParseFault::NameInsteadOfIp(5))),
+        ("2001:db8::1:4701", Err(ParseFault::NeedsBrackets(4701))),
         (":5", Err(ParseFault::OnlyPort(5))),
-        ("192.0.2.1:99999", Err(ParseFault::Port(4701))),
-        ("192.0.2", Err(ParseFault::Address(4701))),
-        ("http://nas", Err(ParseFault::Address(4701))),
+        ("192.0.2.1:99999", Err(ParseFault::InvalidPort(4701))),
+        ("192.0.2", Err(ParseFault::NotAnAddress(4701))),
+        ("http://nas", Err(ParseFault::NotAnAddress(4701))),
     ];
-    hold(|text| Address::numeric(text, NODE_PORT), &cases);
-    assert_eq!(Address::list("\"a:1\", b;c d,").collect::<Vec<_>>(), ["a:1", "b", "c", "d"]);
+    hold(|text| Address::parse_numeric(text, NODE_PORT), &cases);
+    assert_eq!(Address::split_list("\"a:1\", b;c d,").collect::<Vec<_>>(), ["a:1", "b", "c", "d"]);
 }
 
 proptest! {

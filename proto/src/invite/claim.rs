@@ -11,7 +11,7 @@ use crate::encoding::{DecodeError, Encoder};
 use crate::id::ClusterId;
 use crate::key::{PublicKey, SecretKey, SignatureContext};
 use crate::signed::{check, seal, signed_part};
-use crate::text::clip;
+use crate::text::truncate_to_bytes;
 
 const CLAIM_VERSION: u16 = 1;
 
@@ -52,7 +52,7 @@ impl TokenClaim {
     pub(super) fn sign(&self, token: &SecretKey) -> Bytes {
         let mut encoder = Encoder::new();
         encoder.u16(CLAIM_VERSION).raw(self.cluster.as_bytes()).raw(&self.token.0).u8(self.kind as u8);
-        encoder.raw(&self.key.0).bytes(clip(&self.zone, ZONE_LIMIT).as_bytes());
+        encoder.raw(&self.key.0).bytes(truncate_to_bytes(&self.zone, ZONE_LIMIT).as_bytes());
         seal(encoder, SignatureContext::TokenClaim, token)
     }
 

@@ -114,7 +114,7 @@ fn decode_bootstrap_address(decoder: &mut Decoder<'_>) -> Result<Address, Decode
     if host.is_empty() {
         return decode_address(decoder).map(Address::Numeric);
     }
-    match Address::read(host, decoder.u16("port")?) {
+    match Address::parse(host, decoder.u16("port")?) {
         Ok(Address::Named(name, port)) if name == host => Ok(Address::Named(name, port)),
         _ => Err(DecodeError::Invalid { field: "host", why: "not a name" }),
     }
@@ -181,7 +181,7 @@ mod tests {
     use crate::invite::Invitation;
 
     fn token(addresses: [&str; 2]) -> ShortToken {
-        let addresses = addresses.iter().map(|address| Address::read(address, 4701).unwrap()).collect();
+        let addresses = addresses.iter().map(|address| Address::parse(address, 4701).unwrap()).collect();
         ShortToken {
             scope: TokenScope::Cluster { inviter: [2; 8] },
             cluster: ClusterId([1; 32]),

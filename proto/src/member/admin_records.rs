@@ -52,7 +52,7 @@ impl MemberTable {
         // A record whose signer is still valid wins, then the higher number, then the greater bytes.
         let rank = |admin_record: &AdminRecord| {
             (
-                self.delegations().is_valid(admin_record.delegation.as_deref()),
+                self.delegations().is_issuer_valid(admin_record.delegation.as_deref()),
                 admin_record.number,
                 admin_record.bytes.clone(),
             )
@@ -73,7 +73,7 @@ impl<'a> AdminRecords<'a> {
         self.table
             .admin_records
             .get(&subject)
-            .filter(|admin_record| self.table.delegations().is_valid(admin_record.delegation.as_deref()))
+            .filter(|admin_record| self.table.delegations().is_issuer_valid(admin_record.delegation.as_deref()))
             .map(|admin_record| &admin_record.decision)
     }
 
@@ -191,7 +191,7 @@ impl<'a> AdminRecords<'a> {
         let zone = self.owner(vault)?.zone.as_str();
         let has_node = self
             .table
-            .members_ignoring_votes()
+            .members_including_voted_lost()
             .filter_map(|node| self.table.record(&node))
             .any(|record| record.cert.zone() == zone);
         has_node.then_some(zone)

@@ -127,14 +127,14 @@ impl<'a> Delegations<'a> {
 
     /// Returns the permission that currently lets a node invite.
     #[must_use]
-    pub fn delegation(self, node: &NodeId) -> Option<&'a Delegation> {
+    pub fn permission(self, node: &NodeId) -> Option<&'a Delegation> {
         self.permission_or_dismissal(node).filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
     }
 
     /// Whether a certificate that was signed under this `permission` is still valid. The cluster key's certificates
     /// have none, and always are.
     #[must_use]
-    pub fn is_valid(self, permission: Option<&Delegation>) -> bool {
+    pub fn is_issuer_valid(self, permission: Option<&Delegation>) -> bool {
         let Some(permission) = permission else { return true };
         // A dismissal outranks the permission that it withdraws.
         self.permission_or_dismissal(&permission.node()).is_none_or(|newest| newest.rank() <= permission.rank())
@@ -143,7 +143,7 @@ impl<'a> Delegations<'a> {
     /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
     #[must_use]
     pub fn is_void(self, cert: &MemberCert) -> bool {
-        !self.is_valid(cert.delegation()) && self.endorsement(&cert.node()).is_none()
+        !self.is_issuer_valid(cert.delegation()) && self.endorsement(&cert.node()).is_none()
     }
 
     /// Whether the cluster key has vouched for this particular node. Other new nodes are trusted, for example to vote,
@@ -170,12 +170,12 @@ impl<'a> Delegations<'a> {
     /// Returns a vault's certificate if it is void.
     #[must_use]
     pub fn void_vault(self, vault: &VaultId) -> Option<&'a VaultCert> {
-        self.table.vaults.get(vault).filter(|cert| !self.is_valid(cert.delegation()))
+        self.table.vaults.get(vault).filter(|cert| !self.is_issuer_valid(cert.delegation()))
     }
 
     /// Returns all void vault certificates.
     pub fn void_vaults(self) -> impl Iterator<Item = &'a VaultCert> + use<'a> {
-        self.table.vaults.values().filter(move |cert| !self.is_valid(cert.delegation()))
+        self.table.vaults.values().filter(move |cert| !self.is_issuer_valid(cert.delegation()))
     }
 
     /// Whether a node's certificate is void, and beyond the limit of those that are kept.
@@ -188,7 +188,7 @@ impl<'a> Delegations<'a> {
 
     /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_vault(self, cert: &VaultCert) -> bool {
-        let is_void = |cert: &VaultCert| !self.is_valid(cert.delegation());
+        let is_void = |cert: &VaultCert| !self.is_issuer_valid(cert.delegation());
         let lower_certs = self.table.vaults.range(..cert.vault()).map(|(_, lower)| lower);
         let void_of_same_signer =
             lower_certs.filter(|lower| is_void(lower) && signer(lower.delegation()) == signer(cert.delegation()));
@@ -205,7 +205,8 @@ impl<'a> Delegations<'a> {
             .filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
             .map(Delegation::node);
         delegates.filter(move |node| {
-            self.table.record(node).is_some() && !self.table.members_ignoring_votes().any(|member| member == *node)
+            self.table.record(node).is_some()
+                && !self.table.members_including_voted_lost().any(|member| member == *node)
         })
     }
 
@@ -217,8 +218,8 @@ impl<'a> Delegations<'a> {
 
     /// Signs the entry that lets a node invite. The result is empty if the node may invite already.
     #[must_use]
-    pub fn sign_delegation(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
-        if self.delegation(&node).is_some() {
+    pub fn sign_permission(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
+        if self.permission(&node).is_some() {
             return wire::Table::default();
         }
         let permission = self.sign_next_statement(cluster_key, node, DelegationKind::MayInvite);
@@ -229,7 +230,7 @@ impl<'a> Delegations<'a> {
     /// result is empty if the node is not a delegate.
     #[must_use]
     pub fn sign_dismissal(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
-        let Some(permission) = self.delegation(&node) else { return wire::Table::default() };
+        let Some(permission) = self.permission(&node) else { return wire::Table::default() };
         let admitted_nodes =
             self.table.records().filter(|record| record.cert.delegation() == Some(permission)).map(SignedRecord::node);
         let endorsements = admitted_nodes

@@ -4,11 +4,11 @@
 //! the *digest* of its sender's whole table, and a short hash of each of its entries. There is no cursor, so an
 //! exchange can stop at any point and continue with any other member.
 //!
-//! The caller keeps a `TableSync`, and repeats three steps:
+//! The caller keeps a `TableRequester`, and repeats three steps:
 //!
-//! 1. `TableSync::next_request` builds a request.
-//! 2. The peer replies through `TableExchange::answer`, and the caller merges the reply's entries.
-//! 3. `TableSync::finish_or_advance` ends the exchange, or prepares the next request.
+//! 1. `TableRequester::next_request` builds a request.
+//! 2. The peer replies through `TableResponder::answer`, and the caller merges the reply's entries.
+//! 3. `TableRequester::finish_or_advance` ends the exchange, or prepares the next request.
 //!
 //! The caller first fetches what it lacks, and then sends what the peer lacks. To find that, it needs the peer's entry
 //! hashes. For a large table those are many bytes and mostly not needed, so the caller asks for them only once it has
@@ -96,19 +96,19 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
 
 /// A read-only view of the entries that are sent to peers and newcomers.
 #[derive(Debug, Clone, Copy)]
-pub struct TableExchange<'a> {
+pub struct TableResponder<'a> {
     table: &'a MemberTable,
 }
 
 impl MemberTable {
     /// Returns a view of the entries that are sent to peers and newcomers.
     #[must_use]
-    pub fn exchange(&self) -> TableExchange<'_> {
-        TableExchange { table: self }
+    pub fn exchange(&self) -> TableResponder<'_> {
+        TableResponder { table: self }
     }
 }
 
-impl TableExchange<'_> {
+impl TableResponder<'_> {
     /// Returns the entries that a peer lacks, given its table's `digest` and its entry hashes. Without hashes, returns
     /// all.
     #[must_use]
@@ -192,7 +192,7 @@ impl TableExchange<'_> {
 
 /// The caller's side of an exchange of tables. It first fetches what is missing here, then sends what is missing there.
 #[derive(Debug, Default)]
-pub struct TableSync {
+pub struct TableRequester {
     /// The entries to send with the next call.
     outgoing: Option<wire::Table>,
     call_count: usize,
@@ -204,7 +204,7 @@ pub struct TableSync {
     is_last_page_queued: bool,
 }
 
-impl TableSync {
+impl TableRequester {
     /// Begins an exchange, with the entries that the other side probably lacks.
     #[must_use]
     pub fn new(mut outgoing: Option<wire::Table>) -> Self {

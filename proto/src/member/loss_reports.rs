@@ -57,7 +57,7 @@ pub enum NodeOfComputer {
     /// It was this node.
     Known(NodeId),
     /// It may have been any of these nodes, which are all still in the cluster.
-    Among(Vec<NodeId>),
+    Ambiguous(Vec<NodeId>),
 }
 
 impl LossReport<'_> {
@@ -96,7 +96,7 @@ impl MemberTable {
         node: NodeId,
         now_ms: u64,
     ) -> Option<MemberCert> {
-        let predecessor = self.losses().former_node(&vault)?;
+        let predecessor = self.losses().likely_predecessor(&vault)?;
         let cert =
             MemberCert::issue(cluster_key, node, predecessor.cert.zone(), predecessor.cert.capacity_limit(), now_ms);
         let mut decisions = Vec::new();
@@ -191,7 +191,7 @@ impl<'a> LossReports<'a> {
     /// Returns the owner's node that a new node would most likely replace. It prefers one without a successor, then one
     /// that is removed or reported, and then the newest.
     #[must_use]
-    pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
+    pub fn likely_predecessor(self, vault: &VaultId) -> Option<&'a SignedRecord> {
         self.nodes_of_owner(vault).max_by_key(|record| {
             (!self.has_successor(record.node()), self.is_removed_or_reported(record.node()), record.cert.issued_ms)
         })
@@ -202,7 +202,7 @@ impl<'a> LossReports<'a> {
     #[must_use]
     pub fn may_hold_cluster_key(self, vault: &VaultId) -> bool {
         let can_invite = |record: &SignedRecord| {
-            record.cert.is_founder() || self.table.delegations().delegation(&record.node()).is_some()
+            record.cert.is_founder() || self.table.delegations().permission(&record.node()).is_some()
         };
         let belongs_to_owner =
             |record: &SignedRecord| self.nodes_of_owner(vault).any(|owned| owned.node() == record.node());
@@ -261,7 +261,7 @@ impl<'a> LossReports<'a> {
             return NodeOfComputer::Known(node);
         }
         candidates.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
-        NodeOfComputer::Among(candidates)
+        NodeOfComputer::Ambiguous(candidates)
     }
 
     /// Returns the owner's nodes that have no successor. If the owner has had several, those that have left or were
@@ -322,7 +322,7 @@ mod tests {
     fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
         let cert = MemberCert::issue(&key(CLUSTER), node(machine), zone, 0, admitted_ms);
         let generation = table.record(&node(machine)).map_or(1, |old| old.generation + 1);
-        let (addresses, software, left, leaving, full, fill) = Default::default();
+        let (addresses, software, left, leaving, full, used_sixteenths) = Default::default();
         let record = MemberRecord {
             cert,
             generation,
@@ -332,7 +332,7 @@ mod tests {
             left,
             leaving,
             full,
-            fill,
+            used_sixteenths,
             software,
         };
         table.add_record(record.sign(&key(machine)));
@@ -370,13 +370,13 @@ mod tests {
         report(&mut table, BOB, 2, LossKind::Lost);
         let mut evicted = table.clone();
         let mut ended = table.clone();
-        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Evicted, 0));
+        evicted.add_removal(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Evicted, 0));
         ended.add_ending(VaultEnding::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
         assert_eq!([&evicted, &ended].map(|table| vacant(table, 0)), [None; 2]);
 
         run(&mut table, 3, "bob", 10);
         let mut evicted = table.clone();
-        evicted.add_statement(RemovalStatement::issue(&key(CLUSTER), node(3), RemovalReason::Evicted, 0));
+        evicted.add_removal(RemovalStatement::issue(&key(CLUSTER), node(3), RemovalReason::Evicted, 0));
         assert_eq!(vacant(&evicted, 2 * MIN_SUCCESSION_INTERVAL_MS), None, "an older machine is no way back");
         report(&mut table, BOB, 3, LossKind::Lost);
         assert_eq!([9, 10].map(|ms| vacant(&table, MIN_SUCCESSION_INTERVAL_MS + ms)), [None, Some(node(3))]);
@@ -386,7 +386,7 @@ mod tests {
     fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
         let mut table = two_members();
         assert!(!table.losses().is_vault_orphaned(&vault(BOB)));
-        table.add_statement(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Lost { generation: 1 }, 0));
+        table.add_removal(RemovalStatement::issue(&key(CLUSTER), node(2), RemovalReason::Lost { generation: 1 }, 0));
         assert!(table.losses().is_vault_orphaned(&vault(BOB)));
         report(&mut table, BOB, 2, LossKind::Lost);
         assert!(!table.losses().is_vault_orphaned(&vault(BOB)));
@@ -399,9 +399,9 @@ mod tests {
             table.losses().node_of_computer(&vault(BOB), "pc", last_ms, has_node)
         };
         assert_eq!(of(&table, 5, true), NodeOfComputer::Known(node(2)));
-        assert_eq!(of(&table, 5, false), NodeOfComputer::Among(vec![node(2)]));
+        assert_eq!(of(&table, 5, false), NodeOfComputer::Ambiguous(vec![node(2)]));
         run(&mut table, 3, "bob", 10);
-        assert!(matches!(of(&table, 20, true), NodeOfComputer::Among(both) if both.len() == 2));
+        assert!(matches!(of(&table, 20, true), NodeOfComputer::Ambiguous(both) if both.len() == 2));
 
         // The same computer is recovered again, after the third machine has succeeded it.
         admin_record(&mut table, RecordedDecision::NodeReplaced(node(2), 1));
@@ -409,7 +409,7 @@ mod tests {
             &mut table,
             RecordedDecision::AssignVault(vault(BOB), VaultOwner { zone: "bob".into(), node: Some(node(3)) }),
         );
-        assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
+        assert_eq!(of(&table, 5, true), NodeOfComputer::Ambiguous(vec![]));
         assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
     }
 

@@ -52,7 +52,7 @@ impl MemberTable {
         merge.add_all(&table.delegations, Delegation::decode, |entry| self.insert_delegation(entry));
         merge.add_all(&table.vaults, VaultCert::decode, |entry| self.insert_vault(entry));
         merge.add_all(&table.records, SignedRecord::decode, |entry| self.insert_record(entry));
-        merge.add_all(&table.statements, RemovalStatement::decode, |entry| self.insert_statement(entry));
+        merge.add_all(&table.statements, RemovalStatement::decode, |entry| self.insert_removal(entry));
         merge.add_all(&table.votes, LossVote::decode, |entry| self.insert_vote(entry));
         merge.add_all(&table.revocations, Revocation::decode, |entry| self.add_revocation(entry));
         merge.add_all(&table.endings, VaultEnding::decode, |entry| self.add_ending(entry));

@@ -43,7 +43,7 @@ pub struct MemberRecord {
     /// Whether the node refuses new shards for lack of space.
     pub full: bool,
     /// The used capacity in rough sixteenths, 0 to 15. Others rely on this while the node is away.
-    pub fill: u8,
+    pub used_sixteenths: u8,
     /// The node's software and version, such as "potluck 0.7.0".
     pub software: String,
 }
@@ -66,8 +66,9 @@ impl MemberRecord {
         for address in addresses {
             encode_address(&mut encoder, *address);
         }
-        // Bits 0 to 2 are the three flags, and the upper four bits are `fill`.
-        let flags = u8::from(self.left) | u8::from(self.leaving) << 1 | u8::from(self.full) << 2 | self.fill << 4;
+        // Bits 0 to 2 are the three flags, and the upper four bits are `used_sixteenths`.
+        let flags =
+            u8::from(self.left) | u8::from(self.leaving) << 1 | u8::from(self.full) << 2 | self.used_sixteenths << 4;
         encoder
             .u64(self.capacity)
             .u8(flags)
@@ -94,7 +95,7 @@ impl MemberRecord {
     /// Returns the bytes in use, accurate to a sixteenth of the capacity.
     #[must_use]
     pub fn used(&self) -> u64 {
-        self.capacity / FILL_PARTS * u64::from(self.fill)
+        self.capacity / FILL_PARTS * u64::from(self.used_sixteenths)
     }
 }
 
@@ -124,7 +125,7 @@ impl SignedRecord {
             left: flags & 1 != 0,
             leaving: flags & 2 != 0,
             full: flags & 4 != 0,
-            fill: flags >> 4,
+            used_sixteenths: flags >> 4,
             software,
         };
         Ok(Self { record, bytes: Bytes::copy_from_slice(bytes) })

@@ -123,7 +123,8 @@ impl Routes<'_> {
     /// it may return.
     #[must_use]
     pub fn uses_dht(self) -> bool {
-        self.has_founder_chosen_dht() || self.table.members_ignoring_votes().any(|node| self.has_chosen_dht(&node))
+        self.has_founder_chosen_dht()
+            || self.table.members_including_voted_lost().any(|node| self.has_chosen_dht(&node))
     }
 
     fn has_chosen_dht(self, node: &NodeId) -> bool {
@@ -138,7 +139,7 @@ impl Routes<'_> {
         let names =
             self.table.advertisement(&node).into_iter().flat_map(|advertisement| &advertisement.content.host_names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
-        let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
+        let names = names.filter_map(|(host, port)| Address::parse(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
     }
 

@@ -25,9 +25,20 @@ fn record(number: u8, generation: u64) -> SignedRecord {
     let left = false;
     let leaving = false;
     let full = true;
-    let fill = 15;
-    MemberRecord { cert, generation, start_count: 3, addresses, capacity: 7 << 30, left, leaving, full, fill, software }
-        .sign(&key)
+    let used_sixteenths = 15;
+    MemberRecord {
+        cert,
+        generation,
+        start_count: 3,
+        addresses,
+        capacity: 7 << 30,
+        left,
+        leaving,
+        full,
+        used_sixteenths,
+        software,
+    }
+    .sign(&key)
 }
 
 fn empty() -> MemberTable {
@@ -94,13 +105,13 @@ fn a_returning_node_ends_its_loss_but_not_its_eviction() {
     let id = NodeId::from(node(2).public());
     let mut table = empty();
     table.add_record(record(2, 5));
-    table.add_statement(RemovalStatement::issue(&cluster(), id, RemovalReason::Lost { generation: 5 }, 0));
+    table.add_removal(RemovalStatement::issue(&cluster(), id, RemovalReason::Lost { generation: 5 }, 0));
     assert_eq!(table.status(&id), Some(MemberStatus::Lost));
     assert_eq!(table.ring().len(), 0);
     table.add_record(record(2, 6));
     assert_eq!(table.status(&id), Some(MemberStatus::Member));
     assert_eq!(table.ring().len(), 1);
-    table.add_statement(RemovalStatement::issue(&cluster(), id, RemovalReason::Evicted, 0));
+    table.add_removal(RemovalStatement::issue(&cluster(), id, RemovalReason::Evicted, 0));
     table.add_record(record(2, 7));
     assert_eq!(table.status(&id), Some(MemberStatus::Evicted));
 }
@@ -119,7 +130,7 @@ fn most_witnesses_together_call_a_node_lost_until_it_is_back() {
     assert!(table.add_vote(vote(5)));
     assert_eq!((table.status(&id(2)), table.ring().len()), (Some(MemberStatus::Lost), 5));
     // A statement about another node leaves the votes in force.
-    table.add_statement(RemovalStatement::issue(&cluster(), id(8), RemovalReason::Evicted, 0));
+    table.add_removal(RemovalStatement::issue(&cluster(), id(8), RemovalReason::Evicted, 0));
     assert_eq!(table.status(&id(2)), Some(MemberStatus::Lost));
     assert!(table.has_vote(id(2), id(3)));
     table.add_record(record(2, 6));
@@ -150,7 +161,7 @@ fn records_and_statements_of_another_cluster_are_refused() {
     let foreign = MemberRecord { cert, ..(*record(2, 1)).clone() }.sign(&node(2));
     assert!(!table.add_record(foreign));
     let id = NodeId::from(node(2).public());
-    assert!(!table.add_statement(RemovalStatement::issue(&other, id, RemovalReason::Evicted, 0)));
+    assert!(!table.add_removal(RemovalStatement::issue(&other, id, RemovalReason::Evicted, 0)));
     // The signer is not the node that the certificate names.
     let forged = (*record(2, 1)).clone().sign(&node(3));
     let table_on_wire = wire::Table { records: vec![forged.as_bytes().to_vec().into()], ..Default::default() };
@@ -302,8 +313,8 @@ fn admitted_by(delegation: &Delegation, number: u8, quota: u64) -> wire::Table {
 #[test]
 fn a_delegate_lowers_no_quota() {
     let mut table = empty();
-    table.merge(&table.delegations().sign_delegation(&cluster(), node(2).public().into()));
-    let delegation = table.delegations().delegation(&node(2).public().into()).cloned().unwrap();
+    table.merge(&table.delegations().sign_permission(&cluster(), node(2).public().into()));
+    let delegation = table.delegations().permission(&node(2).public().into()).cloned().unwrap();
     let vault = node(3).public().into();
     let quotas = [500, 1, 0, 900].map(|quota| {
         let issuer = crate::cert::Issuer { key: &node(2), delegation: Some(&delegation) };
@@ -318,9 +329,9 @@ fn a_delegate_lowers_no_quota() {
 fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    let entry = founder.delegations().sign_delegation(&cluster(), delegate);
+    let entry = founder.delegations().sign_permission(&cluster(), delegate);
     founder.merge(&entry);
-    let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
+    let delegation = founder.delegations().permission(&delegate).unwrap().clone();
     let before = admitted_by(&delegation, 3, 10);
     founder.merge(&before);
     let dismissal = founder.delegations().sign_dismissal(&cluster(), delegate);
@@ -344,7 +355,7 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
                 .map(|number| node(number).public())
                 .map(|key| (table.status(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
             assert_eq!(seen, [(MemberStatus::Member, Some(10)), (MemberStatus::Evicted, None)], "order {turn}");
-            table.merge(&table.delegations().sign_delegation(&cluster(), delegate));
+            table.merge(&table.delegations().sign_permission(&cluster(), delegate));
         }
     }
     assert_eq!(digests.len(), 1);
@@ -354,8 +365,8 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
 fn void_certificates_do_not_grow_the_table() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    founder.merge(&founder.delegations().sign_delegation(&cluster(), delegate));
-    let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
+    founder.merge(&founder.delegations().sign_permission(&cluster(), delegate));
+    let delegation = founder.delegations().permission(&delegate).unwrap().clone();
     let with_extras = |number| {
         let key = node(number);
         let mut table = admitted_by(&delegation, number, 0);

@@ -167,7 +167,7 @@ mod tests {
             left,
             leaving,
             full,
-            fill: 0,
+            used_sixteenths: 0,
             software,
         };
         assert!(table.add_record(record.sign(&key(seed))));
@@ -181,10 +181,10 @@ mod tests {
         let mut table = MemberTable::new(cluster.public().into());
         let day = |day: u64| DualTimestamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
         let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));
-        table.merge(&table.delegations().sign_delegation(&cluster, founder));
+        table.merge(&table.delegations().sign_permission(&cluster, founder));
         assert!(arrivals.observe(&table, day(0)) && !arrivals.observe(&table, day(1)));
 
-        let delegation = table.delegations().delegation(&founder).cloned();
+        let delegation = table.delegations().permission(&founder).cloned();
         let admitted =
             [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), delegation: delegation.as_ref() }, seed));
         arrivals.observe(&table, day(10));

@@ -17,7 +17,7 @@ use crate::id::{ClusterId, NodeId, VaultId};
 use crate::key::SignatureContext;
 use crate::signed::{check, signed_part};
 use crate::stripe::Scheme;
-use crate::text::clip;
+use crate::text::truncate_to_bytes;
 
 const VERSION: u16 = 1;
 
@@ -86,7 +86,7 @@ impl AdminRecord {
             RecordedDecision::AssignVault(vault, VaultOwner { zone, node }) => {
                 // An id of zeros stands for no node.
                 let node = node.map_or([0; 32], |node| node.0);
-                encoder.u8(2).raw(vault.as_bytes()).raw(&node).bytes(clip(zone, ZONE_LIMIT).as_bytes())
+                encoder.u8(2).raw(vault.as_bytes()).raw(&node).bytes(truncate_to_bytes(zone, ZONE_LIMIT).as_bytes())
             }
             RecordedDecision::NodeReplaced(node, generation) => encoder.u8(3).raw(node.as_bytes()).u64(*generation),
             RecordedDecision::Scheme(scheme, machines) => {

@@ -56,8 +56,8 @@ pub struct ReplicaAnswer {
     pub settled: bool,
     /// The past lists that the node still waits for, if it is unsettled.
     pub past: Vec<ReplicaList>,
-    /// The number of the loss that the node reports ([`Replica::loss`]); 0 if it reports none.
-    pub loss: u64,
+    /// The number of the loss that the node reports ([`Replica::loss_number`]); 0 if it reports none.
+    pub loss_number: u64,
     /// Whether the node has lost a part of its store, and so may lack heads that it has acknowledged.
     pub forgotten: bool,
 }
@@ -71,9 +71,9 @@ impl ReplicaAnswer {
         };
         let past = reply.past.iter().take(PAST_LIMIT).map(decode_list).collect();
         // A reply that reports a loss without a number means the first one.
-        let loss = if reply.behind { reply.loss.max(1) } else { 0 };
+        let loss_number = if reply.behind { reply.loss.max(1) } else { 0 };
         let forgotten = reply.memory.is_some_and(|memory| memory.forgotten);
-        Some(Self { list: Digest::from_slice(&reply.list)?, settled: reply.settled, past, loss, forgotten })
+        Some(Self { list: Digest::from_slice(&reply.list)?, settled: reply.settled, past, loss_number, forgotten })
     }
 }
 
@@ -84,7 +84,7 @@ pub enum SettleProgress {
     Done,
     /// Settling cannot get further, and acknowledged heads may be lost. A quorum of a list is gone for good, and no
     /// remaining replica fetched that list's heads before it went.
-    Behind,
+    HeadsLost,
     /// Too few nodes of this list have answered.
     Missing {
         /// The list.
@@ -137,7 +137,7 @@ impl Replica {
                 }
             }
         }
-        if may_have_lost_heads { SettleProgress::Behind } else { SettleProgress::Done }
+        if may_have_lost_heads { SettleProgress::HeadsLost } else { SettleProgress::Done }
     }
 }
 
@@ -211,8 +211,8 @@ impl<'a> AnswerRound<'a> {
     /// Whether more than f peers report a loss that the owner has not accepted. This replica then reports it too, so
     /// that a loss is remembered when the replicas change.
     fn do_peers_report_loss(&self) -> bool {
-        let accepted_losses = self.replica.heads.losses();
-        self.peer_answers.iter().filter(|answer| answer.loss > accepted_losses).count() > self.max_liars
+        let accepted_losses = self.replica.heads.accepted_loss_count();
+        self.peer_answers.iter().filter(|answer| answer.loss_number > accepted_losses).count() > self.max_liars
     }
 
     /// Whether this replica has the heads of all past lists without asking those lists. That is so if it has settled
@@ -220,9 +220,10 @@ impl<'a> AnswerRound<'a> {
     fn has_heads_of_past_lists(&self) -> bool {
         let replica = self.replica;
         let has_settled_before = replica.past.is_empty() && !replica.has_lost_heads && !replica.forgotten;
-        let accepted_losses = replica.heads.losses();
-        let has_all_heads =
-            |answer: &ReplicaAnswer| answer.loss <= accepted_losses && answer.past.is_empty() && !answer.forgotten;
+        let accepted_losses = replica.heads.accepted_loss_count();
+        let has_all_heads = |answer: &ReplicaAnswer| {
+            answer.loss_number <= accepted_losses && answer.past.is_empty() && !answer.forgotten
+        };
         has_settled_before || self.peer_answers.iter().filter(|answer| has_all_heads(answer)).count() > self.max_liars
     }
 

@@ -38,7 +38,7 @@ impl SupersededHeads {
 
     /// Updates the list after the replica's newest heads have changed from `before` to `current`. It adds the guests'
     /// heads that were replaced, and drops those that an owner's head now includes.
-    pub(super) fn follow(&mut self, before: &HeadSet, current: &HeadSet, now_ms: u64) {
+    pub(super) fn record_replaced(&mut self, before: &HeadSet, current: &HeadSet, now_ms: u64) {
         let replaced = before.iter().filter(|head| head.is_from_guest() && !current.contains(&head.id()));
         self.0.extend(replaced.map(|head| SupersededHead { replaced_ms: now_ms, head: head.clone() }));
 

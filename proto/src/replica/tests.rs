@@ -31,7 +31,7 @@ fn head(counter: u64) -> SignedHead {
 }
 
 fn answer(list: &ReplicaList, settled: bool, past: &[ReplicaList]) -> ReplicaAnswer {
-    ReplicaAnswer { list: list.id(), settled, past: past.to_vec(), loss: 0, forgotten: false }
+    ReplicaAnswer { list: list.id(), settled, past: past.to_vec(), loss_number: 0, forgotten: false }
 }
 
 fn entrant(list: &ReplicaList, before: &ReplicaList) -> Replica {
@@ -88,7 +88,7 @@ fn a_replica_from_an_older_copy_hears_all_with_whom_it_may_have_agreed_alone() {
     assert_eq!(replica.settle_progress(node(1), &both, |_| false, 0), SettleProgress::Done);
     // If two of three have forgotten, a head that they acknowledged may be lost.
     both.insert(node(2), ReplicaAnswer { forgotten: true, ..answer(&all, false, &[list([1, 3])]) });
-    assert_eq!(replica.settle_progress(node(1), &both, |_| false, 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(1), &both, |_| false, 0), SettleProgress::HeadsLost);
     assert!(replica.settle(&all, false) && !replica.forgotten());
 }
 
@@ -110,7 +110,7 @@ fn what_a_forgetful_replica_says_counts_for_nobody() {
     assert_eq!(settling(true, true), SettleProgress::Done);
     let mut alone = answers(true);
     alone.insert(node(3), answer(&new, false, std::slice::from_ref(&old)));
-    assert_eq!(replica.settle_progress(node(4), &alone, |id| *id == node(2), 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(4), &alone, |id| *id == node(2), 0), SettleProgress::HeadsLost);
 }
 
 #[test]
@@ -184,7 +184,7 @@ proptest! {
             // Alone, or in league with the other.
             let past = if shared { &lies[0].3 } else { past };
             let past: Vec<ReplicaList> = past.iter().map(|members| list(members.iter().copied())).collect();
-            answers.insert(node(number), ReplicaAnswer { loss: *loss, ..answer(&now, *settled, &past) });
+            answers.insert(node(number), ReplicaAnswer { loss_number: *loss, ..answer(&now, *settled, &past) });
         }
         let is_gone = |id: &NodeId| gone.contains(&id.0[0]);
         prop_assert_eq!(replica.settle_progress(node(15), &answers, is_gone, silent), SettleProgress::Done);
@@ -214,7 +214,7 @@ fn heads_never_outgrow_a_message_and_none_that_is_held_is_dropped() {
                 break refused;
             }
         };
-        assert_eq!(refused, RefusedHead::Concurrent);
+        assert_eq!(refused, RefusedHead::TooManyConcurrent);
         assert!(replica.heads().len() > 10);
     }
     let [mut left, right] = replicas;
@@ -223,7 +223,7 @@ fn heads_never_outgrow_a_message_and_none_that_is_held_is_dropped() {
     // This is more than two replicas accept from writers: the new heads are refused and the old ones stay.
     let before = left.clone();
     let more: Vec<SignedHead> = (500..520).map(large).collect();
-    assert_eq!(left.learn(more.clone()), Err(RefusedHead::Concurrent));
+    assert_eq!(left.learn(more.clone()), Err(RefusedHead::TooManyConcurrent));
     assert!(before.heads().iter().all(|held| left.heads().contains(&held.id())));
     assert!(more.iter().any(|head| !left.heads().contains(&head.id())));
     let reply = wire::HeadsReply {
@@ -254,7 +254,7 @@ fn a_quorum_gone_for_good_is_said_and_only_after_all_were_heard() {
         replica.settle_progress(node(5), &answers, |_| false, 0),
         SettleProgress::Missing { heard: 1, .. }
     ));
-    assert_eq!(replica.settle_progress(node(5), &answers, gone, 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(5), &answers, gone, 0), SettleProgress::HeadsLost);
 }
 
 /// Four nodes: one is away for a month, while two leave in good order and are replaced.
@@ -283,7 +283,7 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
 
 #[test]
 fn a_replica_is_behind_if_more_than_f_others_are() {
-    let behind = |list: &ReplicaList| ReplicaAnswer { loss: 1, ..answer(list, true, &[]) };
+    let behind = |list: &ReplicaList| ReplicaAnswer { loss_number: 1, ..answer(list, true, &[]) };
     for (replicas, liars) in [(3, 0), (7, 1), (15, 2)] {
         let new = list(1..=replicas);
         let old = list(2..=replicas);
@@ -296,7 +296,7 @@ fn a_replica_is_behind_if_more_than_f_others_are() {
         }
         assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
         answers.insert(node(2 + liars), behind(&new));
-        assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Behind, "{replicas}");
+        assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::HeadsLost, "{replicas}");
         // Unless this replica knows that the loss was accepted.
         replica.write(accepting(1, 1)).unwrap();
         assert_eq!(replica.settle_progress(node(1), &answers, |_| false, 0), SettleProgress::Done, "{replicas}");
@@ -318,31 +318,31 @@ fn a_head_ends_the_loss_that_it_accepts_and_no_later_one() {
         replica.unsettle();
         assert!(replica.settle(&all, true));
         assert_eq!(Replica::decode(&replica.encode()), Ok(replica.clone()));
-        replica.loss()
+        replica.loss_number()
     };
-    assert_eq!((replica.loss(), lose(&mut replica)), (0, 1));
+    assert_eq!((replica.loss_number(), lose(&mut replica)), (0, 1));
     replica.write(head(1)).unwrap();
-    assert!(replica.behind(), "this one says nothing of it");
+    assert!(replica.has_lost_heads(), "this one says nothing of it");
     replica.unsettle();
-    assert!(replica.settle(&all, false) && replica.behind(), "to settle anew ends nothing");
+    assert!(replica.settle(&all, false) && replica.has_lost_heads(), "to settle anew ends nothing");
     let mut away = replica.clone();
     replica.write(accepting(2, 1)).unwrap();
-    assert!(!replica.behind());
+    assert!(!replica.has_lost_heads());
     assert_eq!(lose(&mut replica), 2);
     // Later heads inherit the counter, and do not accept the second loss.
     replica.write(accepting(3, 1)).unwrap();
-    assert_eq!(replica.loss(), 2);
+    assert_eq!(replica.loss_number(), 2);
     away.learn([accepting(3, 1)]).unwrap();
-    assert!(!away.behind(), "it hears of it when it is back");
+    assert!(!away.has_lost_heads(), "it hears of it when it is back");
     // In a replica stored by a version that does not count losses, any accepted loss clears the flag.
     let mut older = replica.encode();
     older[2] &= !LOSS_IS_NUMBERED;
-    assert!(!Replica::decode(&older).unwrap().behind());
+    assert!(!Replica::decode(&older).unwrap().has_lost_heads());
     let mut older = entrant(&all, &list([]));
     lose(&mut older);
     let mut older = older.encode();
     older[2] &= !LOSS_IS_NUMBERED;
-    assert_eq!(Replica::decode(&older).unwrap().loss(), 1);
+    assert_eq!(Replica::decode(&older).unwrap().loss_number(), 1);
 }
 
 #[test]
@@ -376,7 +376,7 @@ fn merged_lists_are_heard_whole_or_through_a_replica_that_has_settled() {
     assert!(matches!(settling(answers(replica.past())), SettleProgress::Missing { heard: 5, .. }));
     assert_eq!(settling(answers(&[])), SettleProgress::Done);
     let is_gone = |id: &NodeId| !(3..=7).contains(&id.0[0]);
-    assert_eq!(replica.settle_progress(node(3), &answers(replica.past()), is_gone, 0), SettleProgress::Behind);
+    assert_eq!(replica.settle_progress(node(3), &answers(replica.past()), is_gone, 0), SettleProgress::HeadsLost);
 }
 
 #[test]

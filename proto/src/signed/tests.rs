@@ -80,11 +80,11 @@ fn member_record() -> SignedRecord {
     let left = false;
     let leaving = true;
     let full = false;
-    let fill = 5;
+    let used_sixteenths = 5;
     let generation = 7;
     let start_count = 8;
     let capacity = 9 << 30;
-    MemberRecord { cert, generation, start_count, addresses, capacity, left, leaving, full, fill, software }
+    MemberRecord { cert, generation, start_count, addresses, capacity, left, leaving, full, used_sixteenths, software }
         .sign(&key(2))
 }
 

@@ -75,7 +75,7 @@ pub struct Line<'a> {
     /// The whole line without its line end.
     pub raw: &'a [u8],
     /// The trimmed line.
-    pub bytes: &'a [u8],
+    pub trimmed: &'a [u8],
 }
 
 /// Why a file cannot be read as text. The caller names the file.
@@ -123,13 +123,15 @@ impl Text {
 
     /// The lines that are neither blank nor comments. A comment begins with `#`.
     pub fn lines(&self) -> impl Iterator<Item = Line<'_>> {
-        self.all_lines().filter(|line| !line.bytes.starts_with(b"#"))
+        self.all_lines().filter(|line| !line.trimmed.starts_with(b"#"))
     }
 
     /// The lines that are not blank, comments too.
     pub fn all_lines(&self) -> impl Iterator<Item = Line<'_>> {
         let lines = (1..).zip(self.0.split(|byte| *byte == b'\n'));
-        lines.map(|(number, raw)| Line { number, raw, bytes: trim_blanks(raw) }).filter(|line| !line.bytes.is_empty())
+        lines
+            .map(|(number, raw)| Line { number, raw, trimmed: trim_blanks(raw) })
+            .filter(|line| !line.trimmed.is_empty())
     }
 }
 
@@ -142,7 +144,7 @@ impl fmt::Debug for Text {
 impl<'a> Line<'a> {
     /// The trimmed line, if it is UTF-8.
     pub fn as_str(&self) -> Result<&'a str, TextError> {
-        str::from_utf8(self.bytes).map_err(|_| TextError::Encoding(self.number))
+        str::from_utf8(self.trimmed).map_err(|_| TextError::Encoding(self.number))
     }
 }
 

@@ -39,7 +39,7 @@ pub fn excerpt(text: &str) -> String {
 
 /// The longest beginning of `text` that has at most `limit` bytes.
 #[must_use]
-pub fn clip(text: &str, limit: usize) -> &str {
+pub fn truncate_to_bytes(text: &str, limit: usize) -> &str {
     let mut end = text.len().min(limit);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -49,7 +49,7 @@ pub fn clip(text: &str, limit: usize) -> &str {
 
 /// A library's message on one line, without its middle if it repeats a long input.
 #[must_use]
-pub fn shortened(message: &str) -> String {
+pub fn elide_middle(message: &str) -> String {
     let count = escaped(message).count();
     if count <= KEPT_AT_START + KEPT_AT_END {
         return escaped(message).collect();
@@ -64,7 +64,7 @@ pub fn shortened(message: &str) -> String {
 /// Formats a parser's error at byte `offset`, with the number and the beginning of that line.
 #[must_use]
 pub fn format_parse_error(text: &str, offset: Option<usize>, message: &str) -> String {
-    let message = shortened(message.trim());
+    let message = elide_middle(message.trim());
     let Some(before) = offset.and_then(|offset| text.as_bytes().get(..offset)) else { return message };
     let number = line_number_at_end(before);
     let line = text.lines().nth(number - 1).unwrap_or_default();

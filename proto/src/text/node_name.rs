@@ -5,7 +5,7 @@
 
 use std::str::FromStr;
 
-use crate::text::{bare, composed, folded, plain};
+use crate::text::{case_fold, composed, normalize_secret, strip_blanks_and_quotes};
 
 /// The most characters in a name.
 pub(crate) const NAME_LENGTH: usize = 32;
@@ -78,7 +78,7 @@ impl NodeName {
     /// Returns a key that is equal for names that differ only in case or Unicode form, including wide letters and
     /// ligatures.
     pub(crate) fn comparison_key(&self) -> String {
-        folded(&plain(&self.0))
+        case_fold(&normalize_secret(&self.0))
     }
 }
 
@@ -87,7 +87,7 @@ impl FromStr for NodeName {
 
     /// Reads a typed name, which may have blanks and quotes around it.
     fn from_str(text: &str) -> Result<Self, NameError> {
-        Self::new(bare(text))
+        Self::new(strip_blanks_and_quotes(text))
     }
 }
 

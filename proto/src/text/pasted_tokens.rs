@@ -2,7 +2,7 @@
 
 use zeroize::Zeroizing;
 
-use super::plain;
+use super::normalize_secret;
 
 /// The longest token, in bytes.
 const MAX_TOKEN_LEN: usize = 4096;
@@ -16,7 +16,7 @@ const MAX_TOKEN_PREFIXES: usize = 16;
 /// A token may be broken up anywhere, even in its prefix: mail programs wrap and quote it, and people write it in
 /// groups. So fragments are appended one by one until `is_valid` accepts the checksum.
 pub fn tokens(text: &str, prefix: &str, is_valid: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
-    let text = plain(text);
+    let text = normalize_secret(text);
     let mut valid_tokens = Vec::new();
     for start in token_starts(&text, prefix).take(MAX_TOKEN_PREFIXES) {
         let mut token = Zeroizing::new(String::with_capacity(MAX_TOKEN_LEN));
@@ -41,7 +41,7 @@ pub fn tokens(text: &str, prefix: &str, is_valid: impl Fn(&str) -> bool) -> Vec<
 /// Whether a pasted text has the `prefix` of a token, which may be damaged.
 #[must_use]
 pub fn has_token_prefix(text: &str, prefix: &str) -> bool {
-    token_starts(&plain(text), prefix).next().is_some()
+    token_starts(&normalize_secret(text), prefix).next().is_some()
 }
 
 /// Returns the offsets at which `prefix` begins in a normalized text, with or without separators between its letters.

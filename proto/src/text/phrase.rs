@@ -17,7 +17,7 @@
 use bip39::{Language, Mnemonic};
 use zeroize::Zeroizing;
 
-use super::{excerpt, plain};
+use super::{excerpt, normalize_secret};
 
 /// The number of words in a phrase.
 const WORDS: usize = 24;
@@ -106,8 +106,8 @@ struct Word<'a> {
 }
 
 /// Finds the phrase in a text, and returns its key. `#` begins a comment, unless a number follows it directly.
-pub fn read(text: &str) -> Result<Key, PhraseError> {
-    let text = plain(text);
+pub fn parse(text: &str) -> Result<Key, PhraseError> {
+    let text = normalize_secret(text);
     let words = split_into_words(&text);
     let candidates_by_number: Vec<Vec<Word<'_>>> = (1..=WORDS).map(|number| candidates_for(&words, number)).collect();
     let first_candidates: Vec<Word<'_>> =
@@ -346,7 +346,7 @@ mod tests {
             for form in forms {
                 let words = written(&words_of(key), form);
                 let text = format!("My 24 words for Potluck\nSecret\n\n{words}\n\nCluster\nPrinted 12 March 2026\n");
-                assert_eq!(read(&text).as_deref(), Ok(&key), "{text}");
+                assert_eq!(parse(&text).as_deref(), Ok(&key), "{text}");
             }
         }
     }
@@ -355,19 +355,19 @@ mod tests {
     fn columns_and_first_letters_are_read() {
         let words = words_of(sample(1));
         let row = |row: usize| words[row..].iter().step_by(6).copied().collect::<Vec<_>>().join("\t") + "\n";
-        assert_eq!(read(&(0..6).map(row).collect::<String>()).as_deref(), Ok(&sample(1)));
+        assert_eq!(parse(&(0..6).map(row).collect::<String>()).as_deref(), Ok(&sample(1)));
         let short: Vec<&str> = words.iter().map(|word| word.get(..4).unwrap_or(word)).collect();
-        assert_eq!(read(&format!("Key: {} (keep safe)", short.join(" "))).as_deref(), Ok(&sample(1)));
+        assert_eq!(parse(&format!("Key: {} (keep safe)", short.join(" "))).as_deref(), Ok(&sample(1)));
     }
 
     #[test]
     fn a_name_may_stand_beside_the_words() {
         let mut words = words_of(sample(1));
         for form in ["X Ann", "Ann X", "X - Ann Miller"] {
-            assert_eq!(read(&form.replace('X', &words.join(" "))).as_deref(), Ok(&sample(1)), "{form}");
+            assert_eq!(parse(&form.replace('X', &words.join(" "))).as_deref(), Ok(&sample(1)), "{form}");
         }
         words.swap(3, 4);
-        assert_eq!(read(&format!("{} Ann", words.join(" "))), Err(PhraseError::Checksum));
+        assert_eq!(parse(&format!("{} Ann", words.join(" "))), Err(PhraseError::Checksum));
     }
 
     #[test]
@@ -380,18 +380,18 @@ mod tests {
     #[test]
     fn a_mistake_is_named() {
         let mut words = words_of(sample(1));
-        assert_eq!(read(&written(&words[..23], "N. X\n")), Err(PhraseError::Missing(24)));
-        assert_eq!(read(&written(&words[..23], "X\n")), Err(PhraseError::Count { count: 23, lines: Some((1, 23)) }));
+        assert_eq!(parse(&written(&words[..23], "N. X\n")), Err(PhraseError::Missing(24)));
+        assert_eq!(parse(&written(&words[..23], "X\n")), Err(PhraseError::Count { count: 23, lines: Some((1, 23)) }));
         for form in ["N. X ", "X "] {
             let both = [1, 2].map(|seed| written(&words_of(sample(seed)), form)).join("\n");
-            assert_eq!(read(&both), Err(PhraseError::Several(2)));
+            assert_eq!(parse(&both), Err(PhraseError::Several(2)));
         }
         words.swap(3, 4);
-        assert_eq!(read(&words.join(" ")), Err(PhraseError::Checksum));
+        assert_eq!(parse(&words.join(" ")), Err(PhraseError::Checksum));
         words[6] = "potluck";
         for (form, line) in [("N. X\n", 7), ("X\n", 7), ("X ", 1)] {
             let unknown = PhraseError::Unknown { line, position: 7, word: "potluck".into() };
-            assert_eq!(read(&written(&words, form)), Err(unknown));
+            assert_eq!(parse(&written(&words, form)), Err(unknown));
         }
     }
 }

@@ -24,9 +24,9 @@ fn marks_line_ends_and_utf16_change_nothing() {
 #[test]
 fn lines_keep_their_numbers_and_odd_bytes() {
     let text = read(b" # note\n\xc2\xa0\n\xc2\xa0caf\xe9 \xe2\x80\x8b\r\n\ta # \xe9").unwrap();
-    let lines: Vec<_> = text.lines().map(|line| (line.number, line.bytes)).collect();
+    let lines: Vec<_> = text.lines().map(|line| (line.number, line.trimmed)).collect();
     assert_eq!(lines, [(3, &b"caf\xe9"[..]), (4, b"a # \xe9")]);
-    assert_eq!(text.all_lines().next(), Some(Line { number: 1, raw: b" # note", bytes: b"# note" }));
+    assert_eq!(text.all_lines().next(), Some(Line { number: 1, raw: b" # note", trimmed: b"# note" }));
     assert!(matches!(text.as_str(), Err(TextError::Encoding(3))));
 }
 

@@ -44,7 +44,7 @@ pub(super) struct ClusterFacts<'a> {
     /// Which nodes are publicly reachable.
     pub(crate) entry_points: EntryPoints,
     /// The milliseconds since any replica last had answers from all nodes that were up.
-    pub(crate) complete_age_ms: Option<u64>,
+    pub(crate) last_full_count_age_ms: Option<u64>,
     /// The fewest shards of any stripe. If no node reports that, it is taken from the default scheme.
     min_stripe_width: usize,
 }
@@ -86,7 +86,7 @@ impl<'a> ClusterFacts<'a> {
             stuck_reason: reason_repair_is_stuck(&stripes, &away, &being_rebuilt),
             has_majority: 2 * answering_count > ring_nodes().count(),
             entry_points: EntryPoints::of(table, &replies),
-            complete_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
+            last_full_count_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,
             replies,
             labels,
@@ -108,7 +108,7 @@ impl<'a> ClusterFacts<'a> {
     pub(super) fn findings_by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Include the nodes that the others have voted lost, because nobody has checked what they held.
         let known_node = |id: NodeId| (id_prefix(&id.0), KnownNode { id, status: self.replies.get(&id).copied() });
-        let nodes = self.table.members_ignoring_votes().map(known_node).collect();
+        let nodes = self.table.members_including_voted_lost().map(known_node).collect();
 
         // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
         let mut reports: BTreeMap<u64, BTreeMap<NodeId, ReplicaReport<'_>>> = BTreeMap::new();
@@ -160,7 +160,7 @@ impl<'a> ClusterFacts<'a> {
             self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || may_have_missed_commits;
         if !silent_nodes.is_empty() && may_hide_stripes {
             findings.possible_sole_holders = silent_nodes;
-            findings.is_understated = true;
+            findings.may_understate_amounts = true;
         } else {
             // Unless some report is up to date on all nodes that answer, those may hold unlisted shards too. If a whole
             // stripe could be unlisted, the verdict waits for the reports to catch up.

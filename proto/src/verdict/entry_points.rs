@@ -30,7 +30,7 @@ impl EntryPoints {
                 };
                 Self::Missing(
                     table
-                        .members_ignoring_votes()
+                        .members_including_voted_lost()
                         .filter(|node| !replies.contains_key(node) && was_public(node))
                         .collect(),
                 )

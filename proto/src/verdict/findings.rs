@@ -39,7 +39,7 @@ pub(super) struct Findings {
     /// Whether some stripes have not been counted yet, but will be in a moment.
     pub(crate) is_count_pending: bool,
     /// Whether the real amounts may be larger.
-    pub(crate) is_understated: bool,
+    pub(crate) may_understate_amounts: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
     pub(crate) critical_zones: BTreeSet<String>,
     /// The vaults that cannot save a backup now.
@@ -84,7 +84,7 @@ impl Findings {
             worst.critical_zones.extend(findings.critical_zones);
             worst.without_quorum.extend(findings.without_quorum);
             worst.is_count_pending |= findings.is_count_pending;
-            worst.is_understated |= findings.is_understated;
+            worst.may_understate_amounts |= findings.may_understate_amounts;
         }
         worst
     }

@@ -23,20 +23,20 @@ pub struct MissingQuorum {
     /// The size of a quorum, minus the nodes that must return. Without a stall, that is the replicas that answer.
     pub up: usize,
     /// The size of a quorum.
-    pub needed: usize,
+    pub quorum_size: usize,
     /// The absent nodes whose return would help: replicas that do not answer, or nodes that a stalled replica waits
     /// for.
-    pub away: Vec<NodeId>,
+    pub awaited_nodes: Vec<NodeId>,
 }
 
 impl MissingQuorum {
     /// Checks whether a quorum of these replicas answers. Returns what is missing, or `None` if nothing is.
     #[must_use]
-    pub fn among(replicas: &[NodeId], has_answered: impl Fn(&NodeId) -> bool) -> Option<Self> {
-        let away: Vec<NodeId> = replicas.iter().copied().filter(|node| !has_answered(node)).collect();
-        let answering_count = replicas.len() - away.len();
+    pub fn check(replicas: &[NodeId], has_answered: impl Fn(&NodeId) -> bool) -> Option<Self> {
+        let awaited_nodes: Vec<NodeId> = replicas.iter().copied().filter(|node| !has_answered(node)).collect();
+        let answering_count = replicas.len() - awaited_nodes.len();
         let quorum = head_quorum(replicas.len());
-        (answering_count < quorum).then_some(Self { up: answering_count, needed: quorum, away })
+        (answering_count < quorum).then_some(Self { up: answering_count, quorum_size: quorum, awaited_nodes })
     }
 }
 
@@ -80,7 +80,7 @@ impl<'a> Quorums<'a> {
         } else {
             self.known_ring.unwrap_or_else(|| self.built_ring.get_or_init(|| self.table.ring())).head_replicas(vault)
         };
-        let missing_due_to_silence = MissingQuorum::among(&replicas, |node| self.replies.contains_key(node));
+        let missing_due_to_silence = MissingQuorum::check(&replicas, |node| self.replies.contains_key(node));
         missing_due_to_silence.or_else(|| self.missing_due_to_stalls(&replicas, stalls?))
     }
 
@@ -99,13 +99,18 @@ impl<'a> Quorums<'a> {
         let stall = replicas.iter().filter_map(|node| stalls.get(node)).min_by_key(|stall| stall.awaited.len())?;
         let silent_nodes =
             self.table.members().map(|record| record.node()).filter(|node| !self.replies.contains_key(node));
-        let away = Vec::from_iter(silent_nodes.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
+        let awaited_nodes =
+            Vec::from_iter(silent_nodes.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
 
-        let returned_count = stall.awaited.len().saturating_sub(away.len());
+        let returned_count = stall.awaited.len().saturating_sub(awaited_nodes.len());
         let claimed_count = (stall.lacking as usize).saturating_sub(returned_count);
         // The stall is another node's claim. No more nodes can return than are away, and no more than a quorum are
         // needed.
-        let must_return_count = claimed_count.min(away.len()).min(quorum);
-        (must_return_count > 0).then_some(MissingQuorum { up: quorum - must_return_count, needed: quorum, away })
+        let must_return_count = claimed_count.min(awaited_nodes.len()).min(quorum);
+        (must_return_count > 0).then_some(MissingQuorum {
+            up: quorum - must_return_count,
+            quorum_size: quorum,
+            awaited_nodes,
+        })
     }
 }

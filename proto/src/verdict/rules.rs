@@ -102,7 +102,7 @@ impl SentenceBuilder<'_> {
             let unknown_spare = None;
             Some(VerdictText::new(SafetyAnswer::Unknown, reason, Some(advice), unknown_spare))
         };
-        if self.stripes.silent == self.stripes.members {
+        if self.stripes.silent_node_count == self.stripes.member_count {
             return unknown("no machine answers", self.advise_bringing_back());
         }
         if !findings.possible_sole_holders.is_empty() {

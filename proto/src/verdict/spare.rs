@@ -147,7 +147,7 @@ pub(super) fn evaluate(
     let sources = Sources::of(report, nodes, id_prefix(&vault.0));
     let will_improve_soon = sources.will_improve_soon(report, replica_status);
     // Uncertain nodes may hold stripes that the report lacks, so the real amounts may be larger.
-    let mut findings = Findings { is_understated: !sources.uncertain.is_empty(), ..Findings::default() };
+    let mut findings = Findings { may_understate_amounts: !sources.uncertain.is_empty(), ..Findings::default() };
     for set in &vault_part.sets {
         let SpareBounds { lower, upper } = sources.spare(set);
         let amount = DataAmount { bytes: set.bytes, vaults: [vault].into() };
@@ -164,7 +164,7 @@ pub(super) fn evaluate(
             // A negative lower bound proves no loss. The verdict turns it into "unknown".
             findings.add_readable(lower, &amount);
         }
-        findings.is_understated |= set.is_rest && lower < upper;
+        findings.may_understate_amounts |= set.is_rest && lower < upper;
     }
 
     // `vital` names one node of each zone whose failure would make some stripe unreadable.

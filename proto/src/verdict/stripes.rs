@@ -36,19 +36,19 @@ pub struct StripeTotals {
     /// Stripes that have not been surveyed yet.
     pub unknown: u64,
     /// Members, whether they answered or not.
-    pub members: u64,
+    pub member_count: u64,
     /// Members that did not answer.
-    pub silent: u64,
+    pub silent_node_count: u64,
     /// Whether so many members are silent that some stripes may be counted by no node.
     pub may_miss_stripes: bool,
     /// Nodes whose survey is missing, stale, or from before nodes came or went.
-    pub unsurveyed: u64,
+    pub unsurveyed_node_count: u64,
     /// Shards that the nodes hold.
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
     pub repair_left_ms: u64,
     /// The same, but only for the work that can run now. The rest has to wait, for example for absent nodes.
-    pub repairing_ms: u64,
+    pub unblocked_repair_left_ms: u64,
     /// Stripes queued for repair.
     pub queued: u64,
     /// Stripes by the number of shards that they can still lose. The last bucket includes higher numbers.
@@ -81,13 +81,13 @@ impl StripeTotals {
             unconfirmed: sum(&|status| status.stripes_unconfirmed),
             malformed: sum(&|status| status.stripes_malformed),
             unknown: sum(&|status| status.stripes_unknown),
-            members: members.len() as u64,
-            silent: silent_count as u64,
+            member_count: members.len() as u64,
+            silent_node_count: silent_count as u64,
             may_miss_stripes: silent_count >= min_stripe_width,
-            unsurveyed: count_stale_surveys(&members, replies),
+            unsurveyed_node_count: count_stale_surveys(&members, replies),
             shards: sum(&|status| status.shards),
             repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
-            repairing_ms: unblocked_repair_times.max().unwrap_or(0),
+            unblocked_repair_left_ms: unblocked_repair_times.max().unwrap_or(0),
             queued: sum(&|status| status.repair_queue),
             by_spare: (0..bucket_count).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
@@ -98,7 +98,7 @@ impl StripeTotals {
 
     /// Returns the number of stripes that were once complete.
     #[must_use]
-    pub fn total(&self) -> u64 {
+    pub fn confirmed_stripe_count(&self) -> u64 {
         total([self.whole, self.waiting, self.degraded, self.at_risk, self.unreadable])
     }
 
@@ -121,10 +121,10 @@ impl StripeTotals {
     #[must_use]
     pub fn worst_condition(&self) -> &'static str {
         // A stripe that looks like an interrupted upload may be a complete one, whose other shards are on silent nodes.
-        let may_hide_losses = self.may_miss_stripes || (self.unconfirmed > 0 && self.silent > 0);
+        let may_hide_losses = self.may_miss_stripes || (self.unconfirmed > 0 && self.silent_node_count > 0);
         // Shards without any stripe mean that the surveys have not covered them yet.
-        let has_uncounted_shards = self.total() == 0 && self.shards > 0;
-        let is_survey_incomplete = self.unsurveyed > 0 || self.unknown > 0 || has_uncounted_shards;
+        let has_uncounted_shards = self.confirmed_stripe_count() == 0 && self.shards > 0;
+        let is_survey_incomplete = self.unsurveyed_node_count > 0 || self.unknown > 0 || has_uncounted_shards;
         if self.unreadable > 0 {
             "unreadable"
         } else if self.at_risk > 0 {

@@ -41,7 +41,8 @@ impl World {
             let key = SecretKey::from_seed(blake3::hash(&number.to_le_bytes()).as_bytes());
             let cert = MemberCert::issue(&cluster, key.public().into(), "", OFFER, 0);
             let capacity = u64::MAX;
-            let (generation, start_count, addresses, software, left, leaving, full, fill) = Default::default();
+            let (generation, start_count, addresses, software, left, leaving, full, used_sixteenths) =
+                Default::default();
             let record = MemberRecord {
                 cert,
                 generation,
@@ -51,7 +52,7 @@ impl World {
                 left,
                 leaving,
                 full,
-                fill,
+                used_sixteenths,
                 software,
             };
             table.add_record(record.sign(&key));
@@ -110,7 +111,7 @@ impl World {
     }
 
     fn evicting(mut self, node: usize) -> Self {
-        self.table.add_statement(RemovalStatement::issue(
+        self.table.add_removal(RemovalStatement::issue(
             &cluster_key(),
             self.ids[node],
             crate::member::RemovalReason::Evicted,

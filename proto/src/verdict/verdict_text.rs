@@ -58,7 +58,7 @@ impl VerdictText {
     }
 
     /// Puts a clause between the Yes and its reason.
-    pub(super) fn qualified(self, clause: &str) -> Self {
+    pub(super) fn with_leading_clause(self, clause: &str) -> Self {
         Self { reason: format!("{clause}. {}", self.reason), is_qualified: true, ..self }
     }
 

@@ -44,7 +44,7 @@ pub(crate) fn load_token_hash(folder: &Path) -> Result<Option<blake3::Hash>, Cre
     let [line] = text.lines().collect::<Vec<_>>()[..] else {
         return Err(file_error(path, "it must hold one line with the token: correct the file, or delete it"));
     };
-    let token = text::bare(line.as_str().map_err(|error| file_error(path, error))?);
+    let token = text::strip_blanks_and_quotes(line.as_str().map_err(|error| file_error(path, error))?);
     if !(MIN_TOKEN_LEN..=MAX_TOKEN_LEN).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let rule = format!("a token has {MIN_TOKEN_LEN} to {MAX_TOKEN_LEN} ASCII characters, without blanks");
         return Err(file_error(path, format!("{rule}: 'openssl rand -hex 16' makes one")));
@@ -103,7 +103,7 @@ pub fn load_tls_config(chain_path: &Path, key_path: &Path) -> Result<Option<Serv
 }
 
 fn unindented(text: &Text) -> Vec<u8> {
-    text.lines().map(|line| line.bytes).collect::<Vec<_>>().join(&b'\n')
+    text.lines().map(|line| line.trimmed).collect::<Vec<_>>().join(&b'\n')
 }
 
 /// Reads a text file; `None` if it is missing. `format` is for the error message. A dangling link is an error, because

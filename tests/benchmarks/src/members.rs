@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberTable, TableSync};
+use potluck_proto::member::{MemberTable, TableRequester};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::ClusterOverview;
 use potluck_proto::wire::{self, reply, request};
@@ -70,7 +70,7 @@ fn resident_mb() -> Result<f64> {
 fn catch_up(own: &mut MemberTable, theirs: &MemberTable) -> Result<[f64; 2]> {
     let up = theirs.members().map(|record| record.node().0.to_vec().into()).collect();
     let bare = wire::MembersReply { digest: theirs.digest().0.to_vec().into(), up, ..Default::default() };
-    let mut sync = TableSync::new(None);
+    let mut sync = TableRequester::new(None);
     let mut bytes = [0; 2];
     loop {
         let call = sync.next_request(own.digest(), own.exchange().entry_hashes(&own.digest()));

@@ -60,8 +60,8 @@ fn value(line: &str) {
     taken(ByteSize::speed(line));
     assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.fraction())));
     taken(line.parse::<NodeAddress>());
-    if let Some(address) = taken(Address::numeric(line, NODE_PORT)) {
-        assert_eq!(Address::numeric(&address.to_string(), 1), Ok(address));
+    if let Some(address) = taken(Address::parse_numeric(line, NODE_PORT)) {
+        assert_eq!(Address::parse_numeric(&address.to_string(), 1), Ok(address));
     }
     taken(dates::parse_time_of_day(line));
     assert!(taken(line.parse::<CalendarDuration>()).is_none_or(|within| within.before(1 << 41) <= 1 << 41));

@@ -183,7 +183,7 @@ impl LargeVault {
         let recode = async |session: &Session| {
             let mut recode = Recode::plan(session, &session.state().await?, &Unobserved).await?;
             let done = recode.run(session.writer().await?, &Progress::default(), &Unobserved).await?;
-            ensure!(done.weak == 0 && done.left == 0, "{done:?}");
+            ensure!(done.weak_stripe_count == 0 && done.unreadable_count == 0, "{done:?}");
             Ok(())
         };
         Ok(self.measure(self.killed(every, async || self.with(self.laptop.owner.clone(), recode).await)).await?.0)
@@ -245,9 +245,9 @@ async fn count_large_deletions(session: &Session) -> Result<usize> {
 }
 
 async fn prune(session: &Session) -> Result<()> {
-    let prune = Prune::plan(session, &PruneOptions::default(), &Unobserved).await?.accept().await?;
+    let prune = Prune::plan(session, &PruneOptions::default(), &Unobserved).await?.drop_accepted_losses().await?;
     let done = prune.run(&Progress::default(), &Unobserved).await?;
-    ensure!(done.unmoved.is_none(), "{done:?}");
+    ensure!(done.unreadable_chunks.is_none(), "{done:?}");
     Ok(())
 }
 

@@ -92,7 +92,7 @@ impl LargeVault {
             Ok(status.own_backups.context("no answer for this computer")?.gaps)
         };
         let (cost, gaps) = self.measure(self.with(self.laptop.owner.clone(), job)).await?;
-        ensure!(gaps.totals() == [(GapKind::Room, (1, 2 * LEFT))].into(), "{gaps:?}");
+        ensure!(gaps.totals() == [(GapKind::OutOfSpace, (1, 2 * LEFT))].into(), "{gaps:?}");
         Ok(cost)
     }
 }

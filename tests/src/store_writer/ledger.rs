@@ -188,7 +188,7 @@ impl Ledger {
         let held = store.shards_of(&key.stripe).into_iter().find(|held| held.index == key.index);
         let found = held.map(|held| (held.state, held.complete));
         // After torn, unacknowledged records the store treats trashed shards as live, which only keeps them longer.
-        let doubted = store.with_table(|table| table.needs_rewrite(&key));
+        let doubted = store.with_table(|table| table.may_differ_from_log(&key));
         let wanted = |word: Option<ShardStatus>| word.map(|(_, complete)| (ShardState::Live, complete));
         let known = self.shards.entry(name).or_default();
         let before: Vec<Option<ShardStatus>> = known.all().collect();

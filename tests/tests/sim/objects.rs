@@ -58,7 +58,7 @@ fn a_prune_takes_neither_a_running_upload_nor_bytes_that_come_again() {
         put(&objects, "again", &files["again"]).await.unwrap();
         let before = used(&cluster);
         let is_emptied =
-            |cluster: &SimCluster| (0..NODES).all(|it| cluster.store(it).trashed_by(u64::MAX, None, 1).is_empty());
+            |cluster: &SimCluster| (0..NODES).all(|it| cluster.store(it).trashed_until(u64::MAX, None, 1).is_empty());
         cluster.until("the trash is empty", 6 * TRASH, is_emptied).await.unwrap();
         assert!(used(&cluster) < before);
         compare(&other, &files).await;

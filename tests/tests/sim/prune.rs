@@ -63,12 +63,12 @@ fn space_comes_back_after_its_time_in_the_trash() {
         // A proof takes nothing out of the trash that a live set has put there.
         let asker = cluster.node(0).unwrap();
         let holder = cluster.store(1);
-        let trashed = holder.trashed_by(u64::MAX, None, 100);
+        let trashed = holder.trashed_until(u64::MAX, None, 100);
         let peer = asker.membership().view().peer(&cluster.id(1));
         let proof =
             wire::ProveShard { stripe: trashed[0].stripe.0.to_vec().into(), index: trashed[0].index as u32, offset: 0 };
         asker.endpoint().call(&peer.unwrap(), wire::request::Kind::ProveShard(proof), Vec::new(), TRASH).await.unwrap();
-        assert_eq!(holder.trashed_by(u64::MAX, None, 100), trashed);
+        assert_eq!(holder.trashed_until(u64::MAX, None, 100), trashed);
         cluster.start(7).await.unwrap();
         // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
         let space = |cluster: &SimCluster| used(cluster) < before / 4;

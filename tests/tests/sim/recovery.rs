@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use potluck_engine::archive::{Backup, BackupOptions, Event, Source};
 use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::recovery::{LostComputer, Recovery, RecoveryPlan};
+use potluck_engine::recovery::{BackedUpComputer, Recovery, RecoveryPlan};
 use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
@@ -49,7 +49,7 @@ async fn snapshot(session: &Session, folder: &Path) {
 
 async fn plan(session: &Session, home: &Path) -> RecoveryPlan {
     let state = session.state().await.unwrap();
-    let computers = LostComputer::all(session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
+    let computers = BackedUpComputer::all(session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
     RecoveryPlan::for_computer((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::AuditResult;
-use potluck_node::repair::policy::audit_schedule::{CYCLE, INTERVAL};
+use potluck_node::repair::policy::audit_schedule::{AUDIT_CYCLE, ROUND_INTERVAL};
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::coding::block_tree::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
@@ -624,9 +624,9 @@ fn every_shard_is_audited_when_its_turn_comes() {
         };
         cluster.until("every new stripe is proved", seconds(1200), proved).await.unwrap();
         // Jump days ahead, so that one stripe's turn falls in the middle of the wait.
-        let cycle = CYCLE.as_millis() as f64;
+        let cycle = AUDIT_CYCLE.as_millis() as f64;
         let wait = 300e3;
-        let round = INTERVAL.as_millis() as f64;
+        let round = ROUND_INTERVAL.as_millis() as f64;
         let turn = |stripe: &StripeId| {
             let even = cycle * f64::from(u32::from_be_bytes(stripe.0[..4].try_into().unwrap())) / f64::from(u32::MAX);
             // The audits of five hours take place in the first of them.

@@ -81,7 +81,7 @@ impl Scene {
 
     pub(super) async fn lock_out(&mut self) -> (Session, LockOutReport) {
         let owner = self.new_machine().await;
-        let theft = TheftResponse::survey(&owner).await.unwrap();
+        let theft = TheftResponse::list_devices(&owner).await.unwrap();
         let stolen = theft.devices().map(|device| device.name.clone()).collect();
         let out = theft.lock_out(stolen, None, &Unobserved).await.unwrap();
         assert!(out.revoked.len() == 1 && !out.secret_exposed, "{out:?}");
@@ -327,7 +327,7 @@ fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_faul
         let overtaken = scene.laptop.state().await.unwrap();
         let live_set = scene.delete_all().await;
         let laptop = &scene.laptop;
-        assert_eq!(laptop.maintenance().endangered_parts(&overtaken).await.unwrap(), 0);
+        assert_eq!(laptop.maintenance().count_endangered(&overtaken).await.unwrap(), 0);
         assert!(matches!(laptop.access().end_grace_period(live_set).await, Err(SessionError::NotOwner)));
         laptop.access().provide_phrase(scene.sheet.secret.clone()).unwrap();
         laptop.access().end_grace_period(live_set).await.unwrap();
@@ -387,12 +387,12 @@ fn a_live_set_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old
         let live_set = prune(&scene.laptop).await;
         wait_for_live_set(&scene.laptop, live_set, ALL.len()).await;
         let state = scene.laptop.state().await.unwrap();
-        assert_eq!(scene.laptop.maintenance().endangered_parts(&state).await.unwrap(), 0);
+        assert_eq!(scene.laptop.maintenance().count_endangered(&state).await.unwrap(), 0);
         scene.wait(31).await;
         scene.laptop.cluster().connect().await.unwrap();
         scene.forge_live_set(live_set).await;
         scene.forge_live_set(live_set + 1).await;
-        assert!(scene.laptop.maintenance().endangered_parts(&state).await.unwrap() > 0);
+        assert!(scene.laptop.maintenance().count_endangered(&state).await.unwrap() > 0);
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
         scene.wait(31).await;

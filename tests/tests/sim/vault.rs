@@ -92,7 +92,7 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         };
         let sound = check().await;
         assert_eq!(
-            (sound.complete_stripes, sound.unproved, sound.unreadable_parts.len()),
+            (sound.complete_stripes, sound.failed_proofs, sound.unreadable_parts.len()),
             (sound.stripes, 0, 0),
             "{sound:?}"
         );
@@ -107,14 +107,14 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         // Everything is still readable, and the check counts the failed proofs.
         let found = check().await;
         assert!(
-            found.unproved > 0 && found.unproved <= spoiled && found.unreadable_parts.is_empty(),
+            found.failed_proofs > 0 && found.failed_proofs <= spoiled && found.unreadable_parts.is_empty(),
             "{spoiled}: {found:?}"
         );
         assert_eq!(found.complete_stripes + found.degraded.len() as u64, found.stripes);
         assert!(found.degraded.iter().all(|stripe| stripe.tolerated_losses().is_some()), "{found:?}");
         tokio::time::sleep(seconds(120)).await;
         let mended = check().await;
-        assert_eq!((mended.complete_stripes, mended.unproved), (mended.stripes, 0), "{mended:?}");
+        assert_eq!((mended.complete_stripes, mended.failed_proofs), (mended.stripes, 0), "{mended:?}");
     });
 }
 

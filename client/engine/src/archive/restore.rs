@@ -169,7 +169,7 @@ pub struct RestoreStats {
     /// Bytes written.
     pub bytes: u64,
     /// Files that were already in place.
-    pub same: u64,
+    pub already_in_place: u64,
     /// Existing files that differed and were replaced. A file group counts as one.
     pub replaced: u64,
     /// The replaced files that were moved aside.
@@ -179,13 +179,13 @@ pub struct RestoreStats {
     /// Files that were not restored.
     pub left_out: u64,
     /// The part of `left_out` that offline nodes may have.
-    pub waiting: u64,
+    pub needing_offline_nodes: u64,
     /// Files that got another name, because the target does not allow theirs or cannot distinguish it from another.
     pub renamed: u64,
     /// Files that had extended attributes which the snapshot lacks.
-    pub incomplete: u64,
+    pub lacking_xattrs: u64,
     /// Whether the selection matched anything.
-    pub any_wanted: bool,
+    pub has_matched_any: bool,
     /// Metadata that the target refused.
     pub metadata_errors: MetadataErrors,
 }

@@ -49,7 +49,7 @@ pub struct WalkEntry {
     /// It is only an ancestor of a named path.
     pub(super) is_ancestor: bool,
     /// It is a folder whose contents are excluded by its `CACHEDIR.TAG`.
-    pub(super) is_tagged: bool,
+    pub(super) has_cache_tag: bool,
     /// Where its name was listed. `None` for the path at which the walk starts, and for that path's ancestors.
     pub(super) origin: Option<ListingOrigin>,
     /// Facts that the snapshot stores so that the next backup can tell exclusion from deletion, and one disk from
@@ -312,7 +312,7 @@ impl<'a> Walk<'a> {
             is_mount_point: metadata.is_dir() && has_mounted_disk(&pending, device),
             is_named: pending.descends && (!pending.was_listed() || self.is_named_nested(&pending.path)),
             is_ancestor: !pending.descends,
-            is_tagged,
+            has_cache_tag: is_tagged,
             path: pending.path,
             key: pending.key,
             metadata,

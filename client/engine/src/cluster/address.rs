@@ -7,7 +7,7 @@ use std::str::FromStr;
 use potluck_net::look_up;
 use potluck_proto::human::{Address, NODE_PORT};
 use potluck_proto::id::NodeId;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 use crate::vault::sheet::{NodeError, node_key};
 
@@ -29,11 +29,11 @@ impl FromStr for NodeAddress {
     type Err = InvalidNodeAddress;
 
     fn from_str(text: &str) -> Result<Self, InvalidNodeAddress> {
-        let (key, places) = match bare(text).split_once('@') {
+        let (key, places) = match strip_blanks_and_quotes(text).split_once('@') {
             Some((key, places)) => (Some(node_key(key).map_err(InvalidNodeAddress)?), places),
-            None => (None, bare(text)),
+            None => (None, strip_blanks_and_quotes(text)),
         };
-        let places = places.trim_end_matches(',').split([',', ';']).map(|host| Address::read(host, NODE_PORT));
+        let places = places.trim_end_matches(',').split([',', ';']).map(|host| Address::parse(host, NODE_PORT));
         Ok(Self { key, hosts: places.collect::<Result<_, _>>().map_err(|error| InvalidNodeAddress(error.into()))? })
     }
 }
@@ -97,7 +97,7 @@ mod tests {
     fn all_usual_spellings_are_parsed() {
         let key = NodeId([0xab; 32]);
         let read = |text: &str| text.parse::<NodeAddress>().map(|read| (read.key, read.hosts));
-        let one = |host: &str, port| vec![Address::read(host, port).unwrap()];
+        let one = |host: &str, port| vec![Address::parse(host, port).unwrap()];
         assert_eq!(read("home.example.org"), Ok((None, one("home.example.org", NODE_PORT))));
         assert_eq!(read(" home.example.org:4811\n"), Ok((None, one("home.example.org", 4811))));
         assert_eq!(read("192.0.2.7"), Ok((None, one("192.0.2.7", NODE_PORT))));

@@ -69,7 +69,7 @@ impl Cluster {
     /// Returns how many milliseconds `now_ms` is ahead of each node that is up. One inviter could add many new members
     /// and so forge a majority. New members are therefore left out if the cluster can do without them.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
-        let trusted_nodes = self.members().trusted_up_nodes();
+        let trusted_nodes = self.members().up_nodes_preferring_vetted();
         self.members().clocks.offsets(now_ms, |node| trusted_nodes.contains(node))
     }
 
@@ -77,7 +77,7 @@ impl Cluster {
     /// ones. It asks twice as many nodes, because some may not answer.
     pub(crate) async fn refresh_clocks(&self, wanted_count: usize) {
         self.members().clocks.readings.lock().clear();
-        let nodes = self.members().trusted_up_nodes().into_iter().take(2 * wanted_count);
+        let nodes = self.members().up_nodes_preferring_vetted().into_iter().take(2 * wanted_count);
         let exchanges = FuturesUnordered::from_iter(nodes.map(|node| self.exchange_members(node)));
         let successes = exchanges.filter(|result| ready(result.is_ok()));
         successes.take(wanted_count).count().await;

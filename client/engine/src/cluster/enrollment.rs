@@ -79,7 +79,7 @@ impl StripeWriter<'_> {
     }
 
     /// Notifies the replicas and likely holders that these stripes were needed at `live_set_number`, and lack shards.
-    pub(crate) async fn enroll_lacking(
+    pub(crate) async fn report_needed_but_incomplete(
         self,
         vault: VaultId,
         stripes: impl Iterator<Item = StripeId>,
@@ -100,7 +100,7 @@ impl StripeWriter<'_> {
 
     /// Enrolls stripes a second time. The live set with this number has omitted them, and so may have removed them from
     /// the inventory. They have turned out to be needed, and the nodes now protect them from deletion.
-    pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set_number: u64) {
+    pub(crate) async fn re_enroll_protected(self, vault: VaultId, stripes: &[StripeId], live_set_number: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.cluster.members().view().replica_list(&vault).members().collect();
             self.enroll(vault, replicas, bare_enrollments(batch, live_set_number), ShardReport::NoClaim).await;

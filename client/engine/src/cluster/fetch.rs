@@ -205,7 +205,7 @@ impl<'c> StripeReader<'c> {
         segments: Vec<DataSegment>,
         verify: VerifyWhen,
     ) -> Result<StripeBytes, ReadError> {
-        let needs_rebuild = segments.iter().any(|segment| matches!(segment, DataSegment::Coded { .. }));
+        let needs_rebuild = segments.iter().any(|segment| matches!(segment, DataSegment::NeedsDecoding { .. }));
         let decode_bytes = if needs_rebuild { (range.end - range.start) as usize } else { 0 };
         let decoding = self.cluster.executor.run_sized(decode_bytes, move || {
             let data = decode(&header, segments)?;
@@ -226,7 +226,7 @@ impl<'c> StripeReader<'c> {
         // Prefer the holders whose shards are not known to be damaged.
         holders.sort_by_key(|holder| damaged.contains(holder));
         let mut buffers = Vec::new();
-        for (index, part) in StripeLayout::of(&header).parts(&range) {
+        for (index, part) in StripeLayout::of(&header).shard_ranges(&range) {
             let (_, node) = *holders.iter().find(|(held_index, _)| *held_index == index)?;
             let range = widen_to_blocks(part.start, part.end - part.start, header.shard_len.into());
             let wanted_bytes = (part.start - range.start) as usize..(part.end - range.start) as usize;
@@ -246,10 +246,10 @@ fn decode(header: &SignedHeader, segments: Vec<DataSegment>) -> Result<StripeByt
     let decode = |segment| match segment {
         DataSegment::Fetched(bytes) => Ok(bytes),
         // With one data shard, all others are copies of it.
-        DataSegment::Coded { mut other_shards, .. } if header.scheme.k() == 1 && !other_shards.is_empty() => {
+        DataSegment::NeedsDecoding { mut other_shards, .. } if header.scheme.k() == 1 && !other_shards.is_empty() => {
             Ok(other_shards.swap_remove(0).1)
         }
-        DataSegment::Coded { index, other_shards } => {
+        DataSegment::NeedsDecoding { index, other_shards } => {
             let present = Vec::from_iter(other_shards.iter().map(|(index, bytes)| (*index, &bytes[..])));
             let mut rebuilt = POOL.take(present.first().map_or(0, |(_, bytes)| bytes.len()));
             let result = Codec::new(header.scheme).rebuild_into(&present, &[index], &mut [&mut rebuilt[..]]);

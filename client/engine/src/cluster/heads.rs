@@ -140,7 +140,7 @@ pub struct HeadWritten {
 pub enum WriteHeadError {
     /// A newer head supersedes this one. Read, merge and commit again; nothing was lost.
     #[error("a newer state is known: read it and commit again")]
-    Dominated(Vec<SignedHead>),
+    Superseded(Vec<SignedHead>),
     /// A prune has published a newer live set, which the head must be based on. Nothing was written.
     #[error("another device has pruned the vault: {0}")]
     StaleLiveSet(String),
@@ -212,7 +212,7 @@ impl ReadAttempt<'_> {
     /// Asks all replicas once, and records their replies in `tally`.
     async fn run_round(&mut self, tally: &mut QuorumTally) -> ReadRoundOutcome {
         self.client.ask_replicas(self.vault, tally, HeadRequest::Read, self.deadline).await;
-        tally.heads_into(&mut self.heads);
+        tally.add_reported_heads_to(&mut self.heads);
         if tally.has_quorum() {
             return self.write_back(tally).await;
         }
@@ -335,7 +335,7 @@ impl HeadClient<'_> {
         for head in &read.heads {
             heads.offer(head.clone());
         }
-        self.ask_non_replicas(vault).await.heads_into(&mut heads);
+        self.ask_non_replicas(vault).await.add_reported_heads_to(&mut heads);
 
         let known_ids: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
         let newer_heads: Vec<SignedHead> =
@@ -384,11 +384,11 @@ impl HeadClient<'_> {
             match self.send_to_quorum(&head, NO_NEW_STRIPES, deadline.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
                 Ok(_) => {}
                 // A newer head turned up. The next round shows which replicas hold it.
-                Err(WriteHeadError::Dominated(newer)) => {
+                Err(WriteHeadError::Superseded(newer)) => {
                     for head in &newer {
                         heads.offer(head.clone());
                     }
-                    return Err(WriteHeadError::Dominated(newer));
+                    return Err(WriteHeadError::Superseded(newer));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a head cannot be written back");
@@ -423,13 +423,13 @@ impl HeadClient<'_> {
             let mut tally = QuorumTally::new(list);
             self.ask_replicas(vault, &mut tally, HeadRequest::Write(head, new_stripes), deadline).await;
             let mut heads = HeadSet::default();
-            tally.heads_into(&mut heads);
+            tally.add_reported_heads_to(&mut heads);
             match tally.write_outcome(head) {
                 WriteOutcome::Acknowledged { replicas, settled } => {
                     let concurrent = heads.iter().filter(|other| other.id() != head.id()).cloned().collect();
                     return Ok(HeadWritten { replicas, settled, concurrent });
                 }
-                WriteOutcome::Dominated => return Err(WriteHeadError::Dominated(heads.iter().cloned().collect())),
+                WriteOutcome::Dominated => return Err(WriteHeadError::Superseded(heads.iter().cloned().collect())),
                 // `StaleSweep` is the protocol's name for a head that is older than the newest live set.
                 WriteOutcome::Refused(error) if error.code() == Code::StaleSweep => {
                     return Err(WriteHeadError::StaleLiveSet(error.message));

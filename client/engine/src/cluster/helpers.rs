@@ -172,7 +172,7 @@ impl<'c> StripeWriter<'c> {
     ///
     /// Returns the stripe's entry in the schedule, which the caller keeps while it sends the remaining shards. Returns
     /// `None` for a stripe that bypasses the schedule.
-    pub(super) async fn upload_via_helper(
+    pub(super) async fn schedule_and_maybe_delegate(
         self,
         view: &ClusterView,
         header: &SignedHeader,
@@ -181,7 +181,7 @@ impl<'c> StripeWriter<'c> {
         placement: &mut Placement,
         context: UploadContext<'_>,
     ) -> Option<ScheduledUpload<'c>> {
-        let mut remote_shards = placement.first_choice(Instant::now());
+        let mut remote_shards = placement.initial_assignment(Instant::now());
         remote_shards.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_on_lan(node));
         if !may_use_helper(header, remote_shards.len(), put_request.live_set) {
             return None;

@@ -49,7 +49,7 @@ impl StripeAuditor<'_> {
             // Without `hold`, the request only lists the shards, and does not protect them from deletion.
             let call = wire::HaveShards { stripes, hold: None };
             let mut votes = vec![DeletionVotes::default(); batch.len()];
-            for (_, reply) in self.cluster.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
+            for (_, reply) in self.cluster.ask_up_members(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };
                 for (stripe_votes, holding) in votes.iter_mut().zip(&reply.holdings) {
                     stripe_votes.add(holding);
@@ -63,7 +63,7 @@ impl StripeAuditor<'_> {
     /// Announces a live set to all reachable nodes and returns their progress.
     pub(crate) async fn announce_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
-        let replies = self.cluster.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
+        let replies = self.cluster.ask_up_members(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
         let progress =
             |(_, reply)| if let reply::Kind::FollowLiveSet(progress) = reply { Some(progress) } else { None };
         replies.into_iter().filter_map(progress).collect()

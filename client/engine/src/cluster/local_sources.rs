@@ -114,9 +114,9 @@ impl Cluster {
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
         let may_use_damaged = self.is_local_only();
         let read = move |folders: &FolderSources| {
-            let buffers = folders.read(&stripe, range.clone(), preferred_trust);
+            let buffers = folders.read_stripe_range(&stripe, range.clone(), preferred_trust);
             if buffers.is_none() && may_use_damaged {
-                folders.read(&stripe, range.clone(), BlockTrust::Any)
+                folders.read_stripe_range(&stripe, range.clone(), BlockTrust::Any)
             } else {
                 buffers
             }
@@ -153,7 +153,9 @@ impl Cluster {
         let mut audits = BTreeMap::new();
         for &stripe in stripes {
             let mut audit = StripeAudit::default();
-            if let Some((header, found_shards)) = self.ask_sources(move |folders| folders.shards(&stripe)).await {
+            if let Some((header, found_shards)) =
+                self.ask_sources(move |folders| folders.readable_shards(&stripe)).await
+            {
                 let is_readable = found_shards.len() >= header.scheme.k();
                 audit.scheme = Some(header.scheme);
                 audit.shards = if is_readable {
@@ -189,7 +191,7 @@ impl Cluster {
     async fn write_to_copy(&self, path: PathBuf, header: &SignedHeader, shards: &[Bytes]) -> Result<(), CopyError> {
         let header = header.clone();
         let data_shards = shards[..header.scheme.k()].to_vec();
-        let store = move || CopyFolder::open_by_marker(&path, header.vault)?.store(&header, &data_shards);
+        let store = move || CopyFolder::open_by_marker(&path, header.vault)?.store_stripe(&header, &data_shards);
         let Ok(result) = self.executor.with_own_threads(1).run(store).await else { return Ok(()) };
         match result {
             Err(CopyError::Absent(_)) => Ok(()),

@@ -391,7 +391,7 @@ mod tests {
                 left: false,
                 leaving: false,
                 full: false,
-                fill: 0,
+                used_sixteenths: 0,
                 software: String::new(),
             };
             table.add_record(record.sign(&key));

@@ -168,8 +168,13 @@ impl StripeAuditor<'_> {
 
     /// Like `find_missing`, but does not ask nodes that are reported down or seem unreachable. They count as silent.
     pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
-        let skipped_nodes =
-            self.cluster.members().view().all_members().into_iter().filter(|node| self.cluster.seems_absent(node));
+        let skipped_nodes = self
+            .cluster
+            .members()
+            .view()
+            .all_members()
+            .into_iter()
+            .filter(|node| self.cluster.is_down_or_unreachable(node));
         self.find_missing_skipping(stripes, skipped_nodes.collect()).await
     }
 

@@ -260,7 +260,7 @@ impl Placement {
     }
 
     /// The shards that would be sent first, with their nodes.
-    pub(super) fn first_choice(&self, now: Instant) -> Vec<(usize, NodeId)> {
+    pub(super) fn initial_assignment(&self, now: Instant) -> Vec<(usize, NodeId)> {
         let mut copy = self.clone();
         std::iter::from_fn(|| copy.next(now)).collect()
     }

@@ -152,9 +152,10 @@ impl QuorumTally {
     /// if a replica reports a higher number than `heads` record. It is believed only if more replicas report it than
     /// could be lying.
     pub(super) fn may_have_lost_heads(&self, heads: &HeadSet) -> bool {
-        let last_accepted_loss = heads.losses();
-        let witnesses =
-            self.reports().filter(|report| self.list.contains(&report.node) && report.status.loss > last_accepted_loss);
+        let last_accepted_loss = heads.accepted_loss_count();
+        let witnesses = self
+            .reports()
+            .filter(|report| self.list.contains(&report.node) && report.status.loss_number > last_accepted_loss);
         let max_faulty_replicas = head_faults(self.list.len());
         witnesses.count() > max_faulty_replicas
     }
@@ -171,7 +172,7 @@ impl QuorumTally {
     }
 
     /// Adds all reported heads to `heads`.
-    pub(super) fn heads_into(&self, heads: &mut HeadSet) {
+    pub(super) fn add_reported_heads_to(&self, heads: &mut HeadSet) {
         for head in self.reports().flat_map(|report| report.heads) {
             heads.offer(head.clone());
         }
@@ -187,7 +188,7 @@ impl QuorumTally {
     /// Whether a quorum holds each maximal head, so that a read need not write any of them back.
     pub(super) fn needs_no_write_back(&self) -> bool {
         let mut heads = HeadSet::default();
-        self.heads_into(&mut heads);
+        self.add_reported_heads_to(&mut heads);
         heads.iter().all(|head| self.quorum_holds(&head.id()))
     }
 
@@ -311,7 +312,7 @@ mod tests {
     }
 
     fn reports(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> ReplicaReply {
-        let status = ReplicaAnswer { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
+        let status = ReplicaAnswer { list: list.id(), settled, past: Vec::new(), loss_number: 0, forgotten: false };
         ReplicaReply::Heads { status, heads: heads.to_vec(), revoked: Vec::new(), accepted }
     }
 
@@ -320,11 +321,12 @@ mod tests {
         let list = ReplicaList::new((0..7).map(node));
         let mut tally = QuorumTally::new(list.clone());
         let mut reports = |number: u8, counters: &[u64]| {
-            let status = ReplicaAnswer { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
+            let status =
+                ReplicaAnswer { list: list.id(), settled: true, past: Vec::new(), loss_number: 0, forgotten: false };
             let revoked = counters.iter().map(|counter| head(*counter)).collect();
             tally.record(node(number), ReplicaReply::Heads { status, heads: Vec::new(), revoked, accepted: false });
             let mut heads = HeadSet::default();
-            tally.heads_into(&mut heads);
+            tally.add_reported_heads_to(&mut heads);
             heads.iter().map(SignedHead::id).collect::<Vec<_>>()
         };
         assert_eq!(reports(0, &[9]), [], "a single one may lie");
@@ -359,7 +361,8 @@ mod tests {
         (0..2).for_each(|number| tally.record(node(number), reports(&five(), true, true, &[head(1)])));
         assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided));
         let past = ReplicaList::new((4..7).map(node));
-        let status = ReplicaAnswer { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
+        let status =
+            ReplicaAnswer { list: five().id(), settled: false, past: vec![past], loss_number: 0, forgotten: false };
         tally
             .record(node(4), ReplicaReply::Heads { status, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
         assert!(
@@ -379,8 +382,13 @@ mod tests {
         let past = vec![five(); potluck_proto::replica::PAST_LIMIT];
         for number in 0..5 {
             assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided), "after {number} answers");
-            let status =
-                ReplicaAnswer { list: five().id(), settled: false, past: past.clone(), loss: 0, forgotten: false };
+            let status = ReplicaAnswer {
+                list: five().id(),
+                settled: false,
+                past: past.clone(),
+                loss_number: 0,
+                forgotten: false,
+            };
             tally.record(
                 node(number),
                 ReplicaReply::Heads { status, heads: vec![head(1)], revoked: Vec::new(), accepted: true },
@@ -401,7 +409,8 @@ mod tests {
     #[test]
     fn a_vault_is_behind_until_a_head_accepts_that() {
         let mut tally = QuorumTally::new(five());
-        let status = ReplicaAnswer { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
+        let status =
+            ReplicaAnswer { list: five().id(), settled: true, past: Vec::new(), loss_number: 2, forgotten: false };
         tally.record(node(0), ReplicaReply::Heads { status, heads: Vec::new(), revoked: Vec::new(), accepted: false });
         tally.record(node(1), reports(&five(), true, false, &[head(1)]));
         let behind = |accepted: u64| {

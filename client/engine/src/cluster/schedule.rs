@@ -192,7 +192,7 @@ impl ActiveStripe {
         let Range { start: mut run_start, end } = rows_of(range);
         for run_end in reply.damaged_rows.iter().copied().chain([end]) {
             if run_start < run_end {
-                let span = self.layout.span(&(run_start..run_end));
+                let span = self.layout.byte_range_of_rows(&(run_start..run_end));
                 let bytes = reply.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
                 let slice = ShardSlice { index, start: span.start, bytes, is_detached: false };
                 for (_, row) in self.rows.range_mut(run_start..run_end) {
@@ -220,7 +220,7 @@ impl ActiveStripe {
     fn remove_reader(&mut self, index: usize, part: &Range<u64>, ending: Ending) {
         for (&row_number, row) in self.rows.range_mut(rows_of(part)) {
             let served_bytes = match ending {
-                Ending::Delivered => overlap(part, &self.layout.span(&(row_number..row_number + 1))),
+                Ending::Delivered => overlap(part, &self.layout.byte_range_of_rows(&(row_number..row_number + 1))),
                 Ending::Abandoned => 0,
             };
             row.remove_reader(index, served_bytes);
@@ -288,7 +288,7 @@ impl ReadSchedule {
     pub(super) fn add(&mut self, ticket: ReadTicket, wanted: &WantedRange) -> Option<Vec<DataSegment>> {
         let read = PendingRead {
             stripe: wanted.stripe,
-            parts: wanted.layout.parts(&wanted.range),
+            parts: wanted.layout.shard_ranges(&wanted.range),
             may_search: wanted.may_search,
         };
         let stripe = self.stripes.entry(wanted.stripe).or_insert_with(|| ActiveStripe {
@@ -301,7 +301,7 @@ impl ReadSchedule {
             for row_number in rows_of(part) {
                 let take_from_cache = || self.row_cache.remove(&(wanted.stripe, row_number)).unwrap_or_default();
                 let row = stripe.rows.entry(row_number).or_insert_with(take_from_cache);
-                row.wanted.push(*index);
+                row.wanted_shards.push(*index);
             }
         }
         let segments = stripe.can_serve(&read).then(|| stripe.segments(&read));
@@ -425,12 +425,13 @@ impl ReadSchedule {
         }
         for (index, part) in &read.parts {
             stripe.remove_reader(*index, part, ending);
-            for (row_number, mut row) in stripe.rows.extract_if(rows_of(part), |_, row| row.wanted.is_empty()) {
-                let has_unread_data = row.served_bytes < stripe.layout.data_in(row_number);
+            for (row_number, mut row) in stripe.rows.extract_if(rows_of(part), |_, row| row.wanted_shards.is_empty()) {
+                let has_unread_data = row.served_bytes < stripe.layout.data_len_of_row(row_number);
                 let is_worth_caching = read_bytes <= SHORT_READ_BYTES || (has_unread_data && !stripe.is_data_on_lan);
                 if row.has_blocks() && is_worth_caching {
                     row.reset_for_cache();
-                    let row_bytes = row.copy_out_of_replies(&stripe.layout.span(&(row_number..row_number + 1)));
+                    let row_bytes =
+                        row.copy_out_of_replies(&stripe.layout.byte_range_of_rows(&(row_number..row_number + 1)));
                     self.row_cache.insert((read.stripe, row_number), row, row_bytes + ROW_OVERHEAD);
                 }
             }

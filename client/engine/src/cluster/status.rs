@@ -152,7 +152,7 @@ impl StatusClient<'_> {
 
     /// Returns the usable space of each node, which weights the estimates.
     fn disks(self) -> UsableSpace {
-        self.cluster.members().cluster_plan().disks()
+        self.cluster.members().capacity_model().usable_space()
     }
 }
 

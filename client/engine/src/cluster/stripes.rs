@@ -185,7 +185,7 @@ impl<'c> StripeWriter<'c> {
         let mut view = self.cluster.members().view();
         // In a cluster of two nodes, the header's scheme may name a third copy for repair to add later. `placed_scheme`
         // omits it.
-        let placed_scheme = self.cluster.members().cluster_plan().placed_as(header.scheme);
+        let placed_scheme = self.cluster.members().capacity_model().placement_scheme_for(header.scheme);
         if ready_nodes(&view).count() < placed_scheme.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.cluster.refresh().await.unwrap_or(view);
@@ -196,7 +196,7 @@ impl<'c> StripeWriter<'c> {
         let call =
             wire::PutShard { header: header.bytes().clone(), live_set, enrolls: will_commit, ..Default::default() };
         let scheduled_upload =
-            Box::pin(self.upload_via_helper(&view, header, &shards, &call, &mut placement, context)).await;
+            Box::pin(self.schedule_and_maybe_delegate(&view, header, &shards, &call, &mut placement, context)).await;
 
         let mut progress = PutProgress { placement, refusals: Refusals::default(), unavailable_nodes: BTreeSet::new() };
         let on_stored = |placement: &Placement| {

@@ -3,7 +3,7 @@
 //! A large loss may be an accident or ransomware, so it triggers a warning and protects the earlier backup from
 //! retention. `loss_rule` says how many files make a loss large. Nothing here changes the vault.
 //!
-//! Up to three backups take part. In the order of time, they are `previous`, `older` and `newer`. The loss happens
+//! Up to three backups take part. In the order of time, they are `before_older`, `older` and `newer`. The loss happens
 //! between the last two, and the first only shows which files were changing anyway.
 //!
 //! These changes are no loss:
@@ -23,7 +23,7 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::time_units::DAY_MS;
 
 use super::coverage::{Coverage, any_covers};
-use crate::known_paths::{is_expendable, is_precious};
+use crate::known_paths::{is_expendable, is_photo_or_document};
 use crate::loss_rule::{LossCounts, MIN_LOST_FILES, RewrittenPictures, is_ignored};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::attributes::Attributes;
@@ -58,7 +58,7 @@ async fn chunk_ids(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, S
 /// Two backups of one computer that are compared.
 pub(crate) struct BackupPair {
     /// The backup before the older one, if there is one. It shows which files were changing already before the pair.
-    pub(crate) previous: Option<Reader>,
+    pub(crate) before_older: Option<Reader>,
     pub(crate) older: Reader,
     pub(crate) newer: Reader,
     /// When the newer one was made, in milliseconds since 1970.
@@ -83,7 +83,7 @@ impl BackupPair {
         if session.snapshot_list().same_content(old, new) {
             return Ok(false);
         }
-        if is_precious(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
+        if is_photo_or_document(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
             return Ok(true);
         }
         let old_chunks = chunk_ids(&self.older, old).await?;
@@ -104,7 +104,7 @@ impl BackupPair {
         }
         // Some programs, such as those for encrypted containers, restore the modification time after each write. So the
         // file is not dormant if the previous backup has other content with the same time.
-        let Some(previous) = &self.previous else { return Ok(true) };
+        let Some(previous) = &self.before_older else { return Ok(true) };
         let earlier = previous.get(key).await?;
         Ok(earlier.is_none_or(|earlier| {
             earlier.mtime_ns != old.mtime_ns || session.snapshot_list().same_content(&earlier, old)
@@ -121,7 +121,7 @@ pub(super) struct LossScope<'a> {
     /// The coverage of the backups that were made between the older and the newer one. Their paths are skipped, because
     /// each file is compared only with the last backup that covered it. For example, Monday's backup has `/a` and `/b`,
     /// and Tuesday's only `/a`. Comparing Wednesday's with Monday's then skips `/a`.
-    pub(super) between: &'a mut [Coverage],
+    pub(super) intermediate_coverages: &'a mut [Coverage],
 }
 
 /// The files for which a backup has only an outdated version. For example, a mailbox changed on Tuesday but the cluster
@@ -136,7 +136,7 @@ impl OutdatedVersions {
     pub(super) fn from_gaps(gaps: &Gaps, made_ms: u64) -> Self {
         let mut keys = HashSet::new();
         for gap in gaps.all() {
-            let was_out_of_space = gap.kind == GapKind::Room;
+            let was_out_of_space = gap.kind == GapKind::OutOfSpace;
             let has_outdated_version = gap.earlier_versions > 0;
             if was_out_of_space
                 && has_outdated_version
@@ -259,7 +259,7 @@ impl LossSearch<'_> {
                 Some(new) => self.outdated_versions.has_changed_again(key, new),
                 None => !scope.coverage.covers(key).await?,
             };
-            if is_expected_change || any_covers(scope.between, key).await? {
+            if is_expected_change || any_covers(scope.intermediate_coverages, key).await? {
                 continue;
             }
             if pair.is_deleted_or_rewritten(self.session, &difference).await? {
@@ -287,7 +287,7 @@ impl LossSearch<'_> {
         new: Option<&Entry>,
         folder_index: usize,
     ) -> Result<(), SessionError> {
-        let previous_version = match &self.pair.previous {
+        let previous_version = match &self.pair.before_older {
             Some(previous) => previous.get(key).await?,
             None => None,
         };
@@ -314,7 +314,7 @@ impl LossSearch<'_> {
         let lost_file = LostFile {
             content_hash: content_hash(self.session, old),
             folder_index,
-            is_precious: is_precious(&key[self.folder_keys[folder_index].len()..]),
+            is_precious: is_photo_or_document(&key[self.folder_keys[folder_index].len()..]),
             is_settled,
             is_deleted: new.is_none(),
             may_be_metadata_edit,
@@ -330,7 +330,7 @@ impl LossSearch<'_> {
     /// Counts the twice rewritten pictures as lost if the first rewrite only edited their metadata. Otherwise, tagging
     /// an album would hide its encryption by ransomware on the next day.
     async fn add_twice_rewritten_pictures(&mut self) -> Result<(), SessionError> {
-        if let Some(previous) = &self.pair.previous
+        if let Some(previous) = &self.pair.before_older
             && self.twice_rewritten_pictures.len() as u64 >= MIN_LOST_FILES
             && Box::pin(self.first_rewrite_sample.have_only_new_tags(previous, &self.pair.older)).await?
         {
@@ -415,7 +415,7 @@ pub(super) async fn count_large_loss_in_moved_folder(
     {
         let moved_key = [&new_key, &key[old_key.len()..]].concat();
         if entry.kind != EntryKind::Dir && !is_expendable(&key, &old_key) && coverage.covers(&moved_key).await? {
-            missing_contents.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
+            missing_contents.insert(content_hash(session, &entry), is_photo_or_document(&key[old_key.len()..]));
         }
     }
     let former_file_count = missing_contents.len() as u64;

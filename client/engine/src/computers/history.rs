@@ -45,7 +45,7 @@ pub struct SnapshotOrigin {
     /// The number of the history.
     pub(crate) history: usize,
     /// The host name of the history's newest backup.
-    pub name: String,
+    pub host: String,
     /// The history is that of the computer that this code runs on.
     pub(crate) is_this_computer: bool,
     /// The history is of another computer, whose home folder has another path than the one here.
@@ -180,7 +180,7 @@ impl Histories {
         let unused_history_number = self.0.len();
         Some(Arc::new(SnapshotOrigin {
             history: unused_history_number,
-            name: host.clone(),
+            host: host.clone(),
             is_this_computer: false,
             has_foreign_home: true,
             path_maps: Vec::new(),
@@ -214,7 +214,7 @@ fn origins_of_history(
     for generation in generations {
         let path_maps = generation.path_maps(&target_home, history_recovery);
         let origin =
-            SnapshotOrigin { history, name: newest_host.clone(), is_this_computer, has_foreign_home, path_maps };
+            SnapshotOrigin { history, host: newest_host.clone(), is_this_computer, has_foreign_home, path_maps };
         origins.push((generation, Arc::new(origin)));
     }
     origins
@@ -371,7 +371,7 @@ mod tests {
             Generation { is_this_computer: true, ..computer(3, "third", 9..=9) },
             computer(4, "other", 0..=9),
         ]);
-        assert!(all[..3].iter().all(|it| it.history == all[2].history && it.is_this_computer && it.name == "third"));
+        assert!(all[..3].iter().all(|it| it.history == all[2].history && it.is_this_computer && it.host == "third"));
         assert_eq!(all[0].current_key(&"u/1/a".into()), "u/3/a");
         assert_eq!(all[1].stored_key(&"u/3/a".into()).unwrap(), "u/2/a");
         assert!(all[3].history != all[2].history && all[3].has_foreign_home && !all[0].has_foreign_home);

@@ -32,7 +32,7 @@ use crate::vault::path;
 const MAX_COMPARED_BACKUPS: usize = 30;
 
 /// Formats the total number of lost files as the start of a sentence, for example "3 files were".
-pub(crate) fn files_were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
+pub(crate) fn count_files_with_verb<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
     let files = losses.into_iter().map(|loss| loss.files).fold(0, u64::saturating_add);
     potluck_proto::human::pluralize(files, "file was", "files were")
 }
@@ -54,22 +54,22 @@ impl LargeLoss {
         // One run may have compared several backups, and so found several losses at the same time.
         let (latest_losses, earlier_losses): (Vec<_>, Vec<_>) =
             recent_losses.partition(|loss| loss.found_ms == found_ms);
-        let with_oldest_baseline = *latest_losses.iter().min_by_key(|loss| loss.before_ms)?;
+        let with_oldest_baseline = *latest_losses.iter().min_by_key(|loss| loss.baseline_ms)?;
         let text = format!(
             "{} deleted or rewritten since {}",
-            files_were(latest_losses),
-            human::date(with_oldest_baseline.before_ms)
+            count_files_with_verb(latest_losses),
+            human::date(with_oldest_baseline.baseline_ms)
         );
         let mut advice =
             String::from("If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
-        if let Some(id) = with_oldest_baseline.before.as_deref().map(human::short_id) {
+        if let Some(id) = with_oldest_baseline.baseline_id.as_deref().map(human::short_id) {
             advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
-        if let Some(oldest) = earlier_losses.iter().copied().min_by_key(|loss| loss.before_ms) {
-            let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short_id(id))).unwrap_or_default();
-            let files = files_were(earlier_losses);
-            let date = human::date(oldest.before_ms);
+        if let Some(oldest) = earlier_losses.iter().copied().min_by_key(|loss| loss.baseline_ms) {
+            let id = oldest.baseline_id.as_deref().map(|id| format!(" ({})", human::short_id(id))).unwrap_or_default();
+            let files = count_files_with_verb(earlier_losses);
+            let date = human::date(oldest.baseline_ms);
             advice +=
                 &format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.");
         }
@@ -78,7 +78,7 @@ impl LargeLoss {
 
     /// Returns whether one of the `known` losses refers to the same earlier backup.
     pub(crate) fn is_among(&self, known: &[Self]) -> bool {
-        known.iter().any(|known| known.before_ms == self.before_ms)
+        known.iter().any(|known| known.baseline_ms == self.baseline_ms)
     }
 }
 
@@ -99,8 +99,8 @@ pub(crate) async fn recent_losses(
     // Look up the current id of each noted loss's baseline, and drop the losses whose baseline is gone or no longer
     // protected.
     losses.retain_mut(|loss| {
-        loss.before = backups.iter().rfind(|listed| loss.protects(listed)).map(|listed| listed.id.clone());
-        loss.before.is_some() && loss.is_protected(last_ms)
+        loss.baseline_id = backups.iter().rfind(|listed| loss.has_baseline(listed)).map(|listed| listed.id.clone());
+        loss.baseline_id.is_some() && loss.is_within_protection_period(last_ms)
     });
 
     for index in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
@@ -120,7 +120,7 @@ pub(crate) async fn recent_losses(
         found.retain(|loss| !loss.is_among(&losses));
         losses.append(&mut found);
     }
-    losses.sort_by_key(|loss| loss.before_ms);
+    losses.sort_by_key(|loss| loss.baseline_ms);
     Ok(losses)
 }
 
@@ -187,7 +187,7 @@ pub(crate) async fn find_large_losses(
     for (path, former_path) in former_paths {
         finder.compare_moved_folder(last_backup, former_path, path).await?;
     }
-    finder.losses.sort_by_key(|loss| loss.before_ms);
+    finder.losses.sort_by_key(|loss| loss.baseline_ms);
     Ok(finder.losses)
 }
 
@@ -245,7 +245,7 @@ impl LossFinder<'_> {
             // The backup before the baseline shows which files change all the time, and so are not lost.
             for (index_before_baseline, folders) in group_by_backup_before(&earlier[..index], baseline, folders) {
                 let pair = BackupPair {
-                    previous: index_before_baseline.map(|index| open_reader(earlier[index])),
+                    before_older: index_before_baseline.map(|index| open_reader(earlier[index])),
                     older: open_reader(baseline),
                     newer: open_reader(new),
                     newer_ms: new.snapshot.made_ms(session.now_ms()),
@@ -253,7 +253,7 @@ impl LossFinder<'_> {
                 let scope = LossScope {
                     folders: &folders,
                     coverage: &mut self.new_coverage,
-                    between: &mut newer_baseline_coverages,
+                    intermediate_coverages: &mut newer_baseline_coverages,
                 };
                 let file_count = count_files_in_large_losses(session, &pair, &outdated, scope).await?;
                 self.add_lost_files(baseline, file_count);
@@ -280,13 +280,13 @@ impl LossFinder<'_> {
 
     /// Adds files to the loss that refers to this baseline, creating that loss if necessary.
     fn add_lost_files(&mut self, baseline: &ListedSnapshot, file_count: u64) {
-        if let Some(loss) = self.losses.iter_mut().find(|loss| loss.protects(baseline)) {
+        if let Some(loss) = self.losses.iter_mut().find(|loss| loss.has_baseline(baseline)) {
             loss.files += file_count;
         } else if file_count > 0 {
             self.losses.push(LargeLoss {
                 found_ms: self.found_ms,
-                before_ms: baseline.snapshot.time_ms,
-                before: Some(baseline.id.clone()),
+                baseline_ms: baseline.snapshot.time_ms,
+                baseline_id: Some(baseline.id.clone()),
                 files: file_count,
             });
         }

@@ -30,9 +30,11 @@ pub enum ComputerNote {
     /// Its host name.
     Name(String),
     /// Its device for nightly backups.
-    Nightly(String),
+    #[serde(rename = "nightly")]
+    NightlyDevice(String),
     /// The settings of its agent, which may prune.
-    Rule(NotedAgentSettings),
+    #[serde(rename = "rule")]
+    AgentSettings(NotedAgentSettings),
     /// A series of snapshots (those with the same signer, paths and tags) that its agent has made on a schedule.
     Series {
         /// The id of the series.
@@ -50,7 +52,8 @@ pub enum ComputerNote {
         since_ms: u64,
     },
     /// When the user was notified that retention will be applied to its backups.
-    Announced(u64),
+    #[serde(rename = "announced")]
+    RetentionNotified(u64),
 }
 
 /// The settings of an agent that may prune.
@@ -69,23 +72,25 @@ pub struct LargeLoss {
     /// When it was found.
     pub(crate) found_ms: u64,
     /// The time of the snapshot that still has the files.
-    pub(crate) before_ms: u64,
+    #[serde(rename = "before_ms")]
+    pub(crate) baseline_ms: u64,
     /// That snapshot's id. Older versions did not note it.
     #[serde(default)]
-    pub before: Option<String>,
+    #[serde(rename = "before")]
+    pub baseline_id: Option<String>,
     /// The number of files.
     pub files: u64,
 }
 
 impl LargeLoss {
     /// Returns whether the snapshot from before the loss is still protected from retention.
-    pub(crate) fn is_protected(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_within_protection_period(&self, now_ms: u64) -> bool {
         now_ms < self.found_ms.saturating_add(DELETED_FILE_RETENTION_MS)
     }
 
     /// Returns whether this is the snapshot from before the loss. Retagging changes a snapshot's id, but not its time.
-    pub(crate) fn protects(&self, listed: &ListedSnapshot) -> bool {
-        self.before_ms == listed.snapshot.time_ms
+    pub(crate) fn has_baseline(&self, listed: &ListedSnapshot) -> bool {
+        self.baseline_ms == listed.snapshot.time_ms
     }
 }
 
@@ -164,12 +169,12 @@ impl ComputerNotes {
     /// Returns the devices of each computer that has noted its agent's settings.
     pub(crate) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
         let nightly_device = |note: &ComputerNote| match note {
-            ComputerNote::Nightly(id) => id.parse::<DeviceId>().ok(),
+            ComputerNote::NightlyDevice(id) => id.parse::<DeviceId>().ok(),
             _ => None,
         };
         let mut computers = Vec::new();
         for DeviceNote { about: main_device, note } in self.by_key.values() {
-            if matches!(note, ComputerNote::Rule(_)) {
+            if matches!(note, ComputerNote::AgentSettings(_)) {
                 let nightly_devices = self.collect_notes(&[*main_device].into(), nightly_device);
                 computers.push(nightly_devices.into_iter().chain([*main_device]).collect());
             }
@@ -186,7 +191,10 @@ impl ComputerNotes {
     /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
     pub(super) fn agent_settings(&self, devices: &BTreeSet<DeviceId>) -> Option<NotedAgentSettings> {
         let rules =
-            self.collect_notes(devices, |note| if let ComputerNote::Rule(rule) = note { Some(*rule) } else { None });
+            self.collect_notes(
+                devices,
+                |note| if let ComputerNote::AgentSettings(rule) = note { Some(*rule) } else { None },
+            );
         rules.into_iter().reduce(|one, other| NotedAgentSettings {
             retention: one.retention.longer(other.retention),
             backs_up: one.backs_up || other.backs_up,
@@ -212,8 +220,8 @@ impl ComputerNotes {
     pub(crate) fn losses(&self, devices: &BTreeSet<DeviceId>) -> Vec<LargeLoss> {
         let mut losses = self
             .collect_notes(devices, |note| if let ComputerNote::Loss(loss) = note { Some(loss.clone()) } else { None });
-        losses.sort_by_key(|loss| (loss.before_ms, std::cmp::Reverse(loss.found_ms)));
-        losses.dedup_by_key(|loss| loss.before_ms);
+        losses.sort_by_key(|loss| (loss.baseline_ms, std::cmp::Reverse(loss.found_ms)));
+        losses.dedup_by_key(|loss| loss.baseline_ms);
         losses
     }
 
@@ -235,10 +243,13 @@ impl ComputerNotes {
     }
 
     /// Returns when the user was last notified that retention will be applied to this computer's backups.
-    pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
-        self.collect_notes(devices, |note| if let ComputerNote::Announced(ms) = note { Some(*ms) } else { None })
-            .into_iter()
-            .max()
+    pub(crate) fn retention_notified_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
+        self.collect_notes(
+            devices,
+            |note| if let ComputerNote::RetentionNotified(ms) = note { Some(*ms) } else { None },
+        )
+        .into_iter()
+        .max()
     }
 
     /// Adds a note about a device. Like the other changes, it is stored only by `commit`.
@@ -275,7 +286,7 @@ impl ComputerNotes {
         if changes.is_empty() {
             return Ok(());
         }
-        session.may_remove()?;
+        session.require_prune_right()?;
         let mut writer = session.writer().await?;
         writer.change_snapshots(changes).await?;
         writer.commit().await.map(drop)
@@ -290,7 +301,7 @@ mod tests {
     const DEVICE: DeviceId = DeviceId([4; 32]);
 
     fn rule(consent: RetentionConsent, days: u16, weeks: u16) -> ComputerNote {
-        ComputerNote::Rule(NotedAgentSettings {
+        ComputerNote::AgentSettings(NotedAgentSettings {
             retention: RetentionPreference {
                 consent,
                 keep: RetentionPeriods { days, weeks, ..RetentionPeriods::default() },
@@ -325,7 +336,8 @@ mod tests {
 
     #[test]
     fn the_longest_notes_fit_into_an_entry() {
-        let loss = LargeLoss { found_ms: u64::MAX, before_ms: u64::MAX, before: Some("f".repeat(64)), files: u64::MAX };
+        let loss =
+            LargeLoss { found_ms: u64::MAX, baseline_ms: u64::MAX, baseline_id: Some("f".repeat(64)), files: u64::MAX };
         let names = ["\"", "\u{1}"].map(|letter| ComputerNote::Name(sanitize_host_name(&letter.repeat(255))));
         for note in
             names.into_iter().chain([ComputerNote::Loss(loss), rule(RetentionConsent::Refused, u16::MAX, u16::MAX)])
@@ -339,15 +351,15 @@ mod tests {
         let mut notes = ComputerNotes::default();
         let series = [Some(9), None, Some(5)].map(|until_ms| ComputerNote::Series { id: "a".into(), until_ms });
         let rules = [rule(RetentionConsent::Given, 30, 1), rule(RetentionConsent::Undecided, 2, 8)];
-        for note in series.into_iter().chain(rules).chain([1, 2].map(ComputerNote::Announced)) {
+        for note in series.into_iter().chain(rules).chain([1, 2].map(ComputerNote::RetentionNotified)) {
             notes.add(DEVICE, note);
         }
         let devices = [DEVICE].into();
         assert_eq!(
-            notes.agent_settings(&devices).map(ComputerNote::Rule),
+            notes.agent_settings(&devices).map(ComputerNote::AgentSettings),
             Some(rule(RetentionConsent::Undecided, 30, 8))
         );
         assert_eq!(notes.series(&devices)["a"], Some(5));
-        assert_eq!(notes.announced_ms(&devices), Some(2));
+        assert_eq!(notes.retention_notified_ms(&devices), Some(2));
     }
 }

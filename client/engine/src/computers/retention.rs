@@ -54,7 +54,7 @@ pub(crate) enum RetentionConsent {
 impl RetentionConsent {
     /// `thins` means that the agent's retention is turned on, as by `--thin on`.
     pub(crate) fn of(thins: bool, choices: &UserChoices) -> Self {
-        match (thins, choices.keeps_all) {
+        match (thins, choices.forbids_retention) {
             (true, _) => Self::Given,
             (false, true) => Self::Refused,
             (false, false) => Self::Undecided,

@@ -263,7 +263,7 @@ impl CopyFolder {
     }
 
     /// Stores a stripe durably. The concatenation of `parts` is its data shards.
-    pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
+    pub(crate) fn store_stripe(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         self.write_stripe_file(header, parts)?;
         self.remove_partial_flag(&header.id())
     }
@@ -283,7 +283,7 @@ impl CopyFolder {
             data[*offset as usize..][..block.len()].copy_from_slice(block);
         }
         if Self::is_intact(header, &data) {
-            return self.store(header, &[data.into()]);
+            return self.store_stripe(header, &[data.into()]);
         }
         create_parent_folder(&file)?;
         durable::replace_public(&self.partial_flag_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
@@ -318,7 +318,7 @@ impl CopyFolder {
     }
 
     /// Reads a stripe's header and data shards. Returns `None` if the file is missing or damaged.
-    pub(crate) fn load(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
+    pub(crate) fn load_stripe(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
         let (file, header, shards_offset) = self.open_stripe(stripe).ok()?;
         let mut data = vec![0; header.scheme.k() * header.shard_len as usize];
         file.read_exact_at(&mut data, shards_offset).ok()?;
@@ -381,7 +381,7 @@ impl CopyFolder {
     }
 
     /// Makes all stripes durable, and then this state.
-    pub(crate) fn commit(&self, state: &CopyState) -> Result<(), CopyError> {
+    pub(crate) fn commit_state(&self, state: &CopyState) -> Result<(), CopyError> {
         // A backup that runs concurrently with this update may have stored a stripe without syncing its folder yet.
         let folders = self.stripe_subfolders()?.into_iter().chain([self.path.join(STRIPES_FOLDER), self.path.clone()]);
         for folder in folders {
@@ -414,7 +414,7 @@ impl CopyFolder {
 
         let expired_stripes = newest.unneeded_since(oldest_kept.time_ms, candidates);
         for stripe in &expired_stripes {
-            self.discard(stripe)?;
+            self.delete_stripe(stripe)?;
         }
         Ok(expired_stripes)
     }
@@ -431,7 +431,7 @@ impl CopyFolder {
     }
 
     /// Deletes a stripe, even if the last state needs it.
-    pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
+    pub(crate) fn delete_stripe(&self, stripe: &StripeId) -> Result<(), CopyError> {
         remove_file(&self.stripe_path(stripe))?;
         self.remove_partial_flag(stripe)
     }

@@ -42,7 +42,8 @@ pub(crate) enum BlockTrust {
     Verified,
     /// Uses all blocks except those that an earlier verification found damaged.
     NotKnownDamaged,
-    /// Uses blocks without checking them. `FolderSources::read` does so only for a row that has no k verified blocks.
+    /// Uses blocks without checking them. `FolderSources::read_stripe_range` does so only for a row that has no k
+    /// verified blocks.
     Any,
 }
 
@@ -238,7 +239,7 @@ impl FolderSources {
     }
 
     /// Returns the times of all copies' states.
-    pub(crate) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
+    pub(crate) fn state_times(&self) -> Result<BTreeSet<u64>, CopyError> {
         let mut times = BTreeSet::new();
         for copy in &self.copies {
             times.extend(copy.state_times()?);
@@ -255,7 +256,7 @@ impl FolderSources {
 
     /// Returns whether the folders appear to have a whole stripe whose data is `data_len` bytes long. For a copy it
     /// checks only the file's length, because opening every file would take minutes on a spinning disk.
-    pub(crate) fn has(&self, stripe: &StripeId, data_len: u64) -> bool {
+    pub(crate) fn seems_to_have_stripe(&self, stripe: &StripeId, data_len: u64) -> bool {
         let is_in_copy = |copy: &CopyFolder| {
             // The file also has a header, so it is longer than the data.
             let is_long_enough = copy.stripe_path(stripe).metadata().is_ok_and(|file| file.len() > data_len);
@@ -263,7 +264,7 @@ impl FolderSources {
             is_long_enough && !copy.partial_flag_path(stripe).exists()
         };
         self.copies.iter().any(is_in_copy)
-            || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
+            || self.readable_shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
     /// Returns the heads of the copies' states, oldest first, each with the time of the first state that has it.
@@ -280,7 +281,7 @@ impl FolderSources {
     }
 
     /// Locates a stripe's header and shards in all folders, and caches the result.
-    fn find(&self, id: &StripeId) -> Option<Arc<LocalStripe>> {
+    fn locate_stripe(&self, id: &StripeId) -> Option<Arc<LocalStripe>> {
         if let Some(stripe) = self.located_stripes.lock().get(id) {
             return Some(stripe.clone());
         }
@@ -317,12 +318,12 @@ impl FolderSources {
     }
 
     pub(crate) fn header(&self, stripe: &StripeId) -> Option<SignedHeader> {
-        self.find(stripe).map(|stripe| stripe.header.clone())
+        self.locate_stripe(stripe).map(|stripe| stripe.header.clone())
     }
 
     /// Returns a stripe's header, and the indexes of the shards whose last byte is readable.
-    pub(crate) fn shards(&self, stripe: &StripeId) -> Option<(SignedHeader, Vec<usize>)> {
-        let stripe = self.find(stripe)?;
+    pub(crate) fn readable_shards(&self, stripe: &StripeId) -> Option<(SignedHeader, Vec<usize>)> {
+        let stripe = self.locate_stripe(stripe)?;
         let end = u64::from(stripe.header.shard_len);
         let shards = (0..stripe.header.scheme.n())
             .filter(|index| stripe.read_shard_range(*index, &(end - 1..end), BlockTrust::Any).is_some());
@@ -330,8 +331,13 @@ impl FolderSources {
     }
 
     /// Reads a range of a stripe's data, as a sequence of buffers.
-    pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
-        let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
+    pub(crate) fn read_stripe_range(
+        &self,
+        stripe: &StripeId,
+        range: Range<u64>,
+        trust: BlockTrust,
+    ) -> Option<Vec<Bytes>> {
+        let stripe = self.locate_stripe(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
         let mut buffers = Vec::new();
         let mut position = range.start;
         while position < range.end {

@@ -30,7 +30,7 @@ proptest! {
             }
             let (present, last) = (copy.stripes().unwrap(), copy.last_state(u64::MAX).unwrap().unwrap_or_default());
             if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), outcome != 1, now_ms).filter(|_| outcome > 0) {
-                copy.commit(&next).unwrap();
+                copy.commit_state(&next).unwrap();
                 assert_eq!(copy.last_state(u64::MAX).unwrap().as_ref(), Some(&next));
                 states.push((next.time_ms, needed));
             }

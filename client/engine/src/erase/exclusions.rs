@@ -33,13 +33,13 @@ const MAX_ERASED_PATHS: usize = 1000;
 
 /// A gap of these kinds at or above a path means that the backup could not determine whether the path exists.
 const INCONCLUSIVE_GAPS: [GapKind; 7] = [
-    GapKind::Disk,        // The disk was not mounted.
-    GapKind::Exchanged,   // Another disk was mounted instead.
-    GapKind::Cloned,      // A possibly outdated clone of the disk was mounted.
-    GapKind::Unreadable,  // The folder could not be read.
-    GapKind::Cloud,       // The folder was only in a cloud service.
-    GapKind::Mount,       // The backup did not enter this mount.
-    GapKind::Unrecovered, // A recovery has not restored the path yet.
+    GapKind::DiskMissing,  // The disk was not mounted.
+    GapKind::DiskReplaced, // Another disk was mounted instead.
+    GapKind::Cloned,       // A possibly outdated clone of the disk was mounted.
+    GapKind::Unreadable,   // The folder could not be read.
+    GapKind::Cloud,        // The folder was only in a cloud service.
+    GapKind::Mount,        // The backup did not enter this mount.
+    GapKind::Unrecovered,  // A recovery has not restored the path yet.
 ];
 
 /// Returns the paths that the setting `key` lists in `profile`, but not in `baseline`.
@@ -51,16 +51,16 @@ fn only_in(profile: &Profile, baseline: &Profile, key: &'static str) -> Result<V
 /// Saves the `edited` nightly profile, which excludes an erased `path`, after recording what the edit has changed.
 pub fn exclude_erased(session: &Session, path: &[u8], edited: &Profile) -> io::Result<()> {
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
-    let excluded = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
+    let added_exclusions = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
     let erased = ErasedPath {
         path: EraseTarget::new(path).map_err(io::Error::other)?.absolute_path,
-        backup: None,
-        dropped: only_in(&before, edited, "paths").map_err(io::Error::other)?,
+        last_backup_id: None,
+        removed_backup_paths: only_in(&before, edited, "paths").map_err(io::Error::other)?,
         erased_ms: Some(session.now_ms()),
-        mount_point: excluded.first().and_then(|path| mount_point_of(path)),
-        excluded,
+        mount_point: added_exclusions.first().and_then(|path| mount_point_of(path)),
+        added_exclusions,
     };
-    if !erased.dropped.is_empty() || !erased.excluded.is_empty() {
+    if !erased.removed_backup_paths.is_empty() || !erased.added_exclusions.is_empty() {
         UserChoices::change(session.folder(), |choices| {
             let excess_count = choices.erased.len().saturating_sub(MAX_ERASED_PATHS - 1);
             choices.erased.drain(..excess_count);
@@ -78,7 +78,7 @@ fn mount_point_of(path: &Path) -> Option<PathBuf> {
 pub(super) fn record_erased_backup(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     UserChoices::change(session.folder(), |choices| {
         for erased in choices.erased.iter_mut().filter(|erased| erased.path == path) {
-            erased.backup.get_or_insert_with(|| stable_backup_id(newest));
+            erased.last_backup_id.get_or_insert_with(|| stable_backup_id(newest));
         }
     })
 }
@@ -108,15 +108,15 @@ fn is_certainly_deleted(erased: &ErasedPath, backed_up_folders: &[PathBuf], gaps
     let local_path = names::local(erased.path.trim_start_matches('/').as_bytes());
     let is_disk_mounted = erased.mount_point.as_deref().is_none_or(is_mount_point);
     is_disk_mounted
-        && erased.excluded.iter().any(|path| is_parent_backed_up(path, backed_up_folders))
-        && erased.excluded.iter().chain(&local_path).all(|path| is_absent(path, gaps))
+        && erased.added_exclusions.iter().any(|path| is_parent_backed_up(path, backed_up_folders))
+        && erased.added_exclusions.iter().chain(&local_path).all(|path| is_absent(path, gaps))
 }
 
 /// Ends the exclusions for which `should_end` is true, and returns their former records.
 fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
     let mut ended = UserChoices::of(vault).erased;
     // The record of an exclusion that has already ended lists no excluded paths.
-    ended.retain(|erased| !erased.excluded.is_empty() && should_end(erased));
+    ended.retain(|erased| !erased.added_exclusions.is_empty() && should_end(erased));
     if ended.is_empty() {
         return Ok(Vec::new());
     }
@@ -124,17 +124,17 @@ fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool)
     let edit_profile = || {
         let mut profile = Profile::nightly(vault)?;
         let mut excluded = profile.paths("exclude-path")?;
-        excluded.retain(|path| !ended.iter().any(|erased| erased.excluded.contains(path)));
+        excluded.retain(|path| !ended.iter().any(|erased| erased.added_exclusions.contains(path)));
         profile.set_paths("exclude-path", &excluded)?;
         profile.save()
     };
     edit_profile().map_err(io::Error::other)?;
     UserChoices::change(vault, |choices| {
         for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
-            erased.excluded.clear();
+            erased.added_exclusions.clear();
         }
         // Keep a record if the erasure has removed folders from the profile, because an undo must add those again.
-        choices.erased.retain(|erased| !erased.excluded.is_empty() || !erased.dropped.is_empty());
+        choices.erased.retain(|erased| !erased.added_exclusions.is_empty() || !erased.removed_backup_paths.is_empty());
     })?;
     Ok(ended)
 }
@@ -149,7 +149,7 @@ pub fn end_exclusions_of_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Resul
     let real_folders = Vec::from_iter(folders.iter().filter_map(|folder| canonical(folder).ok()));
     folders.extend(real_folders);
     let ended = end_exclusions(vault, |erased| is_certainly_deleted(erased, &folders, gaps))?;
-    let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.excluded.iter().cloned()));
+    let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.added_exclusions.iter().cloned()));
     if !paths.is_empty() {
         SelectionLog::note_deleted(vault, &paths)?;
     }
@@ -158,14 +158,14 @@ pub fn end_exclusions_of_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Resul
 
 /// Ends the exclusion of one erased path at the user's request. Returns false if that path is not excluded.
 pub fn end_exclusion_of(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
-    Ok(!end_exclusions(vault, |erased| erased.excluded.iter().any(|excluded| excluded == path))?.is_empty())
+    Ok(!end_exclusions(vault, |erased| erased.added_exclusions.iter().any(|excluded| excluded == path))?.is_empty())
 }
 
 /// Returns whether the newest backup that had the path has it again. Undeleting an older one does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     let (snapshots, _) = session.snapshot_list().readable(state).await?;
     for listed in snapshots {
-        let is_recorded_backup = erased.backup == Some(stable_backup_id(&listed));
+        let is_recorded_backup = erased.last_backup_id == Some(stable_backup_id(&listed));
         if is_recorded_backup && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);
         }
@@ -183,11 +183,11 @@ fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileE
     if is_turned_off {
         return Ok(());
     }
-    folders.retain(|folder| !erased.dropped.contains(folder));
-    folders.extend(erased.dropped.iter().cloned());
+    folders.retain(|folder| !erased.removed_backup_paths.contains(folder));
+    folders.extend(erased.removed_backup_paths.iter().cloned());
     profile.set_paths("paths", &folders)?;
     let mut excluded = profile.paths("exclude-path")?;
-    excluded.retain(|path| !erased.excluded.contains(path));
+    excluded.retain(|path| !erased.added_exclusions.contains(path));
     profile.set_paths("exclude-path", &excluded)?;
     profile.save()
 }

@@ -73,7 +73,7 @@ pub(super) async fn preview_path(
     builder.add_gifts().await?;
     let mut preview = builder.preview;
     if !preview.is_empty() {
-        preview.paths.push(erasure.target.path());
+        preview.paths.push(erasure.target.path_bytes());
     }
     Ok(preview)
 }
@@ -199,7 +199,7 @@ impl PreviewBuilder<'_> {
         if preview.journal_suffixes.is_empty() && target.is_database_in(tree).await? {
             preview.journal_suffixes = &COMPANION_SUFFIXES;
         }
-        if extent == EraseExtent::All && target.is_all_of(&listed.snapshot) {
+        if extent == EraseExtent::All && target.covers_whole_snapshot(&listed.snapshot) {
             preview.emptied_count += 1;
         }
         preview.bytes = preview.bytes.max(erased_bytes);

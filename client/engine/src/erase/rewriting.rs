@@ -51,7 +51,7 @@ impl EraseTarget {
     }
 
     /// Returns the exact bytes of the absolute path, as a snapshot's list of paths has them.
-    pub(super) fn path(&self) -> Vec<u8> {
+    pub(super) fn path_bytes(&self) -> Vec<u8> {
         [b"/", &self.file_key[..]].concat()
     }
 
@@ -109,7 +109,7 @@ impl EraseTarget {
     }
 
     /// Returns whether a snapshot is a backup of nothing but this path.
-    pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
+    pub(super) fn covers_whole_snapshot(&self, snapshot: &Snapshot) -> bool {
         let is_erased = |backed_up: &Bytes| path::dir(backed_up).is_ok_and(|key| key.starts_with(&self.folder_key));
         !snapshot.paths.is_empty() && !snapshot.is_of_live_files() && snapshot.paths.iter().all(is_erased)
     }
@@ -125,7 +125,7 @@ impl EraseTarget {
         old: &ListedSnapshot,
         removal: &Removal,
     ) -> Result<Option<String>, SessionError> {
-        if matches!(removal, Removal::WholePath) && self.is_all_of(&old.snapshot) {
+        if matches!(removal, Removal::WholePath) && self.covers_whole_snapshot(&old.snapshot) {
             writer.forget_snapshots([old.key.clone()]).await?;
             return Ok(None);
         }

@@ -78,11 +78,11 @@ impl HealthStatus {
 
     /// Returns the answer to "is the data safe?" for this computer and this member's vault.
     #[must_use]
-    pub fn vault_verdict(&self) -> Verdict {
+    pub fn vault_answer(&self) -> Verdict {
         apply_concerns(self.nodes_vault_verdict(), &self.problems())
     }
 
-    /// Returns the index of the problem that [`HealthStatus::vault_verdict`] names: the overriding concern, or else the
+    /// Returns the index of the problem that [`HealthStatus::vault_answer`] names: the overriding concern, or else the
     /// problem that merely reports the nodes' verdict.
     #[must_use]
     pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
@@ -90,16 +90,16 @@ impl HealthStatus {
         concern_index.or_else(|| problems.iter().position(|problem| problem.kind.restates_verdict()))
     }
 
-    /// Like [`HealthStatus::vault_verdict`], but for the data of all members. The exit code is based on this.
+    /// Like [`HealthStatus::vault_answer`], but for the data of all members. The exit code is based on this.
     #[must_use]
-    pub(crate) fn cluster_verdict(&self) -> Verdict {
+    pub(crate) fn cluster_answer(&self) -> Verdict {
         apply_concerns(self.nodes_cluster_verdict(), &self.problems())
     }
 
     /// Returns the exit code of `potluck status`. `failure` is the error's code, if gathering the facts has failed.
     #[must_use]
     pub fn exit_code(&self, failure: Option<ExitCode>) -> ExitCode {
-        let verdict = self.cluster_verdict();
+        let verdict = self.cluster_answer();
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
             (SafetyAnswer::Unknown, None) if self.is_rolled_back => ExitCode::Damaged,
@@ -133,8 +133,8 @@ impl Serialize for HealthStatus {
         // "room" the free space, and "odds" the durability. "safety" is the answer for the cluster, and "answer" the
         // one for this vault.
         json!({
-            "safety": self.cluster_verdict(),
-            "answer": self.vault_verdict(),
+            "safety": self.cluster_answer(),
+            "answer": self.vault_answer(),
             "problems": self.problems(),
             "concerns": self.concerns(),
             "gaps": self.own_backups.as_ref().map(|computer| &computer.gaps),

@@ -97,7 +97,8 @@ struct OpenProblem {
     #[serde(rename = "witness")]
     source: Option<FactSource>,
     /// Increases each time that the problem occurs anew. A new occurrence is notified without waiting for the reminder.
-    event: u64,
+    #[serde(rename = "event")]
+    occurrence: u64,
     /// When the oldest of these problems began.
     since_ms: Option<u64>,
     /// When a check last found it.
@@ -119,7 +120,7 @@ impl OpenProblem {
         self.text = Vec::from_iter(problems.iter().take(MAX_PROBLEMS_PER_KIND).map(Problem::notification)).join(" ");
         // Keep the source that is the hardest to reach, which sorts last.
         self.source = problems.iter().map(|problem| problem.source).max();
-        self.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
+        self.occurrence = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
         self.is_notifiable |= problems.iter().any(|problem| self.lasted_ms >= problem.notification_delay_ms);
     }
 
@@ -194,8 +195,10 @@ impl NotificationState {
     #[must_use]
     pub fn is_check_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
         let has_journal_changed = journal.revision != self.revision;
-        let is_short_delay_running =
-            self.open.iter().any(|(kind, open)| !open.is_notifiable && kind.policy().wait_ms == SHORT_DELAY_MS);
+        let is_short_delay_running = self
+            .open
+            .iter()
+            .any(|(kind, open)| !open.is_notifiable && kind.policy().notification_delay_ms == SHORT_DELAY_MS);
         let needs_frequent_checks = !self.outbox.is_empty() || is_short_delay_running;
         has_journal_changed
             || self.is_survey_due(journal, now_ms)
@@ -239,13 +242,13 @@ impl NotificationState {
     /// Whether a cause is open, and its notification has been delivered through at least one channel.
     #[must_use]
     pub fn has_notified(&self, cause: NotificationCause) -> bool {
-        self.notified_event(cause).is_some()
+        self.notified_occurrence(cause).is_some()
     }
 
     /// Returns the number of the newest occurrence that was notified for an open cause, if that notification has been
     /// delivered.
     #[must_use]
-    pub fn notified_event(&self, cause: NotificationCause) -> Option<u64> {
+    pub fn notified_occurrence(&self, cause: NotificationCause) -> Option<u64> {
         if !self.is_delivered(cause) {
             return None;
         }
@@ -306,7 +309,7 @@ impl NotificationState {
                 continue;
             }
             open.is_notifiable = true;
-            self.last_notified.insert(*kind, SentNotification { sent_ms, event: open.event });
+            self.last_notified.insert(*kind, SentNotification { sent_ms, event: open.occurrence });
             self.needs_all_clear |= !kind.is_minor();
             urgency = urgency.max(kind.policy().urgency);
             texts.push(open.text.clone());
@@ -348,7 +351,7 @@ impl NotificationState {
             open.update(&problems, now_ms);
             let is_due = self.last_notified.get(&kind).is_none_or(|sent| {
                 let is_reminder_due = corrected_now_ms.abs_diff(sent.sent_ms) >= kind.policy().reminder_ms;
-                is_reminder_due || open.event > sent.event
+                is_reminder_due || open.occurrence > sent.event
             });
             if open.is_notifiable && is_due {
                 due_causes.insert(kind.policy().cause);

@@ -37,12 +37,12 @@ pub struct Policy {
     /// How it affects the answer.
     pub(crate) effect: Effect,
     /// How long it must have lasted before a notification is sent.
-    pub(crate) wait_ms: u64,
+    pub(crate) notification_delay_ms: u64,
     /// The interval at which the notification is repeated.
     pub reminder_ms: u64,
     /// The notification's priority.
     pub urgency: Urgency,
-    /// Whether the agent's ping to a monitoring service reports a failure once `wait_ms` has passed.
+    /// Whether the agent's ping to a monitoring service reports a failure once `notification_delay_ms` has passed.
     pub(crate) fails_ping: bool,
     /// The topic of its notification. Problems with the same topic share one notification.
     pub(crate) cause: NotificationCause,
@@ -73,7 +73,7 @@ macro_rules! table {
                     $(Self::$kind => Policy {
                         name: $name,
                         effect: Effect::$effect,
-                        wait_ms: HOUR_MS.saturating_mul($hours),
+                        notification_delay_ms: HOUR_MS.saturating_mul($hours),
                         reminder_ms: DAY_MS.saturating_mul($days),
                         urgency: Urgency::$urgency,
                         fails_ping: $fails_ping,

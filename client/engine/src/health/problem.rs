@@ -102,7 +102,7 @@ impl Problem {
             vault: vault.map(String::from),
             effect: policy.effect,
             cause: policy.cause,
-            notification_delay_ms: policy.wait_ms,
+            notification_delay_ms: policy.notification_delay_ms,
             event: 0,
             text_without_paths: None,
             source,

@@ -139,7 +139,7 @@ fn troubled(kind: Kind) -> HealthStatus {
         Kind::SchedulerDown => job.lacks_agent = true,
         Kind::NoRecentBackup => local.recovery = Some(RecoveryStatus::default()),
         Kind::NoQuorum => {
-            reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] })
+            reports.missing_quorum = Some(MissingQuorum { up: 4, quorum_size: 5, awaited_nodes: vec![NodeId([3; 32])] })
         }
         Kind::WrongClock => facts.maintenance.corrected_time_ms = Some(LAST_WEEK),
         Kind::MaintenanceFailed => local.journal.as_mut().unwrap().stuck_steps.push(StuckStep {
@@ -242,7 +242,7 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
         assert_eq!(shown["concerns"][0]["kind"], json!(policy.concern));
 
         // A failure is reported immediately, together with the fact that the backup is overdue.
-        let wait = if kind == Kind::OverdueAndFailing { 0 } else { policy.wait_ms / HOUR_MS };
+        let wait = if kind == Kind::OverdueAndFailing { 0 } else { policy.notification_delay_ms / HOUR_MS };
         let mut state = NotificationState::default();
         assert!((0..wait).all(|hours| check(&mut state, &facts, hours).is_empty()));
         let [letter] = &check(&mut state, &facts, wait)[..] else { panic!("not one notice") };
@@ -272,10 +272,11 @@ fn the_manual_has_the_table() {
     );
     assert_eq!(rows.len(), 2 * Kind::ALL.len());
     for (at, kind) in Kind::ALL.iter().enumerate() {
-        let Policy { name, effect, wait_ms, reminder_ms, urgency, fails_ping, cause, concern } = kind.policy();
+        let Policy { name, effect, notification_delay_ms, reminder_ms, urgency, fails_ping, cause, concern } =
+            kind.policy();
         let row = format!(
             "| `{name}` | {effect:?} | {} | {} | {urgency:?} | {} | {} | {} |",
-            wait_ms / HOUR_MS,
+            notification_delay_ms / HOUR_MS,
             reminder_ms / DAY_MS,
             if fails_ping { "fails" } else { "-" },
             cause.name(),
@@ -303,7 +304,7 @@ fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
 fn a_new_folder_without_a_backup_prevents_a_yes_and_is_not_named_in_notifications() {
     let mut facts = healthy();
     facts.own_backups.as_mut().unwrap().unsaved_folders.push("/secret".into());
-    assert_eq!(facts.vault_verdict().text, "Careful: the newly selected folder has no backup yet: /secret.");
+    assert_eq!(facts.vault_answer().text, "Careful: the newly selected folder has no backup yet: /secret.");
     assert!(!facts.problems()[0].notification().contains("secret"));
 }
 
@@ -311,9 +312,9 @@ fn a_new_folder_without_a_backup_prevents_a_yes_and_is_not_named_in_notification
 fn a_problem_improves_no_answer() {
     for (kind, answer) in [(Kind::VerdictNo, SafetyAnswer::No), (Kind::VerdictUnknown, SafetyAnswer::Unknown)] {
         let mut facts = HealthStatus { is_gateway_down: true, ..troubled(kind) };
-        assert_eq!(facts.vault_verdict().answer, answer);
+        assert_eq!(facts.vault_answer().answer, answer);
         facts.faults.push(StateFault::StateLost);
-        assert_eq!(facts.vault_verdict().answer, SafetyAnswer::No);
+        assert_eq!(facts.vault_answer().answer, SafetyAnswer::No);
     }
 }
 
@@ -398,7 +399,7 @@ fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
             left: false,
             leaving: false,
             full,
-            fill: 0,
+            used_sixteenths: 0,
             software: String::new(),
         };
         let answer = Some(Ok(StatusReply { full, ..Default::default() }));

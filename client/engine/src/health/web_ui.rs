@@ -110,7 +110,7 @@ impl HealthStatus {
     fn headline(&self) -> Headline {
         let problems = self.problems();
         let leading_index = self.leading_problem(&problems);
-        let answer = self.vault_verdict().answer;
+        let answer = self.vault_answer().answer;
         let concern = leading_index.map(|index| &problems[index]).filter(|problem| problem.kind.is_concern());
         if let Some(concern) = concern {
             let reason = concern.summary.headline.clone();

@@ -24,18 +24,21 @@ const MAX_ERASED_IN_SETUP: usize = 16;
 pub struct UserChoices {
     /// The gaps (files that backups lack) that cause no warning. An entry accepts all gaps of its kind at or below its
     /// path.
-    pub accepted: BTreeSet<(GapKind, String)>,
+    #[serde(rename = "accepted")]
+    pub accepted_gaps: BTreeSet<(GapKind, String)>,
     /// This computer only restores or mounts, and needs no backup.
     pub restores_only: bool,
     /// The folders in the vault's mount in which a program rotates its own backups, so that deletions there are normal.
     /// Each ends in a slash.
-    pub rotating: BTreeSet<String>,
+    #[serde(rename = "rotating")]
+    pub rotating_folders: BTreeSet<String>,
     /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
     #[serde(rename = "tells_club")]
     pub notifies_members: Option<bool>,
     /// `--thin off` was given here, so no other computer applies retention to this one's backups either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_all: bool,
+    #[serde(rename = "keeps_all")]
+    pub forbids_retention: bool,
     /// The nightly backups wait until the cluster has a second node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "awaits_friend")]
@@ -53,11 +56,14 @@ pub struct ErasedPath {
     pub path: String,
     /// Identifies the newest backup that contained the path. Unlike a snapshot's id, this id stays the same when the
     /// snapshot is rewritten. It is `None` until the path has been removed from that backup.
-    pub(crate) backup: Option<String>,
+    #[serde(rename = "backup")]
+    pub(crate) last_backup_id: Option<String>,
     /// The folders that were removed from the profile's `paths`.
-    pub dropped: Vec<PathBuf>,
+    #[serde(rename = "dropped")]
+    pub removed_backup_paths: Vec<PathBuf>,
     /// The paths that were added to the profile's `exclude-path`.
-    pub excluded: Vec<PathBuf>,
+    #[serde(rename = "excluded")]
+    pub added_exclusions: Vec<PathBuf>,
     /// When it was erased, in milliseconds since 1970. Version 0.6.0 did not record that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) erased_ms: Option<u64>,
@@ -71,7 +77,7 @@ impl StateFile for UserChoices {
     const IS_DECISION: bool = true;
 
     fn when_damaged() -> Self {
-        Self { keeps_all: true, ..Self::default() }
+        Self { forbids_retention: true, ..Self::default() }
     }
 }
 
@@ -101,8 +107,8 @@ impl UserChoices {
 
     /// Marks a gap as accepted if a choice covers it. The gap then takes the accepted path, so that many gaps can share
     /// one entry.
-    pub(crate) fn apply_to_gap(&self, mut gap: Gap) -> Gap {
-        let accepted = self.accepted.iter().find(|(kind, path)| *kind == gap.kind && is_within(&gap.path, path));
+    pub(crate) fn mark_if_accepted(&self, mut gap: Gap) -> Gap {
+        let accepted = self.accepted_gaps.iter().find(|(kind, path)| *kind == gap.kind && is_within(&gap.path, path));
         if let Some((_, path)) = accepted {
             gap.accepted = true;
             gap.path = path.clone();
@@ -112,12 +118,12 @@ impl UserChoices {
 
     /// Returns a snapshot's gaps, with those marked that the user has accepted since.
     #[must_use]
-    pub fn apply(&self, gaps: &Gaps) -> Gaps {
-        gaps.all().iter().map(|gap| self.apply_to_gap(gap.clone())).collect()
+    pub fn mark_accepted_gaps(&self, gaps: &Gaps) -> Gaps {
+        gaps.all().iter().map(|gap| self.mark_if_accepted(gap.clone())).collect()
     }
 
-    /// Returns whether a path in the vault's mount lies in one of the `rotating` folders.
+    /// Returns whether a path in the vault's mount lies in one of the `rotating_folders` folders.
     pub(crate) fn is_in_rotating_folder(&self, key: &[u8]) -> bool {
-        self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
+        self.rotating_folders.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }
 }

@@ -36,7 +36,8 @@ pub struct CopyStatus {
     #[serde(rename = "lost")]
     pub lost_stripe_count: u64,
     /// The id of the disk that was last seen at its path. The fields above describe that disk.
-    pub disk: Option<u64>,
+    #[serde(rename = "disk")]
+    pub disk_id: Option<u64>,
     /// The status of the other disks that take turns at the same path.
     pub other_disks: Vec<CopyStatus>,
     /// Where its disk was mounted, if that is known to be a different disk from the computer's own.
@@ -45,7 +46,7 @@ pub struct CopyStatus {
 
 impl CopyStatus {
     /// The age at which the user is reminded to plug the disk in.
-    pub const OLD_MS: u64 = 30 * DAY_MS;
+    pub const REMINDER_AGE_MS: u64 = 30 * DAY_MS;
 
     /// Returns whether the copy should be updated once its disk is available: after a new backup, or after a day, since
     /// other devices write too. A failed update is retried after an hour.
@@ -60,11 +61,11 @@ impl CopyStatus {
         has_newer_backup || now_ms.abs_diff(updated_ms) >= DAY_MS
     }
 
-    /// Makes this status describe `disk`, and moves the previous disk's status to `other_disks`.
+    /// Makes this status describe `disk_id`, and moves the previous disk's status to `other_disks`.
     fn switch_to_disk(&mut self, disk: u64, now_ms: u64) {
-        if self.disk.is_some_and(|previous_disk| previous_disk != disk) {
+        if self.disk_id.is_some_and(|previous_disk| previous_disk != disk) {
             let mut other_disks = std::mem::take(&mut self.other_disks);
-            let new_status = match other_disks.iter().position(|status| status.disk == Some(disk)) {
+            let new_status = match other_disks.iter().position(|status| status.disk_id == Some(disk)) {
                 Some(index) => other_disks.remove(index),
                 None => Self { tried_ms: now_ms, ..Self::default() },
             };
@@ -73,7 +74,7 @@ impl CopyStatus {
             other_disks.truncate(MAX_OTHER_DISKS);
             self.other_disks = other_disks;
         }
-        self.disk = Some(disk);
+        self.disk_id = Some(disk);
     }
 
     /// Returns whether any disk is mounted where the copy's disk was.
@@ -86,8 +87,8 @@ impl CopyStatus {
 
     /// Returns whether it is time to plug the copy's disk in.
     #[must_use]
-    pub fn is_old(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.updated_ms.unwrap_or(self.tried_ms)) >= Self::OLD_MS
+    pub fn needs_reminder(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.updated_ms.unwrap_or(self.tried_ms)) >= Self::REMINDER_AGE_MS
     }
 }
 
@@ -96,7 +97,7 @@ impl CopyStatus {
 #[serde(transparent)]
 pub struct RegisteredCopies {
     /// The status of each copy.
-    pub all: BTreeMap<PathBuf, CopyStatus>,
+    pub by_path: BTreeMap<PathBuf, CopyStatus>,
 }
 
 impl StateFile for RegisteredCopies {
@@ -114,7 +115,7 @@ impl RegisteredCopies {
 
     fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, CopyStatus>) -> T) -> io::Result<T> {
         durable::make_folder(vault.shared_dir())?;
-        vault.change_state(|copies: &mut Self| change(&mut copies.all))
+        vault.change_state(|copies: &mut Self| change(&mut copies.by_path))
     }
 
     /// Registers a copy, unless it is registered already.
@@ -155,13 +156,13 @@ impl RegisteredCopies {
 
     /// Updates the path of each copy whose disk is now mounted elsewhere.
     pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
-        for old_path in Self::of(vault).all.keys() {
+        for old_path in Self::of(vault).by_path.keys() {
             let has_unknown_disk = false;
             let Some(new_path) = disks::known_disks(vault).find_moved(old_path, has_unknown_disk, &MountedDisks::now())
             else {
                 continue;
             };
-            if Self::of(vault).all.contains_key(&new_path) {
+            if Self::of(vault).by_path.contains_key(&new_path) {
                 continue;
             }
             disks::record_moved_folder(vault, old_path, &new_path)?;

@@ -133,7 +133,7 @@ impl DiskCache {
     }
 
     /// Queues a write of about `bytes` to another cache on the same disk.
-    pub(crate) fn queue_foreign_write(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+    pub(crate) fn queue_background_job(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         self.enqueue(CacheWrite::Other(Box::new(write)), bytes + QUEUE_ENTRY_OVERHEAD);
     }
 
@@ -292,12 +292,13 @@ fn write_batch(
     let len: usize = plaintexts.iter().map(|(_, plaintext)| PageCipher::sealed_len(plaintext.len())).sum();
     let mut sealed = buffers.take(if mode == WriteMode::Direct { len.next_multiple_of(PAGE) } else { len });
     let mut items = Vec::new();
-    let mut at = 0;
+    let mut offset = 0;
     for (cipher, plaintext) in plaintexts {
-        items.push(BatchItem { label: cipher.label, len: plaintext.len() as u32, at });
-        at += cipher.seal(&plaintext, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
+        items.push(BatchItem { label: cipher.label, len: plaintext.len() as u32, offset });
+        offset +=
+            cipher.seal(&plaintext, &mut sealed[offset..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
     }
-    sealed[at..].fill(0);
+    sealed[offset..].fill(0);
     files.add(&items, &sealed, mode)
 }
 

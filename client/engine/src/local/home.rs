@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::cert::{DeviceCert, VaultCert};
-use potluck_proto::text::{bare, excerpt, expand_home, same_name};
+use potluck_proto::text::{excerpt, expand_home, same_name, strip_blanks_and_quotes};
 use potluck_sys::durable;
 
 pub use self::settings::VaultSettings;
@@ -218,7 +218,11 @@ impl Home {
             (Some(name), _) if available.iter().any(|vault| vault == name) => self.vault(name),
             (Some(name), _) => {
                 // Without an exact match, accept a single name that differs only in case, blanks or Unicode form.
-                match available.iter().filter(|vault| same_name(vault, bare(name))).collect::<Vec<_>>()[..] {
+                match available
+                    .iter()
+                    .filter(|vault| same_name(vault, strip_blanks_and_quotes(name)))
+                    .collect::<Vec<_>>()[..]
+                {
                     [only] => self.vault(only),
                     _ => Err(HomeError::Unknown { name: excerpt(name), there: available }),
                 }

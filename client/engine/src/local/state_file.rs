@@ -108,11 +108,11 @@ mod tests {
         std::thread::scope(|scope| {
             for number in 0..8 {
                 scope.spawn(move || {
-                    UserChoices::change(vault, |it| _ = it.rotating.insert(number.to_string())).unwrap()
+                    UserChoices::change(vault, |it| _ = it.rotating_folders.insert(number.to_string())).unwrap()
                 });
             }
         });
-        assert_eq!(UserChoices::of(vault).rotating.len(), 8);
+        assert_eq!(UserChoices::of(vault).rotating_folders.len(), 8);
     }
 
     #[test]
@@ -120,11 +120,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let vault = &vault_in(&folder);
         fs::write(vault.path().join("choices.json"), "{").unwrap();
-        UserChoices::change(vault, |it| it.accepted.clear()).unwrap();
-        assert!(vault.unreadable_state::<UserChoices>().is_some() && UserChoices::of(vault).keeps_all);
+        UserChoices::change(vault, |it| it.accepted_gaps.clear()).unwrap();
+        assert!(vault.unreadable_state::<UserChoices>().is_some() && UserChoices::of(vault).forbids_retention);
         UserChoices::change(vault, |it| it.restores_only = true).unwrap();
         assert_eq!(vault.unreadable_state::<UserChoices>(), None);
-        assert!(UserChoices::of(vault).keeps_all);
+        assert!(UserChoices::of(vault).forbids_retention);
         assert_eq!(fs::read(vault.path().join("choices.damaged")).unwrap(), b"{");
     }
 }

@@ -25,7 +25,7 @@ pub enum Remedy {
         profile: PathBuf,
     },
     /// Make the agent do its scheduled work now.
-    RunAgent,
+    RunAgentNow,
     /// Start the agent, which is not running.
     StartAgent,
     /// Set up the nightly backup.
@@ -33,7 +33,7 @@ pub enum Remedy {
     /// Give this computer a new device key, for example because a clone shares its key.
     NewKey,
     /// Show how to move the backups to a vault with a new recovery phrase.
-    NewWords,
+    ChangeRecoveryPhrase,
     /// Take this computer out of the cluster.
     Leave,
     /// Continue the recovery of a lost computer.
@@ -44,7 +44,7 @@ pub enum Remedy {
         backup: String,
     },
     /// Revoke another computer's access to the vault.
-    Retire {
+    RevokeDevice {
         /// That computer's device, as `device revoke` takes it.
         device: String,
     },
@@ -55,14 +55,14 @@ pub enum Remedy {
     /// Invite another member.
     Invite,
     /// Restore the cluster's key on this computer, in order to administer the cluster from here.
-    TakeOver,
+    RestoreClusterKey,
     /// Declare that a node will not come back.
-    RetireMachine {
+    DeclareNodeLost {
         /// The lost node.
         node: NodeId,
     },
     /// Remove a node from the cluster against its will.
-    EvictMachine {
+    EvictNode {
         /// The node to remove.
         node: NodeId,
     },
@@ -140,7 +140,7 @@ pub(crate) struct RenderedRemedy {
 impl Remedy {
     fn target(&self) -> Option<String> {
         match self {
-            Self::RetireMachine { node } | Self::EvictMachine { node } => Some(node.short()),
+            Self::DeclareNodeLost { node } | Self::EvictNode { node } => Some(node.short()),
             Self::EndVault { vault } => Some(vault.short()),
             _ => None,
         }
@@ -181,24 +181,26 @@ impl Remedy {
             Self::RunProfile { profile } => {
                 fix("run-profile", "Run that profile", &["run", &profile.to_string_lossy()])
             }
-            Self::RunAgent => fix("run-agent", "Try again", &["agent", "now"]),
+            Self::RunAgentNow => fix("run-agent", "Try again", &["agent", "now"]),
             Self::StartAgent => fix("start-agent", "Start the agent", &["agent", "start"]),
             Self::StartNode => fix("start", "Start it", &["join", "--yes"]),
             Self::SetUp => fix("set-up", "Set up the nightly backup", &["join"]),
             Self::NewKey => fix("new-key", "Give this computer its own key", &["join", "--new-key"]),
-            Self::NewWords => review("new-words", "Move to new words", &["vault", "move", "--help"]),
+            Self::ChangeRecoveryPhrase => review("new-words", "Move to new words", &["vault", "move", "--help"]),
             Self::Leave => fix("leave", "Take this computer out", &["leave"]),
             Self::Recover => fix("recover", "Go on with the recovery", &["recover"]),
             Self::RecoverEarlier { backup } => {
                 fix("recover-earlier", "Bring that one back", &["recover", "--backup", human::short_id(backup)])
             }
-            Self::Retire { device } => fix("retire", "Retire that computer", &["device", "revoke", device]),
+            Self::RevokeDevice { device } => fix("retire", "Retire that computer", &["device", "revoke", device]),
             Self::GiveSpace => fix("give-space", "Give more space", &["join", "--space", "SIZE"]),
             Self::JoinAgain => fix("join-again", "Give space again", &["join", "TOKEN"]),
             Self::Invite => fix("invite", "Invite a friend", &["invite", "NAME"]),
-            Self::TakeOver => fix("take-over", "Take the club over", &["node", "restore-key"]),
-            Self::RetireMachine { node } => fix("retire-machine", "Go on without it", &["node", "lost", &node.short()]),
-            Self::EvictMachine { node } => fix("evict-machine", "Shut it out", &["node", "evict", &node.short()]),
+            Self::RestoreClusterKey => fix("take-over", "Take the club over", &["node", "restore-key"]),
+            Self::DeclareNodeLost { node } => {
+                fix("retire-machine", "Go on without it", &["node", "lost", &node.short()])
+            }
+            Self::EvictNode { node } => fix("evict-machine", "Shut it out", &["node", "evict", &node.short()]),
             Self::EndVault { vault } => {
                 fix("end-vault", "The founder can delete them", &["node", "vaults", "end", &vault.short()])
             }

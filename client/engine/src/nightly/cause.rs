@@ -76,8 +76,8 @@ impl NotificationCause {
         match kind {
             // A disk that is missing, or was exchanged for another, leaves out so much that the backup counts as
             // failed.
-            GapKind::Disk | GapKind::Exchanged => Self::Failed,
-            GapKind::Room => Self::LowSpace,
+            GapKind::DiskMissing | GapKind::DiskReplaced => Self::Failed,
+            GapKind::OutOfSpace => Self::LowSpace,
             GapKind::Damaged => Self::DamagedFile,
             _ => Self::LeftOut,
         }

@@ -222,7 +222,7 @@ impl AgentJournal {
         for gap in gaps.grown_since(&self.gaps) {
             advance(self.gaps_grew_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
         }
-        for gap in gaps.auto_accepted().grown_since(&self.gaps.auto_accepted()) {
+        for gap in gaps.to_notify_once().grown_since(&self.gaps.to_notify_once()) {
             advance(self.accepted_gaps_grew_ms.entry(gap.kind).or_default());
         }
         self.gaps = gaps;

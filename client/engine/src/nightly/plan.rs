@@ -1,5 +1,5 @@
 //! Decides whether each step of a scheduled run (backup, forget, prune and so on) is executed or skipped, given how the
-//! earlier steps have ended. It is a pure function, which `RunReport::try_begin` calls before each step.
+//! earlier steps have ended. It is a pure function, which `RunTracker::try_begin` calls before each step.
 //!
 //! A *profile* is the file that describes the run. `Before` and `After` are its shell commands, `Maintenance` is the
 //! agent's automatic maintenance, and `Recode` stores old data again with the current scheme.

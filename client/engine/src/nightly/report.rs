@@ -1,5 +1,5 @@
 //! Tracks one run of a *profile*, the TOML file that lists the *steps* of a scheduled backup (backup, forget, prune and
-//! so on). The client asks the `RunReport` whether to execute each step, and records how the step has ended.
+//! so on). The client asks the `RunTracker` whether to execute each step, and records how the step has ended.
 //!
 //! Afterwards the report updates the agent's journal of runs, the record of the profile's last success, and its
 //! metrics. A step is *stuck* if it fails for a reason that needs the user's help.
@@ -45,7 +45,7 @@ impl StepHealth {
 
 /// The progress and the results of one run.
 #[derive(Debug, Default)]
-pub struct RunReport {
+pub struct RunTracker {
     /// The IDs of the snapshots that the run has made.
     pub snapshot_ids: Vec<String>,
     /// The files that those snapshots lack.
@@ -62,7 +62,7 @@ pub struct RunReport {
     retry_budget: RetryBudget,
 }
 
-impl RunReport {
+impl RunTracker {
     /// Starts a run that may spend a total of `max_wait` waiting for enough nodes.
     #[must_use]
     pub fn new(max_wait: Duration) -> Self {
@@ -101,7 +101,7 @@ impl RunReport {
 
     /// Records a step's result. The step that recodes old data runs without being asked for. So if it fails for lack of
     /// nodes, it is not recorded and does not fail the run.
-    pub fn end(&mut self, finished: FinishedStep) {
+    pub fn finish_step(&mut self, finished: FinishedStep) {
         // A failure of a backup, or of a step that prepares one, shows in the run's outcome instead.
         if !finished.step.kind.decides_outcome() {
             self.record_step_health(finished.step.kind, finished.result.code);
@@ -113,8 +113,8 @@ impl RunReport {
         }
     }
 
-    /// Records whether a step needs the user's help. Unlike [`Self::end`], it affects neither the exit code nor the
-    /// plan.
+    /// Records whether a step needs the user's help. Unlike [`Self::finish_step`], it affects neither the exit code nor
+    /// the plan.
     pub fn record_step_health(&mut self, kind: StepKind, code: ExitCode) {
         match code {
             // A temporary failure says nothing about the step, so its state in the journal stays.
@@ -134,7 +134,7 @@ impl RunReport {
 
     /// Returns the worst exit code of any step.
     #[must_use]
-    pub fn exit(&self) -> ExitCode {
+    pub fn exit_code(&self) -> ExitCode {
         self.finished_steps.iter().map(|finished| finished.result.code).max().unwrap_or(ExitCode::Success)
     }
 
@@ -142,7 +142,7 @@ impl RunReport {
     /// no snapshot, the run has failed all the same, unless it was interrupted or no folder is selected.
     #[must_use]
     pub fn outcome(&self) -> RunOutcome {
-        let lacks_snapshot = self.snapshot_ids.is_empty() && self.exit() != ExitCode::Interrupted;
+        let lacks_snapshot = self.snapshot_ids.is_empty() && self.exit_code() != ExitCode::Interrupted;
         match RunOutcome::of(&self.finished_steps) {
             RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot && self.is_idle => RunOutcome::NoFolders,
             RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot => RunOutcome::Failed,
@@ -241,10 +241,10 @@ mod tests {
         std::fs::create_dir_all(vault.path()).unwrap();
         let agent_journal = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
         let mut journal = agent_journal.clone();
-        assert!(!RunReport::default().record_gaps_and_stuck_steps(&mut journal, 1));
-        assert!(RunReport { is_idle: true, ..RunReport::default() }.record_gaps_and_stuck_steps(&mut journal, 2));
+        assert!(!RunTracker::default().record_gaps_and_stuck_steps(&mut journal, 1));
+        assert!(RunTracker { is_idle: true, ..RunTracker::default() }.record_gaps_and_stuck_steps(&mut journal, 2));
         journal.write(&vault).unwrap();
-        RunReport::save_maintenance(&vault, agent_journal, ExitCode::Success, 3).unwrap();
+        RunTracker::save_maintenance(&vault, agent_journal, ExitCode::Success, 3).unwrap();
         assert!(!AgentJournal::read(&vault).has_failed_step);
     }
 }

@@ -100,7 +100,7 @@ impl StepResult {
     /// for full nodes.
     #[must_use]
     pub fn of_backup(BackupResult { complete, stats, .. }: &BackupResult) -> Self {
-        let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::Room);
+        let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::OutOfSpace);
         let code = if !complete {
             ExitCode::Interrupted
         } else if lacks_room && stats.is_limited_by_nodes {

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use super::computers::LostComputer;
+use super::computers::BackedUpComputer;
 use super::locations::relative_to;
 use crate::disks::{FolderOnDisk, MountedDisks};
 use crate::os::names;
@@ -26,7 +26,7 @@ pub struct AbsentFolder {
 
 impl AbsentFolder {
     /// Returns the folder for a path of the computer's nightly backup, if it was on a disk that is absent here.
-    pub(super) fn of(computer: &LostComputer, path: &[u8], bytes: u64) -> Option<Self> {
+    pub(super) fn of(computer: &BackedUpComputer, path: &[u8], bytes: u64) -> Option<Self> {
         let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.disks.get(str::from_utf8(path).ok()?));
         let is_under_mount_folder =
             DESKTOP_MOUNT_FOLDERS.iter().any(|folder| relative_to(path, folder.as_bytes()).is_some());

@@ -259,7 +259,7 @@ impl PartComparison<'_> {
             return;
         }
         // Git needs its empty folders too.
-        let is_in_unrestored_repository = self.repository.as_ref().is_some_and(|plan| !plan.was_restored);
+        let is_in_unrestored_repository = self.repository.as_ref().is_some_and(|plan| !plan.needs_no_restore);
         let is_due = if self.source.is_always_put_aside(key) {
             // Empty folders are put aside too, but only until the recovery first ends.
             !self.has_ended_once
@@ -304,7 +304,7 @@ impl PartComparison<'_> {
         true
     }
 
-    /// Examines the path of a folder. `was_restored` means that the ledger lists the folder.
+    /// Examines the path of a folder. `needs_no_restore` means that the ledger lists the folder.
     fn folder_state(&self, local_path: &Path, was_restored: bool) -> FolderState {
         if was_restored && self.has_ended_once {
             return FolderState::LeftToUser;
@@ -323,7 +323,7 @@ impl PartComparison<'_> {
 
     /// Returns whether the user has accepted that these files are missing. They are then not downloaded.
     fn has_user_accepted(&self, gap: Gap) -> bool {
-        self.choices.apply_to_gap(gap).accepted
+        self.choices.mark_if_accepted(gap).accepted
     }
 
     /// Checks one file. If it is a database, this also checks its journals, and adds their keys to `journals`.

@@ -60,7 +60,7 @@ pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
         choices_json: read_text("choices.json").map(crate::local::choices::UserChoices::abridge),
         profile_toml: read_text("nightly.toml"),
         copies: RegisteredCopies::of(vault)
-            .all
+            .by_path
             .into_iter()
             .map(|(path, copy)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: copy.updated_ms })
             .collect(),
@@ -85,7 +85,7 @@ pub(super) struct PathSetBackup {
 
 /// Another computer of this vault, whose files can be recovered.
 #[derive(Debug, Clone)]
-pub struct LostComputer {
+pub struct BackedUpComputer {
     /// Its devices.
     pub devices: BTreeSet<DeviceId>,
     /// The device of its last backup is revoked.
@@ -101,9 +101,9 @@ pub struct LostComputer {
     /// The times of its recent backups, which distinguish it from a clone.
     pub(super) recent_backup_times: BackupTimes,
     /// The user has chosen which of its backups counts as the last one.
-    pub(super) is_chosen: bool,
+    pub(super) has_user_chosen_backup: bool,
     /// The id of its newest backup, if the user has chosen an earlier one.
-    pub(super) skipped_backup: Option<String>,
+    pub(super) skipped_newest_backup_id: Option<String>,
     /// One snapshot for each set of paths, the newest first. There is at least one.
     pub(super) path_sets: Vec<PathSetBackup>,
 }
@@ -143,7 +143,7 @@ fn devices_of_signer(
         None => BTreeSet::from([signer]),
     }
 }
-impl LostComputer {
+impl BackedUpComputer {
     /// Returns the other computers that have made the `snapshots`, which must be sorted by time. The one that has
     /// backed up last comes first.
     pub async fn all(
@@ -204,8 +204,8 @@ impl LostComputer {
             backups: Vec::new(),
             has_twin: false,
             recent_backup_times: BackupTimes::default(),
-            is_chosen: false,
-            skipped_backup: None,
+            has_user_chosen_backup: false,
+            skipped_newest_backup_id: None,
             path_sets: Vec::new(),
         }
     }
@@ -248,10 +248,10 @@ impl LostComputer {
     pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
         let earlier = self.backups.iter().take_while(|backup| backup.id != chosen.id).chain([chosen]).collect();
         let earlier_computer = self.with_backups(session, state, earlier).await?;
-        let skipped_backup = Some(self.last_backup().id.clone()).filter(|last| *last != chosen.id);
+        let skipped_newest_backup_id = Some(self.last_backup().id.clone()).filter(|last| *last != chosen.id);
         Ok(Self {
-            is_chosen: true,
-            skipped_backup,
+            has_user_chosen_backup: true,
+            skipped_newest_backup_id,
             has_twin: self.has_twin,
             recent_backup_times: self.recent_backup_times.clone(),
             ..earlier_computer
@@ -398,7 +398,7 @@ mod tests {
     use crate::vault::snapshot::Snapshot;
 
     /// Creates a device whose setup record `names` these devices, if there are any. Even numbers are nightly devices.
-    fn device(number: u8, host: &str, names: &[u8]) -> LostComputer {
+    fn device(number: u8, host: &str, names: &[u8]) -> BackedUpComputer {
         let id = DeviceId([number; 32]);
         let paths = vec![Bytes::from(format!("/{number}"))];
         let snapshot = Snapshot { host: host.into(), paths: paths.clone(), ..Snapshot::default() };
@@ -410,15 +410,15 @@ mod tests {
         };
         let devices = names.iter().map(|number| DeviceId([*number; 32]).to_string()).collect();
         let setup = (!names.is_empty()).then(|| (ComputerSetup { devices, ..ComputerSetup::default() }, paths));
-        LostComputer {
+        BackedUpComputer {
             setup,
             path_sets: vec![PathSetBackup { listed, was_completed: true }],
-            ..LostComputer::without_backups([id].into(), false, true)
+            ..BackedUpComputer::without_backups([id].into(), false, true)
         }
     }
 
-    fn joined(devices: Vec<LostComputer>) -> Vec<Vec<u8>> {
-        let all = LostComputer::merge_devices(devices, &BTreeSet::new());
+    fn joined(devices: Vec<BackedUpComputer>) -> Vec<Vec<u8>> {
+        let all = BackedUpComputer::merge_devices(devices, &BTreeSet::new());
         all.iter().map(|it| it.devices.iter().map(|id| id.0[0]).collect()).collect()
     }
 

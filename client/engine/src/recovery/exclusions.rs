@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::computers::LostComputer;
+use super::computers::BackedUpComputer;
 use crate::computers::coverage::Coverage;
 use crate::known_paths::is_expendable;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
@@ -25,7 +25,7 @@ pub(super) struct ExcludedPath<'a> {
 pub(super) async fn recent_exclusions<'a>(
     session: &Session,
     state: &State,
-    computer: &'a LostComputer,
+    computer: &'a BackedUpComputer,
 ) -> Result<Vec<ExcludedPath<'a>>, SessionError> {
     let main = &computer.main_backup().snapshot;
     let state = state.with_catalog();

@@ -8,7 +8,7 @@ use potluck_proto::cert::Revocation;
 use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
-use super::computers::LostComputer;
+use super::computers::BackedUpComputer;
 use crate::computers::note_successor;
 use crate::session::{Session, SessionError};
 
@@ -27,7 +27,7 @@ pub(super) struct Handover {
 impl Handover {
     /// Signs the retirements, and notifies the `old` computer through the vault. It needs the recovery phrase and a
     /// quorum.
-    pub(super) async fn begin(session: &Session, old: &LostComputer) -> Result<Self, SessionError> {
+    pub(super) async fn begin(session: &Session, old: &BackedUpComputer) -> Result<Self, SessionError> {
         let mut retirements = Vec::new();
         for listed in session.devices().list(&session.history().confirmed_state().await?).await? {
             if !listed.revoked && old.devices.contains(&listed.cert.device()) {

@@ -176,7 +176,7 @@ impl RecoveryLocations {
 
     /// Makes a backed-up path outside the old home go into the folder for files that are put aside. A path inside the
     /// home is not affected.
-    pub(super) fn put_aside(&mut self, path: &[u8]) {
+    pub(super) fn restore_into_separate_folder(&mut self, path: &[u8]) {
         self.unmoved_paths.retain(|other| other != path);
     }
 

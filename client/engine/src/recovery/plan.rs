@@ -15,7 +15,7 @@ use potluck_proto::time_units::DAY_MS;
 use serde::{Deserialize, Serialize};
 
 use super::absent_disks::AbsentFolder;
-use super::computers::{LostComputer, PathSetBackup};
+use super::computers::{BackedUpComputer, PathSetBackup};
 use super::exclusions::{ExcludedPath, recent_exclusions};
 use super::locations::{BackupOrigin, RecoveryLocations, is_at_or_below, relative_to, stored_path, usual_home};
 use crate::archive::size_of;
@@ -138,7 +138,7 @@ fn part_paths(backup: &PathSetBackup, home: &[u8]) -> Vec<Vec<u8>> {
 async fn erased_folders(
     session: &Session,
     state: &State,
-    computer: &LostComputer,
+    computer: &BackedUpComputer,
 ) -> Result<Vec<Vec<u8>>, SessionError> {
     let main = computer.main_backup();
     let mut erased_paths = Vec::new();
@@ -157,11 +157,14 @@ async fn erased_folders(
 }
 
 /// Returns the folders of a computer's nightly backup, including those that `--erase` has removed from it.
-fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
+fn chosen_folders(computer: &BackedUpComputer) -> Vec<Vec<u8>> {
     let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices_json.as_ref());
     let choices = recorded.and_then(|text| serde_json::from_str::<UserChoices>(text).ok()).unwrap_or_default();
-    let removed_by_erase =
-        choices.erased.iter().flat_map(|erased| &erased.dropped).filter_map(|folder| stored_path(folder.to_str()?));
+    let removed_by_erase = choices
+        .erased
+        .iter()
+        .flat_map(|erased| &erased.removed_backup_paths)
+        .filter_map(|folder| stored_path(folder.to_str()?));
     computer.main_backup().snapshot.paths.iter().map(|path| path.to_vec()).chain(removed_by_erase).collect()
 }
 
@@ -169,7 +172,7 @@ fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
 async fn report_recent_losses(
     session: &Session,
     state: &State,
-    computer: &LostComputer,
+    computer: &BackedUpComputer,
     notes: &mut Vec<Message>,
 ) -> Vec<LargeLoss> {
     let mut losses =
@@ -182,7 +185,7 @@ async fn report_recent_losses(
     let last = computer.last_backup();
     losses.retain(|loss| {
         // If the user has chosen the backup from just before a loss, that loss does not affect the recovery.
-        let is_after_last_backup = loss.before.as_ref() == Some(&last.id);
+        let is_after_last_backup = loss.baseline_id.as_ref() == Some(&last.id);
         !is_after_last_backup && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
     });
     notes.extend(losses.iter().filter_map(loss_note));
@@ -193,7 +196,7 @@ async fn report_recent_losses(
 async fn exclusion_notes(
     session: &Session,
     state: &State,
-    computer: &LostComputer,
+    computer: &BackedUpComputer,
     parts: &[PlanPart],
 ) -> Vec<Message> {
     // Errors are ignored, because the search for losses has read the same backups and has reported them.
@@ -212,13 +215,13 @@ fn loss_note(loss: &LargeLoss) -> Option<Message> {
         "That computer lost {} after {}, deleted or overwritten. If that was not on purpose, the backup from \
          before has them",
         human::count(loss.files, "file"),
-        human::date(loss.before_ms),
+        human::date(loss.baseline_ms),
     );
-    let id = human::short_id(loss.before.as_ref()?);
+    let id = human::short_id(loss.baseline_id.as_ref()?);
     let plain = format!(
         "The last backup lacks {} that the backup of {} has. They were deleted, overwritten or removed from the backups.",
         human::count(loss.files, "file"),
-        human::date(loss.before_ms),
+        human::date(loss.baseline_ms),
     );
     Some(Message::new(plain, format!("{fact}: 'potluck recover --backup {id}'.")))
 }
@@ -242,7 +245,7 @@ fn skipped_backup_note(newest: &str) -> Message {
 struct PartChooser<'a> {
     session: &'a Session,
     state: &'a State,
-    computer: &'a LostComputer,
+    computer: &'a BackedUpComputer,
     /// The lost computer's home folder. It is empty if unknown.
     old_home: &'a [u8],
     /// The main backup, once it has been visited and if it was completed. It hides the older backups of its paths.
@@ -259,7 +262,7 @@ impl<'a> PartChooser<'a> {
     async fn choose(
         session: &'a Session,
         state: &'a State,
-        computer: &'a LostComputer,
+        computer: &'a BackedUpComputer,
         old_home: &'a [u8],
     ) -> Result<Self, SessionError> {
         let mut chooser = Self {
@@ -381,7 +384,7 @@ impl<'a> PartChooser<'a> {
 }
 
 /// Returns a computer's home folder: the recorded one, or else a guess from its paths. It is empty if unknown.
-fn home_folder_of(computer: &LostComputer) -> String {
+fn home_folder_of(computer: &BackedUpComputer) -> String {
     match &computer.setup {
         Some((setup, _)) => setup.home.clone(),
         None => computer.main_backup().snapshot.paths.iter().find_map(|path| usual_home(path)).unwrap_or_default(),
@@ -406,7 +409,7 @@ impl RecoveryPlan {
     /// `may_write` there. `is_untrusted` means that a thief may have made the computer's last backups.
     pub async fn for_computer(
         (session, state): (&Session, &State),
-        computer: &LostComputer,
+        computer: &BackedUpComputer,
         (home, is_untrusted): (&Path, bool),
         may_write: impl Fn(&Path) -> bool,
     ) -> Result<Self, SessionError> {
@@ -416,7 +419,7 @@ impl RecoveryPlan {
 
         let losses = Box::pin(report_recent_losses(session, state, computer, &mut notes)).await;
         notes.extend(Box::pin(exclusion_notes(session, state, computer, &parts)).await);
-        notes.extend(computer.skipped_backup.as_deref().map(skipped_backup_note));
+        notes.extend(computer.skipped_newest_backup_id.as_deref().map(skipped_backup_note));
         let erased_paths = Box::pin(erased_folders(session, state, computer)).await?;
         notes.extend(erased_paths.iter().map(|path| {
             let name = human::name(path);
@@ -440,7 +443,7 @@ impl RecoveryPlan {
             messages: notes,
             is_partial,
             is_stolen: false,
-            is_chosen: computer.is_chosen,
+            is_chosen: computer.has_user_chosen_backup,
             losses,
             unasked_loss: None,
             recent_backup_times: computer.recent_backup_times.clone(),
@@ -456,7 +459,7 @@ impl RecoveryPlan {
 
     /// Returns whether this plan restores that computer's files.
     #[must_use]
-    pub fn is_for(&self, computer: &LostComputer) -> bool {
+    pub fn is_for(&self, computer: &BackedUpComputer) -> bool {
         if self.devices.is_empty() {
             return self.host == computer.host();
         }
@@ -471,10 +474,11 @@ impl RecoveryPlan {
 
     /// Accepts the plan without asking the user about its large losses. They then count as files that are not restored,
     /// unless the user has chosen this backup.
-    pub fn accept_losses_unasked(&mut self) {
+    pub fn accept_losses_without_asking(&mut self) {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
         let file_count = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
-        let last_good_snapshot = self.losses.first().and_then(|loss| loss.before.clone()).filter(|_| !self.is_chosen);
+        let last_good_snapshot =
+            self.losses.first().and_then(|loss| loss.baseline_id.clone()).filter(|_| !self.is_chosen);
         self.unasked_loss = last_good_snapshot.map(|last_good_snapshot| UnaskedLoss { file_count, last_good_snapshot });
     }
 

@@ -47,7 +47,7 @@ pub(super) struct RepositoryPlan {
     pub(super) group: FileGroup,
     pub(super) action: RepositoryAction,
     /// Whether nothing is left to restore: the ledger lists all significant members, or the repository is superseded.
-    pub(super) was_restored: bool,
+    pub(super) needs_no_restore: bool,
     /// Identifies the repository's key and the contents of its significant members.
     version: ShortHash,
 }
@@ -66,7 +66,7 @@ impl RepositoryPlan {
             return Ok(Self {
                 group,
                 action: RepositoryAction::Superseded,
-                was_restored: true,
+                needs_no_restore: true,
                 version: ShortHash::default(),
             });
         }
@@ -98,8 +98,8 @@ impl RepositoryPlan {
             }
             action
         };
-        let was_restored = was_restored_aside || (was_restored_in_place && action != RepositoryAction::Aside);
-        Ok(Self { group, action, was_restored, version })
+        let needs_no_restore = was_restored_aside || (was_restored_in_place && action != RepositoryAction::Aside);
+        Ok(Self { group, action, needs_no_restore, version })
     }
 
     /// Returns the key under which the ledger records a member.

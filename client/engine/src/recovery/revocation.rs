@@ -12,7 +12,7 @@ use std::io;
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
-use super::computers::LostComputer;
+use super::computers::BackedUpComputer;
 use crate::computers::note_successor;
 use crate::local::home::VaultFolder;
 use crate::local::recovery;
@@ -49,7 +49,7 @@ impl PendingRevocation {
     }
 
     /// Adds a computer's devices.
-    pub fn add(&mut self, lost: &LostComputer) {
+    pub fn add(&mut self, lost: &BackedUpComputer) {
         self.devices.extend(lost.devices.iter().map(ToString::to_string));
     }
 

@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 
 use super::absent_disks::AbsentFolder;
-use super::computers::LostComputer;
+use super::computers::BackedUpComputer;
 use super::locations::is_at_or_below;
 use super::plan::RecoveryPlan;
 use crate::disks::MountedDisks;
@@ -59,7 +59,7 @@ impl RecoveryPlan {
         // into a separate folder instead.
         let was_on_usb_disk_or_share = folder.is_external();
         if was_on_usb_disk_or_share && !is_on_separate_disk(&folder.local_path, &self.locations.home) {
-            self.locations.put_aside(&folder.snapshot_path);
+            self.locations.restore_into_separate_folder(&folder.snapshot_path);
         }
 
         let name = human::path(&folder.local_path);
@@ -97,7 +97,7 @@ impl RecoveryPlan {
     }
 
     /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
-    pub fn save_known_disks(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
+    pub fn save_known_disks(&self, vault: &VaultFolder, lost: &BackedUpComputer) -> io::Result<()> {
         let mut recorded_disks = Vec::new();
         if !self.locations.is_untrusted
             && let Some((setup, _backed_up_paths)) = &lost.setup

@@ -51,7 +51,7 @@ impl Session {
 impl Quota {
     /// Returns the file bytes that fit if the quota may be exceeded slightly. It grants half of the excess that a prune
     /// may use.
-    pub(crate) fn free_with_excess(self, scheme: Scheme) -> u64 {
+    pub(crate) fn free_file_bytes_with_excess(self, scheme: Scheme) -> u64 {
         Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.free_bytes(scheme)
     }
 
@@ -89,7 +89,7 @@ impl Capacity<'_> {
 
     /// Returns the file bytes that still fit on the nodes, judging by the member table alone, without any request.
     #[must_use]
-    pub(crate) fn free_with_full_parity(self) -> u64 {
+    pub(crate) fn free_file_bytes_from_table(self) -> u64 {
         fit_with_full_parity(self.shard_space_from_table(), self.session.scheme())
     }
 
@@ -108,7 +108,7 @@ impl Capacity<'_> {
 
     /// Returns the file bytes that the nodes can store before they refuse an upload, judging by the status replies in
     /// `nodes`, or else by the member table.
-    pub(crate) fn free_with_reduced_parity(self, nodes: Option<&[NodeStatus]>) -> u64 {
+    pub(crate) fn free_file_bytes_with_reduced_parity(self, nodes: Option<&[NodeStatus]>) -> u64 {
         let shard_space = match nodes {
             Some(nodes) => shard_space_from_replies(nodes),
             None => self.shard_space_from_table(),
@@ -134,12 +134,12 @@ impl Capacity<'_> {
     pub(crate) fn cluster_from_reports(self, nodes: &[NodeStatus]) -> CapacityModel {
         let members = self.session.cluster().members();
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        CapacityModel::clone(&members.cluster_plan()).with_status_replies(&members.view().table, reports)
+        CapacityModel::clone(&members.capacity_model()).with_status_replies(&members.view().table, reports)
     }
 
     /// Returns the file bytes that fit on the nodes' disks now, or `None` if the member table shows that `new_bytes`
     /// bytes clearly fit.
-    pub(crate) async fn free_if_tight(self, new_bytes: u64) -> Option<u64> {
+    pub(crate) async fn free_file_bytes_unless_ample(self, new_bytes: u64) -> Option<u64> {
         let scheme = self.session.scheme_choice().effective();
         // The member table gives each node's usage only in steps of 1/`FILL_PARTS`, so allow for an error of two steps.
         let uncertainty =
@@ -154,7 +154,7 @@ impl Capacity<'_> {
 
 /// Returns the file bytes that still fit with all their parity on the nodes that have answered.
 #[must_use]
-pub(crate) fn free_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
+pub(crate) fn free_file_bytes_from_replies(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
     fit_with_full_parity(shard_space_from_replies(nodes), scheme)
 }
 

@@ -105,7 +105,7 @@ impl Connection<'_> {
     /// anything is dated, or deleted because of its age.
     pub(crate) async fn check_clock(self) -> ClockStatus {
         let offsets_ms = self.offsets();
-        let up = self.session.cluster().members().trusted_up_nodes().len();
+        let up = self.session.cluster().members().up_nodes_preferring_vetted().len();
         if offsets_ms.len() < CONFIRMING_NODES.min(up) && !offsets_ms.iter().any(is_excessive) {
             Box::pin(self.session.cluster().refresh_clocks(CONFIRMING_NODES)).await;
         }

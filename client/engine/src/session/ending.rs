@@ -22,7 +22,7 @@ impl Session {
 
 /// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
 pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
-    writer.session.may_remove()?;
+    writer.session.require_prune_right()?;
     writer.changes.clear();
     writer.working.files = None;
     writer.working.snapshots = None;

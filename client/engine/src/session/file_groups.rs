@@ -3,18 +3,19 @@
 
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, Writer};
-use crate::vault::tree::GroupState;
+use crate::vault::tree::GroupVersion;
 
 impl Reader {
     /// Returns the group's members in this reader's state.
-    pub(crate) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
-        Ok(GroupState::load(self, self.keys(), &self.root, group).await?)
+    pub(crate) async fn group_state(&self, group: &FileGroup) -> Result<GroupVersion, SessionError> {
+        Ok(GroupVersion::load(self, self.keys(), &self.root, group).await?)
     }
 }
 
 /// Returns the group's members, including the writer's uncommitted changes.
-pub(crate) async fn group_state(writer: &Writer, group: &FileGroup) -> Result<GroupState, SessionError> {
-    let mut state = GroupState::load(&writer.upload, &writer.session.inner.keys, &writer.working.files, group).await?;
+pub(crate) async fn group_state(writer: &Writer, group: &FileGroup) -> Result<GroupVersion, SessionError> {
+    let mut state =
+        GroupVersion::load(&writer.upload, &writer.session.inner.keys, &writer.working.files, group).await?;
     for (key, change) in group.members_in(&writer.changes) {
         match change {
             Some(entry) => state.members.insert(key.clone(), entry.clone()),

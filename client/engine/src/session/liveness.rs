@@ -19,7 +19,7 @@ use potluck_proto::stripe::SignedHeader;
 
 use crate::cluster::ReadError;
 use crate::cluster::missing::MissingStripes;
-use crate::local::catalog::stripes::StripeFacts;
+use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{LabeledRoots, all_trees};
@@ -142,13 +142,13 @@ impl<'a> StripeLiveness<'a> {
     pub(crate) async fn for_each_stripe(
         self,
         needed: &NeededStripes,
-        visit: &mut (dyn FnMut(StripeId, u64, Option<StripeFacts>) + Send),
+        visit: &mut (dyn FnMut(StripeId, u64, Option<StripeHeaderFields>) + Send),
     ) {
         let catalog = self.session.inner.fetcher.catalog();
         let mut without_facts = Vec::new();
         for (stripe, stripe_usage) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
-            match catalog.facts(stripe).filter(|_| !needed.on_no_node.contains(stripe)) {
+            match catalog.header_fields(stripe).filter(|_| !needed.on_no_node.contains(stripe)) {
                 Some(facts) => visit(*stripe, stripe_usage.bytes(), Some(facts)),
                 None => without_facts.push(*stripe),
             }
@@ -157,12 +157,12 @@ impl<'a> StripeLiveness<'a> {
         while let Some(batch) = batches.next().await {
             let mut new_facts = Vec::new();
             for (stripe, header) in batch {
-                let facts = header.ok().map(|header| StripeFacts::of(&header));
+                let facts = header.ok().map(|header| StripeHeaderFields::of(&header));
                 visit(stripe, needed.footprint.bytes_in(&stripe), facts);
                 new_facts.extend(facts.map(|facts| (stripe, facts)));
             }
             let catalog = catalog.clone();
-            let _ = self.session.inner.executor.run(move || catalog.store_facts(&new_facts)).await;
+            let _ = self.session.inner.executor.run(move || catalog.store_header_fields(&new_facts)).await;
         }
     }
 
@@ -186,14 +186,14 @@ impl<'a> StripeLiveness<'a> {
         // A stripe records the number of the newest live set at the time of its writing. Only later live sets can free
         // it.
         let live_set_at_write = |stripe: &StripeId| {
-            self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.live_set_at_write)
+            self.session.inner.fetcher.catalog().header_fields(stripe).map_or(0, |facts| facts.live_set_at_write)
         };
         needed.filter(|stripe| !live_set.contains(stripe) && live_set_at_write(stripe) < live_set.number()).collect()
     }
 
     /// Returns the live set with this hash. A live set that is new to the catalog is saved there, and evicts the
     /// stripes that it omits.
-    pub(crate) async fn live_set_of(self, hash: Digest) -> Result<LiveSet, SessionError> {
+    pub(crate) async fn load_live_set(self, hash: Digest) -> Result<LiveSet, SessionError> {
         match self.session.inner.fetcher.catalog().live_set(&hash) {
             Some(live_set) => Ok(live_set),
             None => self.save_live_set_and_evict(hash, self.fetch_live_set(hash).await?).await,
@@ -210,7 +210,7 @@ impl<'a> StripeLiveness<'a> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         let needed_offline = self.session.offline().stripes_needed_offline().await;
         let save_and_evict = move || {
-            catalog.follow_live_set(&hash, &live_set, &needed_offline);
+            catalog.apply_live_set(&hash, &live_set, &needed_offline);
             live_set
         };
         Ok(self.session.inner.executor.run(save_and_evict).await?)

@@ -105,7 +105,7 @@ fn replace_unsynced(path: &Path, contents: &[u8]) -> io::Result<()> {
 
 impl Offline<'_> {
     /// Returns the offline state, or `None` if the cache no longer has it.
-    pub async fn last_state(self) -> Option<State> {
+    pub async fn load_offline_state(self) -> Option<State> {
         for heads in self.saved_heads_newest_first() {
             if let Ok(state) = self.state_from_heads(heads, CATALOG_THEN_CLUSTER).await {
                 return Some(state);

@@ -110,7 +110,7 @@ impl OutagePolicy {
         let has_just_ended =
             self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
         // Timing out on many nodes can take so long that the first of them counts as reachable again.
-        let may_be_ongoing = self.are_too_few(self.cluster.count_responsive());
+        let may_be_ongoing = self.are_too_few(self.cluster.count_not_down_or_failed());
         has_just_ended || may_be_ongoing
     }
 
@@ -164,6 +164,6 @@ impl Connection<'_> {
     /// Refreshes the member table and returns the nodes that do not answer.
     pub(crate) async fn unreachable_nodes(self) -> Vec<NodeId> {
         self.session.cluster().try_refresh().await;
-        self.session.cluster().unresponsive_nodes()
+        self.session.cluster().down_or_failed_nodes()
     }
 }

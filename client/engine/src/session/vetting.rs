@@ -36,7 +36,7 @@ impl Connection<'_> {
             tracing::warn!(%error, "cannot save the list of arrivals");
         }
         let vetted_by_age = arrivals.aged_by_wall_clock(local_ms);
-        members.set_long_standing(vetted_by_age);
+        members.set_aged_nodes(vetted_by_age);
     }
 
     /// Returns how far the local clock is behind the nodes' clocks, or 0 if it is ahead or that is unknown.

@@ -122,7 +122,7 @@ impl AutoMaintenance<'_> {
 
         self.run_checks(&conditions, saved_state, &mut log).await;
         if let Some(periods) = self.retention
-            && self.session.may_remove().is_ok()
+            && self.session.require_prune_right().is_ok()
         {
             self.run_cleanup(periods, &conditions, saved_state, &mut log).await;
         }
@@ -142,7 +142,7 @@ impl AutoMaintenance<'_> {
     async fn run_checks(&self, conditions: &RunConditions, saved_state: &mut MaintenanceState, log: &mut RunLog) {
         let result = Box::pin(self.detect_own_losses(saved_state)).await;
         log.add("The backup was not compared with the last", result);
-        if self.session.may_remove().is_ok() {
+        if self.session.require_prune_right().is_ok() {
             let result = Box::pin(self.update_notes(conditions.clock, conditions.backup_succeeded, saved_state)).await;
             // This step has nothing to report unless it fails.
             log.add("This computer's record was not updated", result.map(|()| None));

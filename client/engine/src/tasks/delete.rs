@@ -83,7 +83,7 @@ impl VaultDeletion {
 
         // The prune need not wait for commits that are only on lost nodes, since those are unwanted too.
         Ok(PruneOptions {
-            accept_loss: vec![LOSS_OF_COMMITS.into()],
+            accepted_losses: vec![LOSS_OF_COMMITS.into()],
             ends_grace_period: true,
             ..PruneOptions::default()
         })

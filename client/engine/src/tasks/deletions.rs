@@ -14,7 +14,7 @@ use potluck_proto::records::vault_policy::DEFAULT_GRACE_PERIOD;
 use potluck_proto::time_units::DAY_MS;
 use serde::Serialize;
 
-use crate::known_paths::is_precious;
+use crate::known_paths::is_photo_or_document;
 use crate::local::choices::UserChoices;
 use crate::local::erasures::Erasures;
 use crate::loss_rule::{LossCounts, MIN_LOST_FILES, RewrittenPictures, is_ignored};
@@ -127,13 +127,13 @@ impl LargeDeletion {
     pub fn text(&self) -> String {
         format!(
             "{}. If that was not meant: potluck undelete --since {}",
-            self.extent(),
+            self.summary(),
             dates::format_exact(self.since_ms)
         )
     }
 
     /// Describes what was lost and since when, as a sentence fragment.
-    pub(crate) fn extent(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let more = if self.files >= MAX_COUNTED_FILES as u64 { " or more" } else { "" };
         let snapshots = (self.snapshots > 0).then(|| format!("{} deleted", human::count(self.snapshots, "snapshot")));
         let files =
@@ -359,7 +359,7 @@ impl LostFiles {
                 Ok(Some(difference)) => difference,
                 Ok(None) => break,
                 // Offline nodes may have this part, so it must not count as lost.
-                Err(error @ SessionError::Read(_)) if !session.cluster().unresponsive_nodes().is_empty() => {
+                Err(error @ SessionError::Read(_)) if !session.cluster().down_or_failed_nodes().is_empty() => {
                     return Err(error);
                 }
                 Err(error) => {
@@ -405,7 +405,7 @@ impl LostFiles {
                 return;
             }
             self.rewritten.files += 1;
-            self.rewritten.precious += u64::from(is_precious(&key));
+            self.rewritten.precious += u64::from(is_photo_or_document(&key));
         }
         let has_capacity = balances.by_content.len() < MAX_TRACKED_CONTENTS;
         if let Some(old) = old {
@@ -439,7 +439,7 @@ impl ContentBalances {
     fn add_old_file(&mut self, content_id: Digest, key: &[u8]) {
         let balance = self.by_content.entry(content_id).or_default();
         balance.surplus += 1;
-        balance.was_precious |= is_precious(key);
+        balance.was_precious |= is_photo_or_document(key);
         if balance.surplus > 0 {
             self.lost_file_count += 1;
         }

@@ -103,7 +103,7 @@ pub async fn forget(
         return Err(TaskError::NamesAndRules);
     }
     if !dry_run {
-        session.may_remove()?;
+        session.require_prune_right()?;
     }
 
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;

@@ -64,7 +64,7 @@ impl Serialize for CheckReport {
             "stripes": self.stripes,
             "whole": self.complete_stripes,
             "lacking": self.degraded,
-            "unproved": self.unproved,
+            "unproved": self.failed_proofs,
             "nodes_away": self.unavailable_nodes,
             "read_bytes": self.bytes_read,
             "wrong": self.unreadable_parts,

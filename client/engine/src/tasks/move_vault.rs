@@ -139,7 +139,7 @@ impl PartialSnapshot {
         let mut starting_point = find_copy(&original.diff_base, new_snapshots);
         let mut copied_through = Bytes::new();
         if let Some(checkpoint) = last_checkpoint {
-            let journal_key = journal.note_key(&[checkpoint.id.as_bytes(), &diff_base_id]);
+            let journal_key = journal.key_for(&[checkpoint.id.as_bytes(), &diff_base_id]);
             if let Some(position) = journal.note(journal_key) {
                 starting_point = Some(&checkpoint.snapshot);
                 copied_through = Bytes::from(position);
@@ -187,7 +187,7 @@ impl Copier<'_> {
 
     /// Copies one file's content. A small file is read from `small_files`; a large one resumes where the journal says.
     async fn copy_content(&mut self, file: &Entry, small_files: &mut FileStream) -> Result<PackedFile, SessionError> {
-        let journal_key = self.journal.note_key(&[&file.identity()]);
+        let journal_key = self.journal.key_for(&[&file.identity()]);
         let mut large_file_stream = None;
         let mut chunks = FileChunks::default();
         if file.size > LARGE_FILE_BYTES {
@@ -214,7 +214,7 @@ impl Copier<'_> {
             let metadata = partial.checkpoint_metadata.clone();
             let checkpoint =
                 self.writer.save_snapshot(&mut partial.draft, metadata, partial.last_checkpoint_key.take()).await?;
-            let journal_key = self.journal.note_key(&[checkpoint.id.as_bytes(), &partial.diff_base_id]);
+            let journal_key = self.journal.key_for(&[checkpoint.id.as_bytes(), &partial.diff_base_id]);
             self.journal.set(journal_key, &partial.copied_through);
             self.journal.save();
             partial.last_checkpoint_key = Some(checkpoint.key);
@@ -226,7 +226,7 @@ impl Copier<'_> {
 impl<'a> VaultMove<'a> {
     /// Lists the snapshots to copy, without changing either vault.
     pub async fn plan(from: &'a Session, state: &'a State, to: &'a Session) -> Result<Self, TaskError> {
-        to.may_change()?;
+        to.require_change_right()?;
         if from.vault_id() == to.vault_id() {
             return Err(TaskError::SameVault);
         }

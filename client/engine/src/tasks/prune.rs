@@ -1,7 +1,7 @@
 //! Implements `potluck prune`: frees the space that no file or snapshot refers to.
 //!
 //! An unreadable part of the vault may refer to data that looks unused, so a prune refuses to run until the user has
-//! accepted each such *loss* by name. The types enforce the order [`Prune::plan`], [`Prune::accept`],
+//! accepted each such *loss* by name. The types enforce the order [`Prune::plan`], [`Prune::drop_accepted_losses`],
 //! [`AcceptedPrune::run`], so that this check cannot be skipped.
 //!
 //! A *state* is the vault's files and snapshots as of one commit. A writer's *base* is the state that it started from.
@@ -44,20 +44,20 @@ pub struct PruneOptions {
     pub max_unused: u8,
     /// The losses that the user accepts: [`LOSS_OF_COMMITS`], [`LOSS_OF_STATE`], "files", "snapshots", or a snapshot's
     /// id.
-    pub accept_loss: Vec<String>,
+    pub accepted_losses: Vec<String>,
     /// Ends the grace period of all deleted data at once. If the vault has one, this needs the recovery phrase.
     pub ends_grace_period: bool,
 }
 
 impl Default for PruneOptions {
     fn default() -> Self {
-        Self { max_unused: DEFAULT_MAX_UNUSED_PERCENT, accept_loss: Vec::new(), ends_grace_period: false }
+        Self { max_unused: DEFAULT_MAX_UNUSED_PERCENT, accepted_losses: Vec::new(), ends_grace_period: false }
     }
 }
 
 impl PruneOptions {
     fn accepts(&self, loss: &str) -> bool {
-        self.accept_loss.iter().any(|name| name == loss)
+        self.accepted_losses.iter().any(|name| name == loss)
     }
 
     /// Computes what a prune of `state` would do, without changing the vault.
@@ -101,13 +101,15 @@ pub struct AcceptedPrune(Prune);
 #[derive(Debug, Serialize)]
 pub struct PruneOutcome {
     /// The stripes that files and snapshots need.
-    pub(crate) stripes: u64,
+    #[serde(rename = "stripes")]
+    pub(crate) needed_stripe_count: u64,
     /// Their live bytes.
     pub(crate) needed_bytes: u64,
     /// Chunks that have moved to new stripes.
     pub(crate) moved_chunks: u64,
     /// What the prune has uploaded.
-    pub(crate) stored_bytes: u64,
+    #[serde(rename = "stored_bytes")]
+    pub(crate) uploaded_bytes: u64,
     /// The vault's shards in the nodes' trash.
     pub(crate) trash_shards: u64,
     /// Their size.
@@ -115,20 +117,21 @@ pub struct PruneOutcome {
     /// Bytes of shards that stay until the deletion grace period ends.
     pub waiting_bytes: u64,
     /// Whether all reachable nodes have applied the live set. If not, more will go to the trash.
-    pub done: bool,
+    #[serde(rename = "done")]
+    pub have_nodes_finished: bool,
     /// Why the new data survives fewer losses than its scheme promises, if it does.
     #[serde(skip)]
     pub degraded: Option<String>,
     /// How many chunks could not be read and stay where they were, and why.
     #[serde(skip)]
-    pub unmoved: Option<(u64, SessionError)>,
+    pub unreadable_chunks: Option<(u64, SessionError)>,
 }
 
 impl PruneOutcome {
     /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
-        self.unmoved.as_ref().map_or(ExitCode::Success, |(_, why)| why.exit())
+        self.unreadable_chunks.as_ref().map_or(ExitCode::Success, |(_, why)| why.exit())
     }
 }
 
@@ -155,7 +158,7 @@ impl Prune {
             writer,
             must_hold_stripes: !is_committed,
             ends_grace_period: options.ends_grace_period,
-            accept_loss: options.accept_loss.clone(),
+            accept_loss: options.accepted_losses.clone(),
         })
     }
 
@@ -166,7 +169,7 @@ impl Prune {
     }
 
     /// Removes the references to lost data. Fails unless the options accept every loss.
-    pub async fn accept(mut self) -> Result<AcceptedPrune, TaskError> {
+    pub async fn drop_accepted_losses(mut self) -> Result<AcceptedPrune, TaskError> {
         let losses = &self.plan.losses;
         if !losses.all.is_empty() {
             check_losses_accepted(
@@ -247,19 +250,19 @@ impl AcceptedPrune {
             let is_grace_period_running = reply.delay_elapsed.is_some();
             reply.live_set >= pruned.live_set && reply.done && !(ends_grace_period && is_grace_period_running)
         };
-        let (replies, done) = wait_for_nodes(&session, pruned.live_set, is_node_done).await;
+        let (replies, have_nodes_finished) = wait_for_nodes(&session, pruned.live_set, is_node_done).await;
         let sum = |field: fn(&FollowLiveSetReply) -> u64| replies.iter().map(field).fold(0, u64::saturating_add);
         Ok(PruneOutcome {
-            stripes: plan.stripe_count,
+            needed_stripe_count: plan.stripe_count,
             needed_bytes: plan.needed_bytes,
             moved_chunks: pruned.moved.chunks,
-            stored_bytes: pruned.committed.bytes_stored,
+            uploaded_bytes: pruned.committed.bytes_stored,
             trash_shards: sum(|reply| reply.shards),
             trash_bytes: sum(|reply| reply.bytes),
             waiting_bytes: sum(|reply| reply.waiting),
-            done,
+            have_nodes_finished,
             degraded: pruned.committed.degraded,
-            unmoved: pruned.moved.error.map(|why| (pruned.moved.unreadable, why)),
+            unreadable_chunks: pruned.moved.error.map(|why| (pruned.moved.unreadable, why)),
         })
     }
 }
@@ -289,7 +292,7 @@ async fn open_writer(
     observer: &dyn Observer,
 ) -> Result<(Writer, PruneStart), TaskError> {
     // Fail early if this device lacks the right to delete.
-    session.may_remove()?;
+    session.require_prune_right()?;
     let mut writer = match waiting(observer, NEWEST_STATE, session.writer()).await {
         Ok(writer) => writer,
         Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => {

@@ -37,9 +37,11 @@ pub struct RecodeOutcome {
     /// Chunks that have moved to new stripes.
     pub(crate) chunks: u64,
     /// Chunks and parts of trees that could not be read, and stay as they were.
-    pub left: u64,
+    #[serde(rename = "left")]
+    pub unreadable_count: u64,
     /// The stripes that are still weak.
-    pub weak: u64,
+    #[serde(rename = "weak")]
+    pub weak_stripe_count: u64,
     /// What the recode has uploaded.
     pub(crate) stored_bytes: u64,
     /// The scheme of the new stripes, as "k+m".
@@ -144,8 +146,8 @@ impl<'a> Recode<'a> {
         *self = Self::plan_within(self.session, &self.session.state().await?, scope, observer).await?;
         Ok(RecodeOutcome {
             chunks,
-            left: unreadable_count,
-            weak: self.weak.stripes(),
+            unreadable_count,
+            weak_stripe_count: self.weak.stripes(),
             stored_bytes: committed.bytes_stored,
             scheme: self.session.scheme().to_string(),
             losses_survived: committed.losses_survived,
@@ -157,7 +159,7 @@ impl<'a> Recode<'a> {
     /// Saves on this computer which scheme is now the weakest in the vault. The nightly recode runs for as long as that
     /// scheme is weak, so call this only after the prune has freed the old stripes. It saves nothing if the last scan
     /// has found stripes to recode, or could not read everything.
-    pub fn finish(self) -> Result<(), TaskError> {
+    pub fn record_completion(self) -> Result<(), TaskError> {
         let is_weakest_scheme_known = self.weak.is_empty() && self.weak.unreadable_parts == 0;
         if is_weakest_scheme_known {
             self.session.scheme_choice().record_recode(&self.weak)?;

@@ -40,9 +40,11 @@ pub struct LockOutReport {
     /// What was restored, or `None` if no node keeps a history.
     pub undone: Option<UndoReport>,
     /// The number of snapshots that are in the history but still not in the vault. `None` if that is unknown.
-    pub still_missing: Option<u64>,
+    #[serde(rename = "still_missing")]
+    pub forgotten_snapshot_count: Option<u64>,
     /// The large deletions that were not undone, because they precede the given time of the theft.
-    pub still_lost: Vec<LargeDeletion>,
+    #[serde(rename = "still_lost")]
+    pub remaining_deletions: Vec<LargeDeletion>,
     /// The stolen computer may have the vault's master secret. Only a move to a new vault locks it out then.
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
@@ -54,7 +56,7 @@ pub struct LockOutReport {
 impl<'a> TheftResponse<'a> {
     /// Reads the list of devices, without changing the vault. The computer that responds to the theft must itself be
     /// locked.
-    pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
+    pub async fn list_devices(session: &'a Session) -> Result<Self, TaskError> {
         let mut devices = session.devices().list(&session.offline().blank_state().await?).await?;
         devices.retain(|device| device.cert.device() != session.device());
         Ok(Self { session, devices })
@@ -67,7 +69,7 @@ impl<'a> TheftResponse<'a> {
 
     /// Returns whether a device is likely to be on one of the owner's own computers.
     #[must_use]
-    pub fn is_likely_owners(device: &Device) -> bool {
+    pub fn is_likely_on_owners_computer(device: &Device) -> bool {
         device.is_nightly() || device.cert.rights() == Rights::ALL
     }
 
@@ -106,8 +108,8 @@ impl<'a> TheftResponse<'a> {
             revoked: stolen_names,
             epoch: session.access().lock_status().epoch,
             undone,
-            still_missing: forgotten_snapshot_count,
-            still_lost: remaining_deletions.unwrap_or_default(),
+            forgotten_snapshot_count,
+            remaining_deletions: remaining_deletions.unwrap_or_default(),
             secret_exposed,
             node,
             admitted,
@@ -130,7 +132,7 @@ impl<'a> TheftResponse<'a> {
         let is_stolen = |device: &Device| {
             // A second run names no devices, and finds the stolen ones already revoked.
             let was_revoked_by_earlier_run =
-                stolen_names.is_empty() && device.revoked && Self::is_likely_owners(device);
+                stolen_names.is_empty() && device.revoked && Self::is_likely_on_owners_computer(device);
             stolen_names.contains(&device.name) || was_revoked_by_earlier_run
         };
         let was_locked = self.devices.iter().any(|device| is_stolen(device) && !device.is_nightly());

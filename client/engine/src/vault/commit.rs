@@ -13,7 +13,7 @@
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ChunkId, HeadId, StripeId};
-use potluck_proto::text::clip;
+use potluck_proto::text::truncate_to_bytes;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
@@ -141,7 +141,7 @@ impl StoredObject for Commit {
             encoder.raw(parent.head.as_bytes()).raw(parent.commit.id.as_bytes());
         }
         self.vector.encode(&mut encoder);
-        encoder.u64(self.time_ms).bytes(clip(&self.host, HOST_LIMIT).as_bytes());
+        encoder.u64(self.time_ms).bytes(truncate_to_bytes(&self.host, HOST_LIMIT).as_bytes());
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
@@ -156,7 +156,7 @@ impl StoredObject for Commit {
             PendingPointer::from(commit.pointer).encode(&mut encoder, target)?;
         }
         self.vector.encode(&mut encoder);
-        encoder.u64(self.time_ms).bytes(clip(&self.host, HOST_LIMIT).as_bytes());
+        encoder.u64(self.time_ms).bytes(truncate_to_bytes(&self.host, HOST_LIMIT).as_bytes());
         Ok(encoder.into_bytes())
     }
 

@@ -32,9 +32,11 @@ const RECORD_OVERHEAD: usize = 16;
 #[serde(rename_all = "lowercase")]
 pub enum GapKind {
     /// A disk or a named folder was absent.
-    Disk,
+    #[serde(rename = "disk")]
+    DiskMissing,
     /// The vault's share or quota was full.
-    Room,
+    #[serde(rename = "room")]
+    OutOfSpace,
     /// The path could not be read.
     Unreadable,
     /// A link leads out of the folders that are backed up.
@@ -44,7 +46,8 @@ pub enum GapKind {
     /// Another program kept the file locked.
     Locked,
     /// The file kept changing, and is stored as it was read.
-    Changed,
+    #[serde(rename = "changed")]
+    ChangedWhileRead,
     /// The file is stored without some extended attributes.
     Attributes,
     /// A recovery has not restored the path, so only the lost computer's backup has it.
@@ -59,7 +62,8 @@ pub enum GapKind {
     /// The file's bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
     Altered,
     /// Another disk is mounted here, and was not read. Accepting the gap confirms that disk.
-    Exchanged,
+    #[serde(rename = "exchanged")]
+    DiskReplaced,
     /// Another disk is mounted here, but it has most of the old files. It was read, and the files that it lacks are
     /// kept.
     Cloned,
@@ -82,20 +86,20 @@ pub enum GapKind {
 /// The kinds, indexed by their stored codes.
 const KINDS: &[GapKind] = &[
     GapKind::Unknown,
-    GapKind::Disk,
-    GapKind::Room,
+    GapKind::DiskMissing,
+    GapKind::OutOfSpace,
     GapKind::Unreadable,
     GapKind::Link,
     GapKind::Cloud,
     GapKind::Locked,
-    GapKind::Changed,
+    GapKind::ChangedWhileRead,
     GapKind::Attributes,
     GapKind::Unrecovered,
     GapKind::Database,
     GapKind::Mount,
     GapKind::Damaged,
     GapKind::Altered,
-    GapKind::Exchanged,
+    GapKind::DiskReplaced,
     GapKind::Cloned,
     GapKind::Erased,
     GapKind::Cache,
@@ -198,7 +202,7 @@ impl Gaps {
     /// Returns the automatically accepted gaps that the user is notified of once. They are returned as open, so that
     /// they can be counted and compared like other open gaps.
     #[must_use]
-    pub fn auto_accepted(&self) -> Self {
+    pub fn to_notify_once(&self) -> Self {
         let is_notified_once = |kind| matches!(kind, GapKind::Altered | GapKind::Erased | GapKind::Cache);
         let gaps = self.0.iter().filter(|gap| gap.accepted && is_notified_once(gap.kind));
         gaps.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
@@ -384,13 +388,14 @@ mod tests {
 
     #[test]
     fn only_a_new_path_or_a_larger_count_is_growth() {
-        let crowd = |count: usize| of(GapKind::Room, (0..count).map(|number| format!("/a/{number}")));
+        let crowd = |count: usize| of(GapKind::OutOfSpace, (0..count).map(|number| format!("/a/{number}")));
         let has_grown = |new: &Gaps, old: &Gaps| new.grown_since(old).next().is_some();
         assert!(has_grown(&crowd(100), &crowd(99)) && has_grown(&crowd(100), &crowd(3)));
-        assert!(has_grown(&of(GapKind::Room, ["/a"]), &crowd(1)), "the whole folder");
+        assert!(has_grown(&of(GapKind::OutOfSpace, ["/a"]), &crowd(1)), "the whole folder");
         assert!(!has_grown(&crowd(3), &crowd(100)) && !has_grown(&crowd(100), &crowd(100)));
         assert!(
-            has_grown(&of(GapKind::Room, ["/b"]), &crowd(100)) && has_grown(&of(GapKind::Link, ["/a/1"]), &crowd(3))
+            has_grown(&of(GapKind::OutOfSpace, ["/b"]), &crowd(100))
+                && has_grown(&of(GapKind::Link, ["/a/1"]), &crowd(3))
         );
     }
 

@@ -50,7 +50,7 @@ impl VaultSecret {
 
     /// Parses a recovery phrase: finds 24 English BIP-39 words in a text, however they are laid out.
     pub fn from_words(text: &str) -> Result<Self, PhraseError> {
-        phrase::read(text).map(|key| Self(*key))
+        phrase::parse(text).map(|key| Self(*key))
     }
 
     /// Returns the 24 words of the recovery phrase, in order.

@@ -209,7 +209,7 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
 
     // Add the conflicts of file groups and of renames.
     orphaned_edits.append(&mut groups.orphaned_edits);
-    for losing_group in groups.displaced {
+    for losing_group in groups.losing_groups {
         let (conflict, members) = losing_group.conflict_copy(store, vault_keys, trees, history).await?;
         conflicts.push(conflict);
         changes.extend(members.into_iter().map(|(key, entry)| (key, Some(entry))));

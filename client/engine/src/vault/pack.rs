@@ -232,7 +232,7 @@ pub enum CodeStripeError {
 
 /// A coded stripe, ready to send.
 #[derive(Debug, Clone)]
-pub(crate) struct SealedStripe {
+pub(crate) struct CodedStripe {
     /// Its sequence number in the packer.
     pub(crate) sequence: u64,
     /// The signed header.
@@ -251,10 +251,10 @@ impl ClosedStripe {
     }
 
     /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
-    pub(crate) fn seal(self, signer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CodeStripeError> {
+    pub(crate) fn code_and_sign(self, signer: &StripeSigner, created_ms: u64) -> Result<CodedStripe, CodeStripeError> {
         let Self { sequence, scheme, chunks, buffers } = self;
         let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), signer, created_ms)?;
-        Ok(SealedStripe { sequence, header, shards })
+        Ok(CodedStripe { sequence, header, shards })
     }
 }
 
@@ -406,14 +406,14 @@ mod tests {
         let mut stripes = Vec::new();
         for chunk in &chunks {
             let pointer = packer.append(chunk).unwrap_or_else(|| {
-                stripes.push(packer.close().unwrap().seal(&writer(), 5).unwrap());
+                stripes.push(packer.close().unwrap().code_and_sign(&writer(), 5).unwrap());
                 packer.append(chunk).unwrap()
             });
             assert_eq!(packer.read_open(&pointer).unwrap().hash, chunk.hash);
             assert!(packer.read_open(&PendingPointer { offset: pointer.offset + 1, ..pointer }).is_none());
             pointers.push(pointer);
         }
-        stripes.push(packer.close().unwrap().seal(&writer(), 5).unwrap());
+        stripes.push(packer.close().unwrap().code_and_sign(&writer(), 5).unwrap());
         assert!(packer.close().is_none());
         assert_eq!(stripes.len(), 2);
         for stripe in &stripes {
@@ -463,7 +463,8 @@ mod tests {
         };
         assert_eq!((near.stripe, data.open_len()), (child.stripe, 0));
         data.append(&sealer.seal(b"more").unwrap()).unwrap();
-        let closed = [&mut data, &mut metadata].map(|packer| packer.close().unwrap().seal(&writer(), 5).unwrap());
+        let closed =
+            [&mut data, &mut metadata].map(|packer| packer.close().unwrap().code_and_sign(&writer(), 5).unwrap());
         assert_eq!(closed.each_ref().map(|stripe| (stripe.sequence, stripe.header.scheme.k())), [(1, 2), (0, 1)]);
         assert_eq!((data.sequence(), metadata.sequence()), (3, 2));
     }
@@ -485,7 +486,7 @@ mod tests {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let mut packer = Packer::new(Scheme::new(5, 3).unwrap());
         packer.append(&Sealer::new(&keys).unwrap().seal(b"tiny").unwrap()).unwrap();
-        let stripe = packer.close().unwrap().seal(&writer(), 5).unwrap();
+        let stripe = packer.close().unwrap().code_and_sign(&writer(), 5).unwrap();
         assert_eq!((stripe.header.data_len, stripe.header.shard_len, stripe.shards.len()), (512, 128, 8));
     }
 

@@ -45,7 +45,7 @@ impl SheetNode {
 }
 
 /// Returns the DNS name to print for a member.
-pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
+pub(crate) fn dns_name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
     let mut names = table.advertisement(node)?.content.host_names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
@@ -53,12 +53,13 @@ pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
 /// Parses a DNS name, and accepts it only if it is safe to print. Nodes choose their own names, so when the sheet is
 /// read back, a name must not be taken for a personal note or for a mistyped IP address.
 fn node_name(text: &str) -> Option<Address> {
-    let address = Address::read(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
+    let address = Address::parse(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
     let Address::Named(host, _) = &address else { return None };
     let is_label = |label: &str| label.starts_with(char::is_alphanumeric) && label.ends_with(char::is_alphanumeric);
     let (_, last) = host.rsplit_once('.')?;
     // A mistyped numeric address, such as `192.0.2.1O` with the letter O, must not pass for a name.
-    let has_letters = last.len() > 1 && parse::digits(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
+    let has_letters =
+        last.len() > 1 && parse::normalize_hex(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
     (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }
 
@@ -134,16 +135,17 @@ impl FromStr for SheetNode {
 
     fn from_str(text: &str) -> Result<Self, NodeError> {
         let (key, addresses) = text.split_once('@').ok_or(NodeError::Key)?;
-        let name = Address::list(addresses).next().and_then(node_name);
-        let addresses =
-            Address::list(addresses).skip(name.is_some().into()).map(|address| Address::numeric(address, NODE_PORT));
+        let name = Address::split_list(addresses).next().and_then(node_name);
+        let addresses = Address::split_list(addresses)
+            .skip(name.is_some().into())
+            .map(|address| Address::parse_numeric(address, NODE_PORT));
         Ok(Self { node: node_key(key)?, addresses: addresses.collect::<Result<_, _>>()?, name })
     }
 }
 
 /// Parses a node's key copied from paper, allowing digit groups and look-alike letters.
 pub(crate) fn node_key(text: &str) -> Result<NodeId, NodeError> {
-    parse::digits(text).parse().map_err(|_| NodeError::Key)
+    parse::normalize_hex(text).parse().map_err(|_| NodeError::Key)
 }
 
 impl fmt::Display for RecoverySheet {

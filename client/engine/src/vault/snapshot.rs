@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, DeviceId};
-use potluck_proto::text::clip;
+use potluck_proto::text::truncate_to_bytes;
 use potluck_proto::time_units::HOUR_MS;
 
 use super::commit::HOST_LIMIT;
@@ -147,7 +147,7 @@ impl Snapshot {
     /// Truncates host and paths to their limits. File names are unaffected.
     #[must_use]
     pub(crate) fn clipped(mut self) -> Self {
-        self.host.truncate(clip(&self.host, HOST_LIMIT).len());
+        self.host.truncate(truncate_to_bytes(&self.host, HOST_LIMIT).len());
         for path in &mut self.paths {
             path.truncate(PATH_LIMIT);
         }
@@ -191,7 +191,7 @@ impl Snapshot {
     }
 
     pub(crate) fn identity(&self) -> SnapshotIdentity {
-        (self.time_ms, clip(&self.host, HOST_LIMIT).into(), self.files.as_ref().map(|root| root.id))
+        (self.time_ms, truncate_to_bytes(&self.host, HOST_LIMIT).into(), self.files.as_ref().map(|root| root.id))
     }
 
     /// Whether one computer made both snapshots. A host name may change from day to day, so it counts only if the user

@@ -25,7 +25,7 @@ pub use self::apply::{TreeChange, apply};
 pub use self::cache::NodeCache;
 pub(crate) use self::diff::Diff;
 pub use self::diff::Difference;
-pub(crate) use self::group_state::GroupState;
+pub(crate) use self::group_state::GroupVersion;
 pub(crate) use self::missing::{LostEntries, without_lost};
 use self::node::NodeItems;
 pub(crate) use self::relocate::{Relocated, relocate};

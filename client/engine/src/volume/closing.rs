@@ -43,7 +43,7 @@ impl Volume {
 
     /// Resolves the unfinished files that no program will complete. If such a file would replace a previous version, it
     /// becomes a conflict copy instead.
-    pub async fn resolve_unfinished(&self) -> Result<(), VolumeError> {
+    pub async fn resolve_unfinished_files(&self) -> Result<(), VolumeError> {
         self.with_view(|view| view.resolve_unfinished()).await?;
         self.notifier.save_conflicts().await;
         Ok(())

@@ -44,10 +44,10 @@ use crate::vault::merge::Conflict;
 #[derive(Default)]
 pub(super) struct PreparedCommit {
     /// The version that the commit gives each key; `None` for a removal.
-    versions: BTreeMap<Bytes, Option<ContentVersion>>,
+    resulting_versions: BTreeMap<Bytes, Option<ContentVersion>>,
     /// The versions that the vault does not have at their keys yet. They are saved before the commit, so that a retry
     /// does not take them for another device's edits.
-    pub(super) new_versions: Vec<(Bytes, ContentVersion)>,
+    pub(super) versions_to_record_as_sent: Vec<(Bytes, ContentVersion)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held_keys: BTreeSet<Bytes>,
@@ -69,7 +69,7 @@ pub(super) struct PreparedCommit {
 /// What one staged change does to the vault.
 enum CommitStep {
     /// Nothing: another device's version stays, or the file to be removed is already gone.
-    KeepTheirs,
+    NoChange,
     Remove,
     /// The mount has renamed a file to this key, and another device has edited it under its old name. Stores that edit.
     FollowRename(Entry),
@@ -148,7 +148,7 @@ impl PreparedCommit {
         builder.apply_removals(&steps).await?;
         builder.apply_puts(steps).await?;
         // Give the moved folders any parents that they lack.
-        Box::pin(builder.place_moved_folders()).await?;
+        Box::pin(builder.finish_moved_folders()).await?;
         Ok(builder.commit)
     }
 
@@ -164,7 +164,7 @@ impl PreparedCommit {
         let mut drafts = HashMap::new();
         for (key, change) in &frozen.changes {
             let Some(draft) = &change.draft else { continue };
-            let Some(committed_version) = self.versions.get(key).copied().flatten() else { continue };
+            let Some(committed_version) = self.resulting_versions.get(key).copied().flatten() else { continue };
             // `storable_key` is the key itself, unless a move has made it too long for the vault.
             if let Some(entry) = base.reader.get(&storable_key(key)).await?
                 && ContentVersion::of(&entry) == committed_version
@@ -179,14 +179,16 @@ impl PreparedCommit {
                 drafts.insert(id, Arc::new(Draft::of(origin)));
             }
         }
-        let Self { versions, held_keys, groups_won_by_other_device, unpublished_record_keys, .. } = self;
+        let Self {
+            resulting_versions: versions, held_keys, groups_won_by_other_device, unpublished_record_keys, ..
+        } = self;
         Ok(CommitOutcome {
             versions,
             drafts,
             held_keys,
             groups_won_by_other_device,
             unpublished_record_keys,
-            retained_keys: BTreeSet::new(),
+            open_database_keys: BTreeSet::new(),
         })
     }
 }
@@ -245,7 +247,7 @@ impl CommitBuilder<'_> {
     async fn upload_and_plan(&mut self, key: &Bytes, change: &StagedChange) -> Result<StepPlan, SessionError> {
         let group_outcome = self.group_outcome_of(key);
         if group_outcome == Some(GroupOutcome::Theirs) {
-            return Ok(StepPlan::Ready(CommitStep::KeepTheirs));
+            return Ok(StepPlan::Ready(CommitStep::NoChange));
         }
         let vault_entry = self.vault_tree.get(key).await?;
         // Conflicts in a file group are handled for the whole group, and not here.
@@ -254,10 +256,10 @@ impl CommitBuilder<'_> {
 
         let Some(draft) = &change.draft else {
             let can_remove = vault_entry.is_some() && !has_conflict;
-            return Ok(StepPlan::Ready(if can_remove { CommitStep::Remove } else { CommitStep::KeepTheirs }));
+            return Ok(StepPlan::Ready(if can_remove { CommitStep::Remove } else { CommitStep::NoChange }));
         };
         if has_conflict && changes_only_metadata(change, draft) {
-            return Ok(StepPlan::Ready(CommitStep::KeepTheirs));
+            return Ok(StepPlan::Ready(CommitStep::NoChange));
         }
 
         let Some(new_entry) = self.reuse_or_upload(key, change, draft, vault_entry.as_ref()).await? else {

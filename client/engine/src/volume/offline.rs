@@ -34,7 +34,7 @@ impl PinnedBases {
     fn older_base_in_journal(&self, staging: &Staging, session: &Session) -> Option<Bytes> {
         let Some(oldest_pinned) = self.states.first() else {
             // This mount has just begun, so any changes are an earlier mount's. Empty heads stand for an unknown base.
-            return Some(staging.resumed_base(session).unwrap_or_default());
+            return Some(staging.base_of_leftover_changes(session).unwrap_or_default());
         };
         // A change since the last pinning would have recorded the current base.
         let is_journal_unchanged = staging.position() == self.journal_position;
@@ -110,7 +110,7 @@ impl Volume {
         if !self.connectivity.is_offline() || !shows_live_files || old_base.state.is_cached() {
             return false;
         }
-        let Some(state) = self.session.offline().last_state().await else { return false };
+        let Some(state) = self.session.offline().load_offline_state().await else { return false };
         self.pin_base(&state);
         let base = BaseState::of(&self.session, state, Some(&old_base)).await;
         Box::pin(self.rebaser().switch_base(&old_base, base, IfUnreadable::AssumeConflict)).await.is_ok()
@@ -120,7 +120,7 @@ impl Volume {
 impl Staging {
     /// Returns the heads of the state that the changes were made on, if there are changes. Version 0.6 did not record
     /// them in the journal, so for its changes they come from the pins or the cached state.
-    pub(super) fn resumed_base(&self, session: &Session) -> Option<Bytes> {
+    pub(super) fn base_of_leftover_changes(&self, session: &Session) -> Option<Bytes> {
         if self.changes().is_empty() {
             return None;
         }

@@ -125,7 +125,8 @@ impl OriginReader<'_> {
     /// Returns the base's entry at the origin's path, if it has the same bytes. Its chunks may be in other stripes.
     async fn base_entry_with_same_bytes(&self) -> Option<Entry> {
         let origin = self.origin;
-        let entry = self.volume.with_view(|view| view.overlay.base_entry(&origin.key)).await.ok()??.entry;
+        let entry =
+            self.volume.with_view(|view| view.overlay.base_entry_ignoring_moves(&origin.key)).await.ok()??.entry;
         (ContentVersion::of(&entry) == ContentVersion::of(&origin.entry)).then_some(entry)
     }
 

@@ -70,7 +70,7 @@ impl ReadErrorPolicy<'_> {
 
     fn is_permanent(&self, error: &SessionError) -> bool {
         // Without a prune, a tree that is missing may still be on the nodes that are down.
-        is_loss(error) && (self.was_pruned || self.volume.session.cluster().unresponsive_nodes().is_empty())
+        is_loss(error) && (self.was_pruned || self.volume.session.cluster().down_or_failed_nodes().is_empty())
     }
 }
 
@@ -112,8 +112,10 @@ impl Rebaser<'_> {
 
         // Pin the files that would be lost because the mount has renamed their folder, or moved it to the desktop's
         // trash.
-        let rescue_results =
-            [Box::pin(comparison.rescue_removed_folders()).await, Box::pin(comparison.rescue_from_trash()).await];
+        let rescue_results = [
+            Box::pin(comparison.pin_emptied_folders()).await,
+            Box::pin(comparison.pin_edits_in_trashed_folders()).await,
+        ];
         if let Some(error) =
             rescue_results.into_iter().filter_map(Result::err).find(|error| error_policy.is_fatal(error))
         {
@@ -165,8 +167,13 @@ impl Rebaser<'_> {
     pub(super) async fn resume_staging(&self) {
         let opened_base = self.volume.base();
         let opened_heads = opened_base.state.encoded_heads();
-        let recorded_heads =
-            self.volume.view().overlay.staging.as_ref().and_then(|staging| staging.resumed_base(&self.volume.session));
+        let recorded_heads = self
+            .volume
+            .view()
+            .overlay
+            .staging
+            .as_ref()
+            .and_then(|staging| staging.base_of_leftover_changes(&self.volume.session));
         if self.volume.view().overlay.changes().is_empty() || recorded_heads.as_ref() == Some(&opened_heads) {
             return self.volume.view().overlay.set_base(BaseState::clone(&opened_base));
         }
@@ -244,7 +251,7 @@ impl Rebaser<'_> {
         staging_plan.apply(&mut view, self.volume.session.now_ms())?;
         outcome.held_keys.extend(staged_members(&view, &contested.to_keep_staged));
         // 3. Drop the committed changes. Those of open databases move into memory.
-        outcome.retained_keys.extend(staged_members(&view, &contested.to_keep_in_memory));
+        outcome.open_database_keys.extend(staged_members(&view, &contested.to_keep_in_memory));
         view.apply_commit(frozen, &outcome, base);
         // 4. Complete the groups in memory. This comes last, as `apply` would stage the pins of a group with staged
         //    changes.
@@ -287,7 +294,7 @@ async fn compare_groups(
         match comparison.compare(group).await {
             Ok(()) => {}
             // An ordinary file needs no pins, and the commit deals with its lost entry.
-            Err(error) if is_loss(&error) && !comparison.may_be_group(group) => {}
+            Err(error) if is_loss(&error) && !comparison.may_be_database_or_repository(group) => {}
             Err(error) if error_policy.is_fatal(&error) => return Err(error),
             Err(_) => comparison.assume_conflict(group).await,
         }

@@ -19,7 +19,7 @@ use crate::file_group::FileGroup;
 use crate::session::{EntryScan, Reader, Session, SessionError, is_loss};
 use crate::vault::entry::Entry;
 use crate::vault::path;
-use crate::vault::tree::{EntryDetail, GroupState, PinnedNodes, UnloadedNode};
+use crate::vault::tree::{EntryDetail, GroupVersion, PinnedNodes, UnloadedNode};
 
 /// Maps the shown key of each folder that a move has affected to its stored key, or to `None` if it was moved away.
 #[derive(Default)]
@@ -144,7 +144,7 @@ impl Redirects {
         probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
     ) -> Result<(), E> {
         // A folder that has only ever existed in this mount has no stored entries to redirect.
-        if !folder_move.moves_stored_entries || self.occupancy(&folder_move.source, probe)? == Occupancy::Empty {
+        if !folder_move.may_have_stored_entries || self.occupancy(&folder_move.source, probe)? == Occupancy::Empty {
             return Ok(());
         }
         let mut free_name = folder_move.target.clone();
@@ -196,7 +196,7 @@ impl MovedTree {
             {
                 match self.stored.load_node(&mut loaded_nodes, &node).await {
                     Ok(()) => {}
-                    Err(error) if is_loss(&error) && session.cluster().unresponsive_nodes().is_empty() => {
+                    Err(error) if is_loss(&error) && session.cluster().down_or_failed_nodes().is_empty() => {
                         lost_nodes.push(*node)
                     }
                     Err(error) => return Err(error),
@@ -266,7 +266,7 @@ impl MovedTree {
     }
 
     /// Returns the entries of a file group: a Git repository, or a database with its journals.
-    pub(super) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
+    pub(super) async fn group_state(&self, group: &FileGroup) -> Result<GroupVersion, SessionError> {
         let mut members = BTreeMap::new();
         if matches!(group, FileGroup::Repository(_)) {
             let mut scan = self.scan(group.root());
@@ -278,7 +278,7 @@ impl MovedTree {
                 members.extend(self.get(&key).await?.map(|entry| (key, entry)));
             }
         }
-        Ok(GroupState { group: group.clone(), members })
+        Ok(GroupVersion { group: group.clone(), members })
     }
 }
 

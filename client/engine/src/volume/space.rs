@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::staging::{Staging, StagingUsage};
 use super::{Volume, VolumeError};
-use crate::session::{Quota, Session, free_on_nodes};
+use crate::session::{Quota, Session, free_file_bytes_from_replies};
 
 /// How often the nodes are asked for their free space.
 const SPACE_QUERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -73,11 +73,11 @@ pub(super) struct SpaceEstimate {
 impl SpaceEstimate {
     /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
     pub(super) async fn initial(session: &Session) -> Self {
-        let node_space = session.capacity().free_with_reduced_parity(None);
+        let node_space = session.capacity().free_file_bytes_with_reduced_parity(None);
         let space = Self {
             quota: None,
             node_space,
-            reduced_parity_bytes: node_space.saturating_sub(session.capacity().free_with_full_parity()),
+            reduced_parity_bytes: node_space.saturating_sub(session.capacity().free_file_bytes_from_table()),
             initial_estimate_at: None,
         };
         Self { initial_estimate_at: Some(Instant::now()), ..space.with_fresh_quota(session).await }
@@ -185,7 +185,7 @@ impl Volume {
                 }
                 // No upload will free space. But a checkpoint saves the list of changes, and deletes the log's unused
                 // files.
-                Admission::StagingFull if is_stuck && self.has_unused_segments() => {
+                Admission::StagingFull if is_stuck && self.has_unused_journal_files() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
                 Admission::StagingFull if is_stuck && self.view().overlay.changes().is_empty() => {
@@ -257,8 +257,9 @@ impl SpaceMonitor<'_> {
             self.volume.session.cluster().reports().status(),
             last_estimate.with_fresh_quota(&self.volume.session)
         );
-        let node_space = self.volume.session.capacity().free_with_reduced_parity(Some(&nodes));
-        let reduced_parity_bytes = node_space.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
+        let node_space = self.volume.session.capacity().free_file_bytes_with_reduced_parity(Some(&nodes));
+        let reduced_parity_bytes =
+            node_space.saturating_sub(free_file_bytes_from_replies(&nodes, self.volume.session.scheme()));
         *self.volume.space.lock() =
             SpaceEstimate { node_space, reduced_parity_bytes, initial_estimate_at: None, ..space };
     }
@@ -297,7 +298,7 @@ impl SpaceMonitor<'_> {
         if used_after_write > limit {
             return Ok(Admission::StagingFull);
         }
-        let uploaded_bytes = self.volume.uploads.lock().bytes_read().unwrap_or(0);
+        let uploaded_bytes = self.volume.uploads.lock().bytes_read_if_running().unwrap_or(0);
         let paced_limit = limit / 2 + uploaded_bytes;
         let is_ahead_of_upload = uploaded_bytes > 0 && used_after_write > paced_limit;
         Ok(if is_ahead_of_upload { Admission::Throttled } else { Admission::Accepted })
@@ -312,15 +313,15 @@ impl SpaceMonitor<'_> {
     /// - Uploads have been failing for a while, and no retry has begun to read data.
     /// - No upload is running, and the last one has already tried every staged change.
     fn is_stuck(&self) -> bool {
-        let has_nothing_to_upload = self.volume.unhandled_position().is_none();
+        let has_nothing_to_upload = self.volume.unattempted_position().is_none();
         let uploads = self.volume.uploads.lock();
         // If the last upload has failed only for some files, later uploads still commit the others.
-        let is_partial_failure = uploads.held.is_some();
+        let is_partial_failure = uploads.partial_failure.is_some();
         let has_failed_long =
             uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
         // During a short network outage, writes keep waiting for the cluster to return.
         let is_failing = !is_partial_failure && has_failed_long && !self.volume.connectivity.is_in_grace_period();
-        let Some(bytes_read_by_running_upload) = uploads.bytes_read() else {
+        let Some(bytes_read_by_running_upload) = uploads.bytes_read_if_running() else {
             return is_failing || has_nothing_to_upload;
         };
         is_failing && bytes_read_by_running_upload == 0

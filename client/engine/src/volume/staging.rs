@@ -38,8 +38,8 @@ use self::checkpoint::Checkpoints;
 pub(super) use self::draft::{ContentVersion, Draft, DraftMetadata, DraftOrigin, RangeUpdate};
 pub(super) use self::folder_move::FolderMove;
 use self::format::SentVersions;
+use self::freezing::ChangesBeforeLargeFile;
 pub(super) use self::freezing::CommitOutcome;
-use self::freezing::SmallSave;
 use self::journal::Journal;
 pub(super) use self::journal::JournalData;
 use self::moves::MoveAttempts;
@@ -48,7 +48,7 @@ pub(super) use self::sent::unpublished_key;
 pub use self::summary::{PendingChanges, PendingPath};
 use crate::vault::path;
 
-/// The file in which `Staging::sent` is saved.
+/// The file in which `Staging::sent_versions` is saved.
 const SENT_FILE: &str = "sent";
 
 /// The number of segments in a full staging. Each is an open file, and space is freed one segment at a time.
@@ -99,7 +99,7 @@ pub(super) struct FrozenChanges {
     /// When the copy was made, in milliseconds since 1970.
     time_ms: u64,
     /// What earlier attempts to commit these changes have sent.
-    sent: SentVersions,
+    sent_versions: SentVersions,
 }
 
 /// Which changes an upload includes.
@@ -126,19 +126,19 @@ pub struct Staging {
     journal: Journal,
     changes: ChangeSet,
     /// The versions that commits with an unknown outcome have sent. A retry must not take them for another device's.
-    sent: SentVersions,
+    sent_versions: SentVersions,
     /// The commits with an unknown outcome that contain folder renames. A retry must not apply those twice.
-    move_attempts: MoveAttempts,
+    rename_commits: MoveAttempts,
     /// A commit has begun and its outcome is not recorded, or the changes were recovered from an earlier mount.
     has_unsettled_commit: bool,
     /// The memory used by the changes that the last commit has left out.
-    held_memory: usize,
+    uncommittable_memory: usize,
     /// Whether the journal names the current base, the vault's state that changes are made on. If not, the next frame
     /// does.
     has_base_record: bool,
     /// The changes as they were before a large file began to grow. They can be committed first, so that a saved
     /// document does not wait for a video. Every commit clears this.
-    small_save: Option<SmallSave>,
+    changes_before_large_file: Option<ChangesBeforeLargeFile>,
     /// The maximum size in bytes.
     limit: u64,
     /// The bytes at the journal's end that recovery could not replay.
@@ -201,15 +201,15 @@ impl Staging {
 
     /// Whether the changes that an upload could commit have reached `MEMORY_LIMIT`.
     pub(super) fn is_over_memory_limit(&self) -> bool {
-        self.changes.memory >= self.held_memory + MEMORY_LIMIT
+        self.changes.memory >= self.uncommittable_memory + MEMORY_LIMIT
     }
 
     /// Whether a file or folder is staged at a key or, for a folder's key, below it.
     pub(super) fn has_draft_at_or_below(&self, key: &Bytes) -> bool {
         if key.ends_with(b"/") {
-            self.changes.visible.range(path::range_of(key)).next().is_some()
+            self.changes.keys_with_draft.range(path::range_of(key)).next().is_some()
         } else {
-            self.changes.visible.contains(key)
+            self.changes.keys_with_draft.contains(key)
         }
     }
 
@@ -257,7 +257,7 @@ impl Staging {
     /// Edits `shown`, the draft that the mount shows at `key`. Stages the draft first if necessary.
     pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: DraftEdit<'_>, now_ms: u64) -> io::Result<()> {
         let mut puts = Vec::new();
-        if matches!(edit, DraftEdit::Replace(_)) && !self.unfinished().contains(&key) {
+        if matches!(edit, DraftEdit::TruncateToRewrite(_)) && !self.unfinished().contains(&key) {
             // Keep the old content as the draft that commits publish, and edit a copy, which gets a new ID.
             let unfinished = Some(Arc::new(Draft { id: Draft::UNSTAGED_ID, ..Draft::clone(&shown) }));
             puts.push(StagedPut {
@@ -266,14 +266,14 @@ impl Staging {
                 draft: Some(shown),
                 unfinished,
             });
-        } else if self.changes.visible.contains(&key) {
+        } else if self.changes.keys_with_draft.contains(&key) {
             // The draft is staged already. A second reference would make the edit copy it.
             drop(shown);
         } else {
             puts.push(StagedPut::update(key.clone(), shown));
         }
         let (record, bytes) = edit.into_record_and_data();
-        self.remember_small_save(&key, bytes.len() as u64);
+        self.remember_changes_before_large_file(&key, bytes.len() as u64);
         let mut records = self.records_for_puts(puts, now_ms);
         records.push((key, record));
         self.append(records, bytes)
@@ -356,12 +356,12 @@ impl Staging {
     }
 
     /// Returns a job that makes all operations so far durable.
-    pub(super) fn sync(&self) -> impl FnOnce() -> io::Result<()> + use<> {
-        self.sync_without(&[])
+    pub(super) fn sync_job(&self) -> impl FnOnce() -> io::Result<()> + use<> {
+        self.sync_job_excluding(&[])
     }
 
-    /// Like `sync`, but skips the segments that begin at the positions `starts`.
-    fn sync_without(&self, starts: &[u64]) -> impl FnOnce() -> io::Result<()> + use<> {
+    /// Like `sync_job`, but skips the segments that begin at the positions `starts`.
+    fn sync_job_excluding(&self, starts: &[u64]) -> impl FnOnce() -> io::Result<()> + use<> {
         let disk = self.journal.disk.clone();
         let segments = self.journal.segments_without(starts);
         move || segments.iter().try_for_each(|segment| segment.sync(&*disk))

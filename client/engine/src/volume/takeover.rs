@@ -29,7 +29,7 @@ use crate::file_group::FileGroup;
 use crate::session::{Reader, Session, SessionError, State, Writer};
 use crate::vault::entry::{Content, Entry};
 use crate::vault::merge::{Conflict, MergeSide, copy_name, is_free};
-use crate::vault::tree::GroupState;
+use crate::vault::tree::GroupVersion;
 
 /// Why the changes could not be committed to the new vault. They all stay staged.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum TakeoverError {
     Incomplete(String),
     /// The staged changes cannot be listed.
     #[error("the staged changes cannot be listed")]
-    Unlisted,
+    CannotListChanges,
     /// The new vault's cluster rejected the commit, or could not be reached.
     #[error(transparent)]
     Session(#[from] SessionError),
@@ -56,7 +56,7 @@ impl TakeoverError {
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
-            Self::Incomplete(_) | Self::Unlisted => ExitCode::Damaged,
+            Self::Incomplete(_) | Self::CannotListChanges => ExitCode::Damaged,
             Self::Session(error) => error.exit(),
             Self::Disk(_) => ExitCode::Fault,
         }
@@ -71,7 +71,7 @@ pub struct Takeover {
     volume: Arc<Volume>,
     differences: Differences,
     /// The base's entries at the keys of the differences. `contents` finds a renamed file's old path with them.
-    replaced: BTreeMap<Bytes, Entry>,
+    replaced_base_entries: BTreeMap<Bytes, Entry>,
 }
 
 /// Whether two entries describe the same file, even if they are in different vaults.
@@ -81,7 +81,7 @@ fn is_same_file_across_vaults(left: &Entry, right: &Entry) -> bool {
 }
 
 /// Whether two states of a group have the same files, ignoring those that mere reading creates.
-fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
+fn is_same_group(left: &GroupVersion, right: &GroupVersion) -> bool {
     left.significant().count() == right.significant().count()
         && left
             .significant()
@@ -113,7 +113,7 @@ impl<'a> ViewScan<'a> {
     async fn next(&mut self) -> Result<Option<(Bytes, Arc<Draft>)>, TakeoverError> {
         let top_folder = b"";
         let result = self.volume.with_view(|view| view.overlay.first_draft(top_folder, self.resume_key.clone())).await;
-        let item = result.or(Err(TakeoverError::Unlisted))?;
+        let item = result.or(Err(TakeoverError::CannotListChanges))?;
         if let Some((key, _)) = &item {
             // Appending a zero byte gives the next possible key.
             self.resume_key = [&key[..], b"\0"].concat().into();
@@ -134,7 +134,7 @@ fn entry_without_content(draft: &Draft) -> Entry {
 impl Takeover {
     /// Lists the changes in a staging, without contacting the cluster of the `old` vault.
     pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
-        let base = match staging.resumed_base(old) {
+        let base = match staging.base_of_leftover_changes(old) {
             Some(heads) => old.offline().state_from_encoded_heads(&heads).await.unwrap_or_default(),
             None => None,
         };
@@ -156,20 +156,20 @@ impl Takeover {
     async fn new(old: &Session, base: &State, staging: Staging) -> Self {
         let (ignored_events, _) = mpsc::channel(1);
         let volume = Volume::open(old, base, VolumeSettings::default(), Some(staging), ignored_events).await;
-        Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() }
+        Self { volume, differences: BTreeMap::new(), replaced_base_entries: BTreeMap::new() }
     }
 
     /// Returns the staging, with all its changes.
     pub fn into_staging(self) -> Result<Staging, TakeoverError> {
-        self.volume.view().overlay.staging.take().ok_or(TakeoverError::Unlisted)
+        self.volume.view().overlay.staging.take().ok_or(TakeoverError::CannotListChanges)
     }
 
-    /// Fills `differences` and `replaced`, by walking the view and `base` side by side in the order of their keys.
-    /// Fails if `base` is not cached.
+    /// Fills `differences` and `replaced_base_entries`, by walking the view and `base` side by side in the order of
+    /// their keys. Fails if `base` is not cached.
     async fn compare_with(&mut self, base: &State) -> Result<(), TakeoverError> {
         let reader = self.volume.session.reader(base);
         let mut base_scan = reader.scan(Bytes::new());
-        let mut base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
+        let mut base_item = base_scan.next().await.or(Err(TakeoverError::CannotListChanges))?;
         let mut view_scan = ViewScan::new(&self.volume);
         loop {
             let view_item = view_scan.next().await?;
@@ -179,18 +179,18 @@ impl Takeover {
             };
             while let Some((key, entry)) = base_item.take_if(is_removed) {
                 self.differences.insert(key.clone(), None);
-                self.replaced.insert(key, entry);
-                base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
+                self.replaced_base_entries.insert(key, entry);
+                base_item = base_scan.next().await.or(Err(TakeoverError::CannotListChanges))?;
             }
 
             let Some((key, draft)) = view_item else { return Ok(()) };
             // If the base has the same key, the file is either unchanged or replaced. Otherwise it is new.
             if let Some((_, entry)) = base_item.take_if(|(base_key, _)| *base_key == key) {
-                base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
+                base_item = base_scan.next().await.or(Err(TakeoverError::CannotListChanges))?;
                 if is_unchanged(&draft, &entry) {
                     continue;
                 }
-                self.replaced.insert(key.clone(), entry);
+                self.replaced_base_entries.insert(key.clone(), entry);
             }
             self.differences.insert(key, Some(draft));
         }
@@ -229,7 +229,7 @@ impl Takeover {
             }
         }
         conflicts.extend(writer.commit().await?.conflicts);
-        Ok(conflicts.into_iter().map(VolumeEvent::Conflict).chain(contents.zeroed).collect())
+        Ok(conflicts.into_iter().map(VolumeEvent::Conflict).chain(contents.zeroed_file_events).collect())
     }
 }
 
@@ -263,7 +263,7 @@ struct MountVersion {
 
 impl MountVersion {
     /// Applies the mount's `differences` to the group's state in the `base`.
-    fn assemble(base: &GroupState, differences: &Differences) -> Self {
+    fn assemble(base: &GroupVersion, differences: &Differences) -> Self {
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
             let origin = DraftOrigin { key: key.clone(), live_set: None, entry: entry.clone() };
@@ -308,11 +308,11 @@ impl TakeoverPlan<'_> {
     async fn add_conflicting_group(
         &mut self,
         mut drafts: BTreeMap<Bytes, Arc<Draft>>,
-        theirs: &GroupState,
+        theirs: &GroupVersion,
     ) -> Result<(), SessionError> {
         let group = &theirs.group;
         let members = drafts.iter().map(|(key, draft)| (key.clone(), entry_without_content(draft))).collect();
-        let ours = GroupState { group: group.clone(), members };
+        let ours = GroupVersion { group: group.clone(), members };
         // An earlier attempt has already stored the mount's version.
         if is_same_group(&ours, theirs) {
             return Ok(());
@@ -334,7 +334,7 @@ impl TakeoverPlan<'_> {
 
     /// Whether the staged members were made from the versions in `base`. They were not if another device has written a
     /// member after the mount's change began.
-    fn is_based_on(&self, base: &GroupState) -> bool {
+    fn is_based_on(&self, base: &GroupVersion) -> bool {
         let view = self.takeover.volume.view();
         let staged = base.group.members_in(view.overlay.changes());
         staged.iter().all(|(key, change)| {
@@ -343,21 +343,21 @@ impl TakeoverPlan<'_> {
     }
 
     /// Returns a free name for a group's conflict copy, or `None` if an earlier attempt has already made that copy.
-    async fn conflict_copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
+    async fn conflict_copy_root(&self, ours: &GroupVersion, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
         let session = &self.takeover.volume.session;
         let author = MergeSide { files: None, device: session.host().into(), time_ms: session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;
-            // `fitting_root` moves the copy to the top folder if a member's path would become too long.
-            let root = ours.fitting_root(copy_name(ours.group.root(), newest, &author, number));
+            // `shorten_if_too_long` moves the copy to the top folder if a member's path would become too long.
+            let root = ours.shorten_if_too_long(copy_name(ours.group.root(), newest, &author, number));
             if self.takeover.differences.contains_key(&root) {
                 continue;
             }
             if is_free(self.new_vault, self.new_vault.keys(), &self.new_vault.root, &root).await? {
                 return Ok(Some(root));
             }
-            let copy = GroupState { group: ours.group.at(root.clone()), members: ours.copied_to(&root) };
+            let copy = GroupVersion { group: ours.group.at(root.clone()), members: ours.copied_to(&root) };
             if is_same_group(&copy, &self.new_vault.group_state(&copy.group).await?) {
                 return Ok(None);
             }

@@ -220,8 +220,13 @@ async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
         let ino = if first == "stored" { mount.file(first).await } else { mount.create(first).await };
         mount.with_view(|view| view.write(ino, 0, &film[..4096])).await.unwrap();
         mount.with_view(|view| view.write(ino, 4096, &film[4096..len])).await.unwrap();
-        let has_one =
-            mount.view().overlay.staging.as_ref().unwrap().has_small_save_before(uploads::LARGE_BACKLOG_BYTES);
+        let has_one = mount
+            .view()
+            .overlay
+            .staging
+            .as_ref()
+            .unwrap()
+            .has_changes_before_file_of_size(uploads::LARGE_BACKLOG_BYTES);
         assert_eq!(has_one, goes_first, "{first}");
         mount.flush().await.unwrap();
     }

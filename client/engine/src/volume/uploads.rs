@@ -47,9 +47,9 @@ pub(super) struct UploadStatus {
     /// Set if the last upload has failed.
     pub(super) failure: Option<UploadFailure>,
     /// The changes that the last upload has held, if it has stored the rest.
-    pub(super) held: Option<HeldChanges>,
+    pub(super) partial_failure: Option<HeldChanges>,
     /// The journal position up to which an upload has stored everything that it could.
-    handled_position: Option<u64>,
+    attempted_position: Option<u64>,
     /// The last upload failed for lack of quota or free space.
     pub(super) is_out_of_space: bool,
 }
@@ -71,7 +71,7 @@ pub(super) struct HeldChanges {
 
 impl UploadStatus {
     /// Returns how many bytes the running upload has read, or `None` if none is running.
-    pub(super) fn bytes_read(&self) -> Option<u64> {
+    pub(super) fn bytes_read_if_running(&self) -> Option<u64> {
         self.running.upgrade().map(|progress| progress.bytes_read.load(Ordering::Relaxed))
     }
 
@@ -86,7 +86,7 @@ impl UploadStatus {
         let traffic_bytes = session.connection().traffic().saturating_sub(self.traffic_at_start);
         let sent_shard_bytes = traffic_bytes.max(progress.bytes_sent.load(Ordering::Relaxed));
         let sent_fraction = sent_shard_bytes as f64 / expected_shard_bytes.max(1.0);
-        Some((self.bytes_read()? as f64 * sent_fraction.min(1.0)) as u64)
+        Some((self.bytes_read_if_running()? as f64 * sent_fraction.min(1.0)) as u64)
     }
 }
 
@@ -121,7 +121,7 @@ impl Volume {
 
     /// Makes all changes so far durable on the local disk.
     pub async fn sync(&self) -> io::Result<()> {
-        let Some(job) = self.view().overlay.staging.as_ref().map(Staging::sync) else { return Ok(()) };
+        let Some(job) = self.view().overlay.staging.as_ref().map(Staging::sync_job) else { return Ok(()) };
         run_blocking(job).await
     }
 
@@ -155,7 +155,7 @@ impl Volume {
         let Some(key) = self.view().key(ino) else { return false };
         let is_folder = key.is_empty() || key.ends_with(b"/");
         let uploads = self.uploads.lock();
-        let Some(held) = &uploads.held else { return false };
+        let Some(held) = &uploads.partial_failure else { return false };
         // The keys in a folder sort right after the folder's own, so only the first one from `key` on can match.
         let first_held_key = held.keys.range(key.clone()..).next();
         let is_held =
@@ -199,13 +199,13 @@ impl Volume {
     }
 
     /// Like `staged_position`, but `None` if the last upload has already attempted every staged change.
-    pub(super) fn unhandled_position(&self) -> Option<u64> {
-        let handled_position = self.uploads.lock().handled_position;
+    pub(super) fn unattempted_position(&self) -> Option<u64> {
+        let handled_position = self.uploads.lock().attempted_position;
         self.staged_position().filter(|position| Some(*position) != handled_position)
     }
 
     /// Whether a checkpoint would free disk space.
-    pub(super) fn has_unused_segments(&self) -> bool {
+    pub(super) fn has_unused_journal_files(&self) -> bool {
         self.view().overlay.staging.as_ref().is_some_and(Staging::has_unused_segments)
     }
 
@@ -216,7 +216,7 @@ impl Volume {
         let view = self.view.clone();
         run_blocking(move || {
             let _guard = guard;
-            let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
+            let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint_job) else { return Ok(()) };
             let deleted_segments = job()?;
             let closed_segments =
                 view.lock().overlay.staging.as_mut().map(|staging| staging.release_segments(deleted_segments));

@@ -85,7 +85,7 @@ pub struct View {
     cursors: HashMap<u64, ListCursor>,
     /// How many more folders get a long first reply to `readdirplus`. Attributes make a listing slower, but save a
     /// lookup for each name. So `lookup` refills this budget.
-    full_listings_left: u8,
+    long_readdirplus_budget: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
     root: Arc<Draft>,
 }
@@ -103,7 +103,7 @@ impl View {
             inodes: Inodes::default(),
             open_files: HashMap::new(),
             cursors: HashMap::new(),
-            full_listings_left: 0,
+            long_readdirplus_budget: 0,
             root: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
         }
     }
@@ -115,7 +115,7 @@ impl View {
 
     /// Returns an inode's key, if it still has one, and its draft. Detaches the inode if its key now has another file.
     /// The error `Stale` makes the kernel look the name up again.
-    fn resolve(&mut self, ino: u64) -> Result<(Option<Bytes>, Arc<Draft>), Interruption> {
+    fn resolve_or_detach(&mut self, ino: u64) -> Result<(Option<Bytes>, Arc<Draft>), Interruption> {
         let key = self.key(ino);
         if ino == ROOT {
             return Ok((key, self.root.clone()));
@@ -148,7 +148,7 @@ impl View {
         let (key, draft) = self.overlay.find(&folder, name)?.ok_or(error_if_missing)?;
         // A program is looking up files, so it will probably want the attributes in the next listings too.
         if draft.original_version != ContentVersion::FOLDER {
-            self.full_listings_left = FULL_LISTINGS_AFTER_LOOKUP;
+            self.long_readdirplus_budget = FULL_LISTINGS_AFTER_LOOKUP;
         }
         Ok(self.register_lookup(parent, (key, draft)))
     }
@@ -181,9 +181,9 @@ impl View {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
         let Some(staging) = &mut self.overlay.staging else { return };
-        let committed_changes = staging.settle(frozen, outcome);
+        let committed_changes = staging.drop_committed_changes(frozen, outcome);
         for (key, change) in committed_changes {
-            if outcome.retained_keys.contains(&key) {
+            if outcome.open_database_keys.contains(&key) {
                 // Another device's version has won, but the file belongs to an open database, so keep showing ours.
                 self.retain_after_lost_conflict(key, change);
             } else if let Some(draft) = change.draft {

@@ -44,9 +44,9 @@ const READ_AHEAD_LIMIT: usize = 12 << 20;
 const TOTAL_READ_AHEAD_LIMIT: usize = 128 << 20;
 
 /// The gateway-wide memory budget for read-ahead, with one permit per step.
-pub(crate) struct ReadAhead(Arc<Semaphore>);
+pub(crate) struct ReadAheadBudget(Arc<Semaphore>);
 
-impl Default for ReadAhead {
+impl Default for ReadAheadBudget {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(TOTAL_READ_AHEAD_LIMIT / READ_AHEAD_STEP)))
     }
@@ -108,7 +108,7 @@ impl BodyReader {
     }
 
     /// Reads one step ahead, if the limits allow it. Nothing is read after an error.
-    async fn read_ahead(&mut self, budget: &ReadAhead) {
+    async fn read_ahead(&mut self, budget: &ReadAheadBudget) {
         let mut queued_len = 0;
         for queued in &self.queue {
             let Ok(buffer) = &queued.result else { return };
@@ -169,7 +169,7 @@ impl RequestBody {
     /// `is_admitted` says that the client is authenticated. Never returns.
     pub(crate) async fn keep_alive(
         &self,
-        budget: &ReadAhead,
+        budget: &ReadAheadBudget,
         mut send_continue: impl FnMut(),
         is_admitted: impl Fn() -> bool,
     ) -> Infallible {

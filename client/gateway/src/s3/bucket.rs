@@ -121,7 +121,7 @@ impl Bucket {
 
     /// Returns the object with this S3 key, and its path in the vault. Fails if the bucket does not exist.
     pub(super) async fn find(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Option<(Bytes, Object)>> {
-        let plain = names::is_path(key).then(|| self.path_of(key));
+        let plain = names::is_valid_path(key).then(|| self.path_of(key));
         let escaped = self.path_of(names::escaped_path(key));
         for path in plain.into_iter().chain([escaped]) {
             if let Some(object) = files.get(&path).await?.and_then(|entry| self.object_from_entry(entry)) {
@@ -185,7 +185,7 @@ impl Bucket {
             }
         }
         // A path has no empty names, no `.` or `..`, and no NUL byte.
-        if !names::is_path(key) {
+        if !names::is_valid_path(key) {
             return Ok(false);
         }
         // A name over 255 bytes could not be restored or mounted. It stays only if it is already there.

@@ -144,7 +144,7 @@ impl ObjectCursor<'_> {
                 break;
             };
             let location = &location[bucket.folder.len()..];
-            let plain_key = || str::from_utf8(location).ok().filter(|key| names::is_path(key)).map(String::from);
+            let plain_key = || str::from_utf8(location).ok().filter(|key| names::is_valid_path(key)).map(String::from);
             let key = if self.is_escaped { names::unescape(location) } else { plain_key() };
             // The plain scan skips the folder of escaped objects in one step.
             if key.is_none() && !self.is_escaped && location.starts_with(names::escaped_prefix(b"").as_bytes()) {

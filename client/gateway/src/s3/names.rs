@@ -15,7 +15,7 @@ const BYTES_PER_COMPONENT: usize = 120;
 const END: char = '-';
 
 /// Whether a key can be a file's path or, with its last slash, a folder's.
-pub(super) fn is_path(key: &str) -> bool {
+pub(super) fn is_valid_path(key: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
     key.strip_suffix('/').unwrap_or(key).split('/').all(is_name) && key.split('/').next() != Some(RESERVED_FOLDER)
 }

@@ -17,7 +17,7 @@ use super::listing::MAX_PAGE_LEN;
 use super::multipart::{MultipartUpload, part_name};
 use super::object::{TAGS_HEADER, notes_to_headers};
 use super::{attributes, checksums, multipart, object};
-use crate::body::{FIRST_BYTE, buffer_start};
+use crate::body::{DOWNLOAD_BUFFER_LEN, buffer_first_bytes};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
@@ -171,8 +171,11 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
-        let body =
-            buffer_start(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), FIRST_BYTE).await?;
+        let body = buffer_first_bytes(
+            bucket.caller.store.read(&opened.view, opened.object.entry, opened.range),
+            DOWNLOAD_BUFFER_LEN,
+        )
+        .await?;
         let body = Some(s3s::Body::http_body_unsync(body).into());
         Ok(S3Response::with_headers(dto::GetObjectOutput { body, ..Default::default() }, opened.headers))
     }

@@ -27,7 +27,8 @@ use crate::system::migrate::ensure_no_legacy_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
 ///
-/// The choice is stored in two flags: `AgentSettings::thin` is set for `On`, and `UserChoices::keeps_all` for `Off`.
+/// The choice is stored in two flags: `AgentSettings::thin` is set for `On`, and `UserChoices::forbids_retention` for
+/// `Off`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thinning {
     /// This computer does.
@@ -152,7 +153,7 @@ pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()>
     }
     // Record an explicit "off" even if retention was already off by default.
     if let Some(thinning) = args.thin {
-        UserChoices::change(&vault, |choices| choices.keeps_all = thinning == Thinning::Off)?;
+        UserChoices::change(&vault, |choices| choices.forbids_retention = thinning == Thinning::Off)?;
     }
     show_settings(context, &vault, &new)
 }
@@ -205,8 +206,11 @@ fn describe_retention(vault: &VaultFolder, settings: &AgentSettings) -> anyhow::
 
     if !settings.thin {
         let condition = if can_prune { "With --thin on" } else { "If another computer thins, at least" };
-        let exception =
-            if UserChoices::of(vault).keeps_all { "" } else { ", unless another of your computers gives notice" };
+        let exception = if UserChoices::of(vault).forbids_retention {
+            ""
+        } else {
+            ", unless another of your computers gives notice"
+        };
         return Ok(format!("everything{exception}. {condition}: {rule}"));
     }
     Ok(if vault.needs_passphrase()? == Some(true) {

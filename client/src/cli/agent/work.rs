@@ -11,7 +11,7 @@ use potluck_engine::health::{HealthFindings, NotificationState};
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
-    AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunReport, StepFacts, StepKind,
+    AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunTracker, StepFacts, StepKind,
     lacks_key, unattended_key_folder,
 };
 use potluck_engine::recovery::Recovery;
@@ -71,7 +71,7 @@ async fn run_and_record_maintenance(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
     settings: &AgentSettings,
-    report: &RunReport,
+    report: &RunTracker,
     mut journal: AgentJournal,
     started_ms: u64,
 ) -> anyhow::Result<()> {
@@ -89,7 +89,7 @@ async fn run_and_record_maintenance(
         journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
     let exit_code = result.unwrap_or_else(|why| why.exit());
-    RunReport::save_maintenance(vault, journal, exit_code, (context.environment.clock)())?;
+    RunTracker::save_maintenance(vault, journal, exit_code, (context.environment.clock)())?;
     Ok(())
 }
 
@@ -105,7 +105,7 @@ fn warn_if_disk_access_is_denied(screen: &Screen) {
 ///
 /// Maintenance is skipped if another computer has replaced this one, or the user has switched backups off. `try_begin`
 /// then applies the rules that all steps share, which go by the key, a pending recovery and the earlier steps.
-fn plan_maintenance(vault: &VaultFolder, report: &mut RunReport) -> bool {
+fn plan_maintenance(vault: &VaultFolder, report: &mut RunTracker) -> bool {
     // The agent has no usable key if every key of this vault needs a passphrase.
     let lacks_key = lacks_key(vault);
     let was_replaced = ComputerLineage::of(vault).retired.is_some();
@@ -119,7 +119,7 @@ fn plan_maintenance(vault: &VaultFolder, report: &mut RunReport) -> bool {
 
 /// Adds the backup's hints for the user to the journal: links whose targets are not backed up, and what to do about a
 /// folder that is missing.
-fn add_backup_details(journal: &mut AgentJournal, report: &RunReport, profile_path: &Path) {
+fn add_backup_details(journal: &mut AgentJournal, report: &RunTracker, profile_path: &Path) {
     let links = report.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link);
     journal.add_details(links.take(MAX_LISTED_LINKS).map(gaps::format_gap));
     if report.outcome() == RunOutcome::Partial {
@@ -133,7 +133,7 @@ fn add_backup_details(journal: &mut AgentJournal, report: &RunReport, profile_pa
 fn record_delivered_warnings(vault: &VaultFolder, journal: &mut AgentJournal, now_ms: u64) {
     let notifications = NotificationState::read(vault);
     // The member was told that retention will begin to apply to another computer's backups.
-    if let Some(announced_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
+    if let Some(announced_ms) = notifications.notified_occurrence(NotificationCause::RetentionAnnounced) {
         journal.maintenance.record_retention_notification(announced_ms, now_ms);
     }
     // The member was told that space is short, so deleted files will be kept for a shorter time.
@@ -165,7 +165,7 @@ async fn ping(context: &CommandContext<'_>, vault: &VaultFolder, settings: &Agen
 async fn run_maintenance(
     context: &CommandContext<'_>,
     settings: &AgentSettings,
-    report: &RunReport,
+    report: &RunTracker,
     journal: &mut AgentJournal,
     started_ms: u64,
 ) -> Result<(), SessionError> {

@@ -71,7 +71,7 @@ fn stored_path(typed_path: &Path) -> String {
 pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
     let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| UsageError(why.to_string()))?;
     anyhow::ensure!(!key.is_empty(), UsageError("only a folder can rotate, not the whole vault".into()));
-    UserChoices::change(vault, |choices| _ = choices.rotating.insert(String::from_utf8_lossy(&key).into()))
+    UserChoices::change(vault, |choices| _ = choices.rotating_folders.insert(String::from_utf8_lossy(&key).into()))
         .context(SAVE_FAILED)
 }
 
@@ -117,7 +117,7 @@ fn save_local_choices(context: &CommandContext<'_>, vault: &VaultFolder, args: &
         for added_path in include_missing_path(vault, stored_path(path).as_ref())? {
             context.screen.remark(format!("From the next backup on, {} is kept too.", human::path(&added_path)))?;
         }
-        AgentFolder::of(&context.home).request_backup(vault)?;
+        AgentFolder::of(&context.home).request_run(vault)?;
     }
     Ok(())
 }
@@ -125,7 +125,7 @@ fn save_local_choices(context: &CommandContext<'_>, vault: &VaultFolder, args: &
 /// Prints the gaps, the user's choices and the folders that are left out. Returns the number of open gaps.
 fn list_gaps(screen: &Screen, vault: &VaultFolder, mut backups: ComputerBackups) -> anyhow::Result<u64> {
     let choices = UserChoices::of(vault);
-    backups.gaps = choices.apply(&backups.gaps);
+    backups.gaps = choices.mark_accepted_gaps(&backups.gaps);
     print_gaps(screen, &backups, &choices)?;
     if !screen.json {
         print_choices(screen, &choices)?;
@@ -152,7 +152,7 @@ fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path:
         let deeper_path = if is_at_or_below_path(gap) { &gap.path } else { &path };
         (gap.kind, deeper_path.clone())
     });
-    UserChoices::change(vault, |choices| choices.accepted.extend(accepted_gaps)).context(SAVE_FAILED)?;
+    UserChoices::change(vault, |choices| choices.accepted_gaps.extend(accepted_gaps)).context(SAVE_FAILED)?;
 
     let summarizes_folder = |gap: &Gap| gap.count > 1;
     for folder in matching_gaps.iter().filter(|gap| summarizes_folder(gap) && is_at_or_below_path(gap)) {
@@ -160,8 +160,9 @@ fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path:
         let kind = folder.kind.name();
         screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
     }
-    let has_failed_run =
-        matching_gaps.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room));
+    let has_failed_run = matching_gaps
+        .iter()
+        .any(|gap| matches!(gap.kind, GapKind::DiskMissing | GapKind::DiskReplaced | GapKind::OutOfSpace));
     if has_failed_run && vault.nightly_profile().exists() {
         screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
     }
@@ -174,8 +175,8 @@ fn reopen(vault: &VaultFolder, typed_path: &Path) -> anyhow::Result<()> {
     let path = stored_path(typed_path);
     let folder = path::dir(typed_path.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
     UserChoices::change(vault, |choices| {
-        choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
-        choices.rotating.retain(|rotating| *rotating != folder);
+        choices.accepted_gaps.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
+        choices.rotating_folders.retain(|rotating| *rotating != folder);
     })
     .context(SAVE_FAILED)?;
     let message = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed_path));
@@ -205,18 +206,18 @@ pub(crate) fn format_gap(gap: &Gap) -> String {
 /// Explains how to fix a gap of this kind.
 fn remedy(kind: GapKind) -> &'static str {
     match kind {
-        GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
-        GapKind::Exchanged | GapKind::Cloned => {
+        GapKind::DiskMissing => "connect the disk, and back up again ('potluck agent now')",
+        GapKind::DiskReplaced | GapKind::Cloned => {
             "connect the earlier disk, or restore its files onto this one. If this disk is right as it is, accept the \
              gap: the next backup then has only this disk's files"
         }
-        GapKind::Room => {
+        GapKind::OutOfSpace => {
             "give more space ('potluck join --space'), or ask your friends to if yours is the largest disk. Or ask for \
              a larger quota, or 'potluck forget' old backups"
         }
         GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
         GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",
-        GapKind::Locked | GapKind::Changed => "close its program, and back up again",
+        GapKind::Locked | GapKind::ChangedWhileRead => "close its program, and back up again",
         GapKind::Database => {
             "back up a dump (pg_dumpall, mariadb-dump) and exclude this folder, or read it from a snapshot of the file \
              system with --read-from. The manual's page 'Files in use' has a profile for each"
@@ -252,7 +253,7 @@ fn print_gaps(screen: &Screen, backups: &ComputerBackups, choices: &UserChoices)
     }
     let has_no_open_gap = backups.gaps.open().next().is_none();
     // A backup accepts some gaps by itself. List those like open gaps, until the user has accepted them too.
-    let unconfirmed_gaps = choices.apply(&backups.gaps.auto_accepted());
+    let unconfirmed_gaps = choices.mark_accepted_gaps(&backups.gaps.to_notify_once());
     let listed_gaps = Vec::from_iter(backups.gaps.open().chain(unconfirmed_gaps.open()));
     for group in listed_gaps.chunk_by(|left, right| left.kind == right.kind) {
         for gap in group {
@@ -272,10 +273,10 @@ fn print_choices(screen: &Screen, choices: &UserChoices) -> std::io::Result<()> 
         return screen.object(&json!(choices));
     }
     let name = |path: &String| human::name(path.as_bytes());
-    for (kind, path) in choices.accepted.iter() {
+    for (kind, path) in choices.accepted_gaps.iter() {
         screen.remark(format!("Accepted: {} ({})", name(path), kind.name()))?;
     }
-    for folder in choices.rotating.iter() {
+    for folder in choices.rotating_folders.iter() {
         screen.remark(format!("Rotates, without daily snapshots: /{}", name(folder)))?;
     }
     if choices.restores_only {

@@ -188,7 +188,7 @@ async fn find_in_snapshot(
 
 /// Warns of each of a snapshot's gaps that affects the gift.
 fn warn_of_gaps(context: &CommandContext<'_>, snapshot_gaps: &[Gap], gift_key: &[u8]) {
-    let gift_path = super::restore::gap_path(gift_key);
+    let gift_path = super::restore::key_to_gap_path(gift_key);
     for gap in snapshot_gaps.iter().filter(|gap| gap.touches(&gift_path)) {
         let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
         context.screen.warn_message(Message::new(plain, format!("that backup has a gap at {}", gaps::format_gap(gap))));
@@ -227,7 +227,7 @@ pub(crate) async fn create_gift(
     to: &Recipient,
 ) -> anyhow::Result<(CreatedGift, Vec<String>)> {
     // Giving needs the same right as removing snapshots and pruning.
-    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    session.require_prune_right().map_err(|_| GiftError::NoRight)?;
     let writer = context.begin_transaction(session).await?;
     let GiftItem { reader, key, entry, state_description } =
         find_item(context, session, writer.base(), scope, path).await?;
@@ -351,10 +351,11 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
     let gift =
         waiting(context.screen, "the gift's list of files", Box::pin(ReceivedGift::open(&session, &code))).await?;
     let (stats, local_path) = fetch(context, &session, &gift, &target).await?;
-    let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
+    let RestoreStats { files, bytes, already_in_place, kept, left_out, .. } = stats;
     if context.screen.json {
         let path = &local_path.to_string_lossy();
-        let object = ReceivedObject { from: &gift.from, files, bytes, unchanged_files: same, kept, left_out, path };
+        let object =
+            ReceivedObject { from: &gift.from, files, bytes, unchanged_files: already_in_place, kept, left_out, path };
         context.screen.object(&serde_json::to_value(object)?)?;
     } else {
         context.screen.remark(format!(

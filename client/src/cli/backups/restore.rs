@@ -184,7 +184,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     let chosen = &source.chosen;
 
     let entries = find_requested_entries(&source, &args).await?;
-    let requested_paths = Vec::from_iter(entries.iter().map(|(key, _)| gap_path(key)));
+    let requested_paths = Vec::from_iter(entries.iter().map(|(key, _)| key_to_gap_path(key)));
     warn_of_links(context, &entries);
     let destination = destination(&args, chosen, &entries)?;
     let patterns = args.patterns(&chosen.snapshot.paths)?;
@@ -198,7 +198,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     if args.snapshot == "latest" {
         warn_of_other_backups(screen, &source.candidates, chosen, &args.paths);
     }
-    let has_selected_any_file = stats.any_wanted;
+    let has_selected_any_file = stats.has_matched_any;
     let has_matched_nothing = !has_selected_any_file && stats.left_out == 0 && !selection.patterns().is_empty();
     if has_matched_nothing {
         let text =
@@ -346,14 +346,14 @@ impl RestoreSummary {
             "snapshot": chosen.id,
             "files": stats.files,
             "bytes": stats.bytes,
-            "as_they_were": stats.same,
+            "as_they_were": stats.already_in_place,
             "replaced": stats.replaced,
             "moved_aside": MovedAside::from(&stats.displaced),
             "kept": stats.kept,
             "left_out": stats.left_out,
-            "waiting": stats.waiting,
+            "waiting": stats.needing_offline_nodes,
             "renamed": stats.renamed,
-            "incomplete": stats.incomplete,
+            "incomplete": stats.lacking_xattrs,
             "gaps": self.gaps,
             "not_set": metadata_errors.collect::<BTreeMap<_, _>>(),
             "seconds": self.elapsed.as_secs_f64(),
@@ -403,7 +403,7 @@ async fn common_folder(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes
 }
 
 /// Converts a key of the vault's tree to the form in which gaps store paths.
-pub(super) fn gap_path(key: &[u8]) -> String {
+pub(super) fn key_to_gap_path(key: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
 }
 
@@ -464,7 +464,7 @@ async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, 
     for gap in &gaps {
         let is_single_file = gap.count == 1;
         let stable_version = match gap.kind {
-            GapKind::Changed if is_single_file => {
+            GapKind::ChangedWhileRead if is_single_file => {
                 last_stable_version(session, state, (candidates, chosen), &gap.path).await
             }
             _ => None,

@@ -66,7 +66,7 @@ fn tags(snapshot: &Snapshot) -> String {
     human::name(snapshot.tags.join(",").as_bytes())
 }
 
-/// Returns a table for rows from `row`, with `last_heading` above its final column.
+/// Returns a table for rows from `snapshot_row`, with `last_heading` above its final column.
 pub(super) fn snapshot_table(last_heading: &str) -> Table {
     const SIZE_COLUMN: usize = 3;
     let mut table = Table::new(0, &[SIZE_COLUMN]);
@@ -75,7 +75,7 @@ pub(super) fn snapshot_table(last_heading: &str) -> Table {
 }
 
 /// Returns a snapshot's row in a table. `last` fills the final column, whose meaning depends on the command.
-pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
+pub(crate) fn snapshot_row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     let snapshot = &listed.snapshot;
     [
         Cell::styled(short_id(&listed.id), Style::new().bold()),
@@ -116,7 +116,7 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, args: SnapshotsArgs)
                     Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
                     None => format!("by device {}", guest_id.short()),
                 });
-            table.row(row(listed, snapshot_notes(&listed.snapshot, guest_note, session.now_ms())));
+            table.row(snapshot_row(listed, snapshot_notes(&listed.snapshot, guest_note, session.now_ms())));
         }
         screen.line(table.render(screen))?;
     }

@@ -11,7 +11,7 @@ use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, dates, human, tasks};
 use serde_json::json;
 
-use super::snapshots::row;
+use super::snapshots::snapshot_row;
 use crate::cli::context::CommandContext;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
@@ -59,7 +59,7 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
             let mut table = Table::new(0, &[3]);
             table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
             for snapshot in &forgotten {
-                table.row(row(snapshot, Cell::styled("forgotten", Style::new().red())));
+                table.row(snapshot_row(snapshot, Cell::styled("forgotten", Style::new().red())));
             }
             screen.line(table.render(screen))?;
         }

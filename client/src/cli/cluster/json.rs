@@ -35,9 +35,9 @@ fn cluster_object(reports: &NodeReports) -> Value {
         "moving_shards": stripes.moving_shards,
         "trash_bytes": reports.sum(|status| status.trash),
         "trash_ready_bytes": reports.sum(|status| status.trash_ready),
-        "nodes": stripes.members,
-        "nodes_silent": stripes.silent,
-        "nodes_unsurveyed": stripes.unsurveyed,
+        "nodes": stripes.member_count,
+        "nodes_silent": stripes.silent_node_count,
+        "nodes_unsurveyed": stripes.unsurveyed_node_count,
         "few_zones": reports.has_few_zones,
     })
 }

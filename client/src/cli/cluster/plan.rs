@@ -12,7 +12,7 @@ use potluck_proto::coding::availability::{
 };
 use potluck_proto::human::{ByteSize, Percent};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 use serde_json::json;
 
 use crate::cli::context::CommandContext;
@@ -48,7 +48,7 @@ pub(crate) struct PlanArgs {
 /// Parses a percentage above 0 and below 100 into a fraction.
 pub(crate) fn parse_probability(text: &str) -> Result<f64, String> {
     match text.parse::<Percent>().map_err(|error| error.to_string())? {
-        _ if bare(text) == "1" => {
+        _ if strip_blanks_and_quotes(text) == "1" => {
             Err("1 may mean either always or 1%: write it with its sign, for example 99.9%".into())
         }
         percent if percent.0 > 0.0 && percent.0 < 100.0 => Ok(percent.fraction()),

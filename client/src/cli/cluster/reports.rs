@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use potluck_engine::local::home::{HomeError, expanded};
 use potluck_engine::session::SessionError;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 pub(crate) use self::node::through_node;
 use super::verdict;
@@ -47,7 +47,9 @@ impl StatusOptions {
         if has_vault_option || context.vault.is_some() {
             return Err(no_vault.into());
         }
-        match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
+        match std::env::var_os("POTLUCK_DATA")
+            .filter(|data| !strip_blanks_and_quotes(&data.to_string_lossy()).is_empty())
+        {
             Some(data) => Ok(Some(expanded(data.into()))),
             None if service_data().is_dir() => Ok(Some(service_data())),
             None => {

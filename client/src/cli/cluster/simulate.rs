@@ -199,12 +199,12 @@ human::count(self.files, "file")
             zones: self.zones,
             scheme: self.scheme.unwrap_or_else(|| self.default_scheme(&churn, node_count)),
             files: self.files as usize,
-            stripes: stripes_per_file as usize,
+            stripes_per_file: stripes_per_file as usize,
             time: duration,
             churn,
             silent_loss_after: mean_lifetime(self.monthly_silent_loss),
             stored: self.stored.0,
-            budget: self.budget.map_or(ASSUMED_REPAIR_RATE, |budget| budget.0),
+            repair_bytes_per_second: self.budget.map_or(ASSUMED_REPAIR_RATE, |budget| budget.0),
             repair_lazy_after: duration_or_zero(self.repair_lazy_after.or(defaults.repair_lazy_after)),
             lost_after: duration_or_zero(defaults.lost_after),
             steady_after: potluck_node::repair::survey::STEADY_AFTER,
@@ -217,8 +217,7 @@ human::count(self.files, "file")
 /// Runs `potluck cluster simulate`.
 pub(crate) async fn simulate(context: &CommandContext<'_>, args: SimulateArgs) -> anyhow::Result<ExitCode> {
     let model = args.model()?;
-    let ClusterModel { scheme, time: duration, nodes, stored: bytes_per_node, budget: repair_bytes_per_second, .. } =
-        model;
+    let ClusterModel { scheme, time: duration, nodes, stored: bytes_per_node, repair_bytes_per_second, .. } = model;
     let meter = ProgressMeter::items(context.screen, "letting time pass", 0);
     // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
@@ -260,7 +259,7 @@ fn results_json(model: &ClusterModel, report: &SimulationReport, rare: Option<&R
         "nodes": model.nodes,
         "seconds": model.time.as_secs(),
         "stored_bytes": model.stored,
-        "budget_bytes": model.budget,
+        "budget_bytes": model.repair_bytes_per_second,
         "seed": model.seed,
         "away": report.away,
         "deaths": report.deaths,

@@ -85,8 +85,8 @@ fn stripe_conditions(reports: &NodeReports) -> String {
         .filter(|(count, _)| *count > 0)
         .map(|(count, condition)| format!("{count} {condition}"))
         .collect();
-    if stripes.unsurveyed > 0 {
-        phrases.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
+    if stripes.unsurveyed_node_count > 0 {
+        phrases.push(format!("{} still counting", human::count(stripes.unsurveyed_node_count, "node")));
     }
     if stripes.may_miss_stripes {
         phrases.push("not counting any that only silent nodes have".into());

@@ -70,7 +70,7 @@ async fn destination(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>,
 /// Opens the vault for a change. The reader shows the state that the writer builds on.
 async fn open_for_change(context: &CommandContext<'_>) -> anyhow::Result<(Session, Writer, Reader)> {
     let session = context.open().await?;
-    session.may_change()?;
+    session.require_change_right()?;
     let writer = context.begin_transaction(&session).await?;
     let reader = session.reader(writer.base());
     Ok((session, writer, reader))

@@ -86,7 +86,7 @@ fn check_sources(put: &PutArgs) -> anyhow::Result<()> {
 pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::Result<ExitCode> {
     check_sources(&put)?;
     let session = context.open().await?;
-    session.may_change()?;
+    session.require_change_right()?;
     session.connection().retry_outages_for(OUTAGE_TIMEOUT);
     let writer = context.begin_transaction(&session).await?;
     let reader = session.reader(writer.base());

@@ -11,8 +11,11 @@ use crate::cli::terminal::screen::Screen;
 /// Formats the counts of files that existed already, in parentheses. Returns an empty string if there were none.
 pub(crate) fn existing_file_counts(stats: &RestoreStats) -> String {
     let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
-    let asides =
-        [of(stats.same, "there already"), of(stats.replaced, "replaced"), of(stats.kept, "different but kept")];
+    let asides = [
+        of(stats.already_in_place, "there already"),
+        of(stats.replaced, "replaced"),
+        of(stats.kept, "different but kept"),
+    ];
     let asides: Vec<String> = asides.into_iter().flatten().collect();
     if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
 }
@@ -59,7 +62,7 @@ pub(crate) fn report_omissions(stats: &RestoreStats, screen: &Screen) -> ExitCod
     if stats.left_out > 0 {
         screen.warn(format!("{} left out", human::count(stats.left_out, "file")));
     }
-    ExitCode::of_left_out(stats.left_out + stats.incomplete)
+    ExitCode::of_left_out(stats.left_out + stats.lacking_xattrs)
 }
 
 /// Converts a restore's error, adding how many files were restored and how to continue.

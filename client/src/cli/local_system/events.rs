@@ -45,12 +45,14 @@ pub(crate) fn node_command(verb: &str, data: &Path) -> String {
 /// Returns the text for an event, or `None` if it needs none or the caller prints it.
 pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
     Some(match event {
-        SetupEvent::Warnings(_) | SetupEvent::ExposureSearched { .. } | SetupEvent::Opened(_) => return None,
+        SetupEvent::ChildWarnings(_) | SetupEvent::PhraseExposureSearched { .. } | SetupEvent::VaultOpened(_) => {
+            return None;
+        }
         SetupEvent::Warning(message) => EventText::Warning(message),
         SetupEvent::ExternalAddress(address) => {
             EventText::Progress(format!("Friends will look for this machine at {address}."))
         }
-        SetupEvent::LinkLeadsOut { link, target } => symlink_outside_backup(link, target),
+        SetupEvent::SymlinkOutsideBackup { link, target } => symlink_outside_backup(link, target),
         SetupEvent::MountLeftOut(mountpoint) => mount_left_out(mountpoint),
         SetupEvent::TrashLeftOut { bytes } => {
             EventText::Progress(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
@@ -66,7 +68,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::Revoked { name: computer, names: devices } => revoked(computer, devices),
         SetupEvent::CommandsLeftOut(file) => commands_left_out(file),
         SetupEvent::NotificationsCopied(result) => return notifications_copied(result),
-        SetupEvent::OwnKeyAtNight(why) => warning(
+        SetupEvent::NightlyDeviceNotAdded(why) => warning(
             "Too few machines are on to finish the set-up. Your files come back all the same.",
             format!(
                 "{}. Your files come back all the same: run 'potluck join' once more machines are up",
@@ -76,7 +78,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::NeedsSudo => {
             EventText::Hint("the node runs as a system service, so sudo may ask for your password".into())
         }
-        SetupEvent::Sleeps(text) => {
+        SetupEvent::ComputerSleeps(text) => {
             warning("This computer falls asleep by itself, and then does not serve the club.", text)
         }
         SetupEvent::NotificationUnseen => notification_unseen(),
@@ -98,10 +100,10 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         }
         SetupEvent::NodeRetired(result) => node_retired(result),
         SetupEvent::NodeReported { label, fate: loss_kind, failure } => node_reported(&label, loss_kind, failure),
-        SetupEvent::NodeAmbiguous { labels, fate: loss_kind } => lost_node_ambiguous(&labels, loss_kind),
-        SetupEvent::NoSuccessor(why) => no_replacement_node(why),
+        SetupEvent::LostNodeAmbiguous { labels, fate: loss_kind } => lost_node_ambiguous(&labels, loss_kind),
+        SetupEvent::NodeNotReplaced(why) => no_replacement_node(why),
         SetupEvent::Preview(text) => EventText::Progress(text),
-        SetupEvent::OfferBeyondDisks(usable_bytes) => offer_exceeds_disks(usable_bytes),
+        SetupEvent::OfferExceedsDisks(usable_bytes) => offer_exceeds_disks(usable_bytes),
         SetupEvent::NodeReplaced(result) => return node_replaced(result),
         SetupEvent::NoPermissions { folder, has_keys } => no_permissions(folder, has_keys),
         SetupEvent::TokenStillValid(why) => warning(
@@ -113,10 +115,10 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         ),
         SetupEvent::NoRedundancy { spreads: recodes_automatically } => no_redundancy(recodes_automatically),
         SetupEvent::NoAgentService(why) => no_agent_service(why),
-        SetupEvent::ForeignScheduler => EventText::Warning(Message::plain(
+        SetupEvent::ManualScheduleMayRemain => EventText::Warning(Message::plain(
             "if you have given the nightly backup to cron or launchd, remove that job",
         )),
-        SetupEvent::UnknownDevice(why) => warning(
+        SetupEvent::NightlyDeviceUnidentified(why) => warning(
             "The key of the nightly backup could not be withdrawn. Shut it out under Settings.",
             format!(
                 "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
@@ -363,7 +365,7 @@ fn lost_node_ambiguous(labels: &[String], loss_kind: LossKind) -> EventText {
 
 /// Says why this computer runs no node in place of the lost computer's.
 fn no_replacement_node(why: SystemError) -> EventText {
-    if matches!(why, SystemError::SpaceWithoutClusterKey | SystemError::Unparsable(_)) {
+    if matches!(why, SystemError::SpaceNeedsClusterKey | SystemError::UnparsableSecret(_)) {
         return warning(
             "This computer gives no space yet. Choose “Give space” under Club, and type the 24 words of the club's key.",
             format!("this computer gives no space yet ({why}). Later, run 'potluck join --cluster-key FILE'"),
@@ -371,7 +373,7 @@ fn no_replacement_node(why: SystemError) -> EventText {
     }
     let web_ui_text =
         "This computer gives no space yet. Ask the founder for an invitation, and choose “Give space” under Club.";
-    if matches!(why, SystemError::SpaceWithoutInvitation) {
+    if matches!(why, SystemError::SpaceNeedsInvite) {
         return warning(web_ui_text, why.to_string());
     }
     let terminal_text = format!(

@@ -185,10 +185,10 @@ impl DegradedCounts {
 
 /// Prints the problems that the check has found: missing shards, unreadable trees, and damaged files.
 fn print_findings(screen: &Screen, session: &Session, report: &CheckReport, args: &CheckArgs) -> std::io::Result<()> {
-    if report.unproved > 0 {
+    if report.failed_proofs > 0 {
         screen.warn(format!(
             "{} could not be proved by the nodes that should hold them: they are being rebuilt",
-            human::count(report.unproved, "piece")
+            human::count(report.failed_proofs, "piece")
         ));
     }
     if !report.degraded.is_empty() {

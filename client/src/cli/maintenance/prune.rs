@@ -149,7 +149,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
 pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let options =
-        PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, ends_grace_period: args.now };
+        PruneOptions { max_unused: args.max_unused, accepted_losses: args.accept_loss, ends_grace_period: args.now };
     if args.now && !args.dry_run && has_grace_period(&session) {
         context.unlock(&session)?;
     }
@@ -172,8 +172,8 @@ pub(crate) async fn prune_vault(
     let screen = context.screen;
     let unchecked_prune = task::Prune::plan(session, options, screen).await?;
     warn_of_losses(screen, &unchecked_prune.planned().losses);
-    // `accept` fails unless `--accept-loss` covers every loss.
-    let accepted_prune = match unchecked_prune.accept().await {
+    // `drop_accepted_losses` fails unless `--accept-loss` covers every loss.
+    let accepted_prune = match unchecked_prune.drop_accepted_losses().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
         Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
             let code = why.exit();
@@ -204,7 +204,7 @@ pub(crate) async fn prune_vault(
     if let Some(redundancy_warning) = &outcome.degraded {
         screen.warn(redundancy_warning);
     }
-    if let Some((chunk_count, why)) = &outcome.unmoved {
+    if let Some((chunk_count, why)) = &outcome.unreadable_chunks {
         let chunks = human::count(*chunk_count, "chunk");
         screen.warn(format!("{chunks} cannot be read now and did not move: nothing is lost by that ({why})"));
     }
@@ -224,7 +224,7 @@ room returns by {}. With the words, 'potluck prune --now' frees it at once",
             human::date(session.now_ms() + grace_period.as_millis() as u64)
         );
     }
-    let have_all_nodes_finished = outcome.done;
+    let have_all_nodes_finished = outcome.have_nodes_finished;
     let so_far = if have_all_nodes_finished { "" } else { " so far (more will follow)" };
     format!(
         "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \

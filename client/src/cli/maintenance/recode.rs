@@ -85,7 +85,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
         code = Box::pin(prune::prune_vault(context, &session, &PruneOptions::default())).await?;
     }
     if code == ExitCode::Success {
-        planned.finish()?;
+        planned.record_completion()?;
     }
     session.close().await;
     Ok(code)
@@ -146,11 +146,14 @@ async fn run_plan(
     if let Some(why) = &recoded.degraded {
         screen.warn(why);
     }
-    if recoded.weak > 0 && recoded.left == 0 {
+    if recoded.weak_stripe_count > 0 && recoded.unreadable_count == 0 {
         screen.warn("another device wrote at the same time, and some data still has the old scheme: run this again");
     }
     if let Some(why) = &recoded.read_error {
-        screen.warn(format!("{} cannot be read now and stay as they were ({why})", human::count(recoded.left, "part")));
+        screen.warn(format!(
+            "{} cannot be read now and stay as they were ({why})",
+            human::count(recoded.unreadable_count, "part")
+        ));
     }
     Ok(recoded.exit())
 }

@@ -209,7 +209,7 @@ pub(super) async fn upload(
             let not_uploaded = || {
                 format!("this machine keeps {} made in {}", describe_amount(&pending), human::path(folder.mountpoint()))
             };
-            let opened = start::open_folder(context, vault).await.with_context(not_uploaded)?;
+            let opened = start::open_vault(context, vault).await.with_context(not_uploaded)?;
             if let Some(reason) = opened.offline_reason {
                 let Some(successor) = open_successor_if_revoked(context, &opened.session, &reason).await else {
                     return Err(reason).with_context(not_uploaded);
@@ -237,7 +237,7 @@ async fn upload_into_successor(
     folder: &StagingFolder,
     request: ControlRequest,
 ) -> anyhow::Result<Vec<String>> {
-    let result = Box::pin(moved::take_over(context, old_session, &successor, folder, request)).await;
+    let result = Box::pin(moved::upload_into_successor(context, old_session, &successor, folder, request)).await;
     successor.close().await;
     result.map(|()| Vec::new())
 }

@@ -11,7 +11,7 @@ use potluck_engine::session::Session;
 use potluck_engine::tasks::move_vault::predecessors;
 
 use super::reporter::MountReporter;
-use super::start::{OpenedVault, open_folder};
+use super::start::{OpenedVault, open_vault};
 use crate::cli::context::CommandContext;
 use crate::cli::failure;
 use crate::mount;
@@ -22,7 +22,7 @@ pub(super) async fn open_successor(context: &CommandContext<'_>, old: &Session) 
     let old_name = old.folder().name();
     for name in context.home.vaults().ok()?.into_iter().filter(|name| name != old_name) {
         let Ok(vault) = context.home.vault(&name) else { continue };
-        let Ok(OpenedVault { session: candidate, offline_reason }) = open_folder(context, &vault).await else {
+        let Ok(OpenedVault { session: candidate, offline_reason }) = open_vault(context, &vault).await else {
             continue;
         };
         let is_successor = offline_reason.is_none()
@@ -39,7 +39,7 @@ pub(super) async fn open_successor(context: &CommandContext<'_>, old: &Session) 
 async fn replaced_vaults(context: &CommandContext<'_>, new: &Session) -> Vec<VaultFolder> {
     let names = context.home.vaults().unwrap_or_default();
     let has_other_vaults = names.len() > 1;
-    if !has_other_vaults || new.may_change().is_err() {
+    if !has_other_vaults || new.require_change_right().is_err() {
         return Vec::new();
     }
     let Ok(state) = new.state().await else { return Vec::new() };
@@ -50,7 +50,7 @@ async fn replaced_vaults(context: &CommandContext<'_>, new: &Session) -> Vec<Vau
 
 /// Commits the changes in a staging folder of the `old` vault to the `new` one, and removes that folder. `request` is
 /// `Flush`, or `AcceptLoss` to fill the lost parts of changed files with zeros.
-pub(super) async fn take_over(
+pub(super) async fn upload_into_successor(
     context: &CommandContext<'_>,
     old: &Session,
     new: &Session,
@@ -74,7 +74,7 @@ pub(super) async fn take_over(
 }
 
 /// Takes over the staged changes of all vaults that a newly joined vault replaces. Failures are only warnings.
-pub(super) async fn take_over_all(context: &CommandContext<'_>, new: &Session) {
+pub(super) async fn upload_changes_of_moved_vaults(context: &CommandContext<'_>, new: &Session) {
     for old_vault in replaced_vaults(context, new).await {
         if let Err(error) = Box::pin(take_over_vault(context, &old_vault, new)).await {
             context.screen.warn(format!(
@@ -98,10 +98,10 @@ async fn take_over_vault(context: &CommandContext<'_>, old_vault: &VaultFolder, 
     if folders_with_changes.is_empty() {
         return Ok(());
     }
-    let old = open_folder(context, old_vault).await?.session;
+    let old = open_vault(context, old_vault).await?.session;
     let mut result = Ok(());
     for staging_folder in &folders_with_changes {
-        result = result.and(take_over(context, &old, new, staging_folder, ControlRequest::Flush).await);
+        result = result.and(upload_into_successor(context, &old, new, staging_folder, ControlRequest::Flush).await);
     }
     old.close().await;
     result

@@ -118,7 +118,7 @@ impl FstabOptions {
 
 impl MountOptions {
     /// Merges in the lists of `-o`. A flag overrides a list, and a later item overrides an earlier one.
-    pub(super) fn with_list(
+    pub(super) fn with_fstab_options(
         self,
         lists: &[String],
         options: &CommonOptions,
@@ -152,7 +152,7 @@ impl MountOptions {
     }
 
     /// Returns the settings of the engine's file system: what it shows, and how it stores changes.
-    pub(super) fn settings(&self) -> VolumeSettings {
+    pub(super) fn volume_settings(&self) -> VolumeSettings {
         let defaults = VolumeSettings::default();
         VolumeSettings {
             content: match self.selector.snapshot {
@@ -172,7 +172,7 @@ impl MountOptions {
     }
 
     /// Returns the flags for the kernel's mount call. A snapshot or a past state is always read-only.
-    pub(super) fn flags(&self) -> MountFlags {
+    pub(super) fn kernel_mount_flags(&self) -> MountFlags {
         let read_only =
             self.read_only || self.snapshots || self.selector.snapshot.is_some() || self.selector.at.is_some();
         MountFlags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
@@ -205,7 +205,7 @@ mod tests {
 
     fn read(flags: &str, list: &str) -> Result<(MountOptions, CommonOptions), UsageError> {
         let FstabOptions { mount_options, options } = FstabOptions::try_parse_from(flags.split_whitespace()).unwrap();
-        mount_options.with_list(&[list.into()], &options)
+        mount_options.with_fstab_options(&[list.into()], &options)
     }
 
     #[test]
@@ -216,7 +216,10 @@ mod tests {
                     snapshot=latest,certain,vault=a_b,passphrase-file=/a=b,,_netdev,user=ann,x-systemd.automount";
         assert_eq!(read("", list).unwrap(), read(flags, "").unwrap());
         assert_eq!(read(flags, "rw,uid=9,vault=c").unwrap(), read(flags, "").unwrap());
-        assert_eq!(read("", "ro,rw,noexec").unwrap().0.flags(), MountFlags { no_exec: true, ..MountFlags::default() });
+        assert_eq!(
+            read("", "ro,rw,noexec").unwrap().0.kernel_mount_flags(),
+            MountFlags { no_exec: true, ..MountFlags::default() }
+        );
     }
 
     #[test]

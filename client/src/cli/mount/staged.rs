@@ -278,7 +278,7 @@ pub(crate) async fn warn_after_key_change(screen: &Screen, vault: &VaultFolder) 
 /// here. Changes in an older local folder of this same vault only cause a warning, because the user may soon delete
 /// that folder.
 pub(crate) async fn rescue_stranded_changes(context: &CommandContext<'_>, session: &Session) {
-    Box::pin(super::moved::take_over_all(context, session)).await;
+    Box::pin(super::moved::upload_changes_of_moved_vaults(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
     let vaults = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());

@@ -54,7 +54,7 @@ pub(super) async fn open(
 }
 
 /// Like [`open`], for any vault on this computer.
-pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<OpenedVault> {
+pub(super) async fn open_vault(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<OpenedVault> {
     let options = CommonOptions { vault: Some(vault.name().into()), ..context.options.clone() };
     let context = CommandContext::new(options, context.screen)?;
     open(&context, context.ask_passphrase()?).await
@@ -88,7 +88,7 @@ pub(super) async fn choose_state(
     if selector.certain || selector.at.is_some() {
         return Err(offline_reason.into());
     }
-    if let Some(cached_state) = session.offline().last_state().await {
+    if let Some(cached_state) = session.offline().load_offline_state().await {
         return use_cached_state(context, session, cached_state, selector, offline_reason).await;
     }
 
@@ -144,7 +144,7 @@ async fn read_from_cluster(
         return context.read_selected_state(session, selector, &[]).await;
     }
     // Read the cached state first, because reading the new one replaces it.
-    let cached_state = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
+    let cached_state = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().load_offline_state()).await;
     let state = context.read_selected_state(session, selector, &[]).await?;
     if let Ok(Some(cached_state)) = cached_state {
         record_new_conflicts(context, session, &cached_state, &state).await;

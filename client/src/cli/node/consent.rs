@@ -11,7 +11,7 @@ const PROMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Loads the configuration for `init` or `join`, and asks about port mapping if the node is new and nothing has decided
 /// that. A yes is stored in `args`, as if the flag had been given.
-pub(super) async fn load(args: &mut ConfigSources) -> anyhow::Result<Config> {
+pub(super) async fn load_config_and_ask_about_port_mapping(args: &mut ConfigSources) -> anyhow::Result<Config> {
     let config = args.load()?;
     let is_decided = args.settings.port_mapping.is_some()
         || args.settings.advertise.is_some()

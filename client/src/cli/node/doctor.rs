@@ -53,7 +53,7 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
 /// Has other members dial the node, and prints the findings and the suggested steps. Returns the exit code.
 async fn diagnose_reachability(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
-    let doctor::Diagnosis { reach: reachability, status, report: examination } =
+    let doctor::Diagnosis { findings: reachability, status, report: examination } =
         doctor::test_reachability(&admin_client).await?;
     let ReachabilityReport { steps, suggested_delegate, public_nodes, .. } = examination;
     admin_client.close().await;

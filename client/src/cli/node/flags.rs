@@ -14,7 +14,7 @@ use potluck_node::config::{
 use potluck_node::log::LogFormat;
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::text::node_name::NodeName;
-use potluck_proto::text::{bare, expand_home};
+use potluck_proto::text::{expand_home, strip_blanks_and_quotes};
 
 /// The options from the command line and the environment, for `#[command(flatten)]`.
 #[derive(Debug, Args)]
@@ -156,7 +156,7 @@ pub(crate) fn parse_settings(words: &[String]) -> Result<ConfigSources, String> 
 
 /// Returns `name` for clap's `env`, or `None` if that variable is empty, so that `POTLUCK_ZONE=` counts as unset.
 pub(super) fn env_unless_empty(name: &'static str) -> Option<&'static str> {
-    let is_empty = std::env::var(name).is_ok_and(|value| bare(&value).is_empty());
+    let is_empty = std::env::var(name).is_ok_and(|value| strip_blanks_and_quotes(&value).is_empty());
     if is_empty { None } else { Some(name) }
 }
 

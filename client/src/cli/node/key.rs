@@ -39,7 +39,7 @@ fn read() -> anyhow::Result<[u8; 32]> {
     let mut lines = input.lock().take(INPUT_LIMIT);
     let mut text = Vec::new();
     let is_incomplete = |text: &[u8]| {
-        let read = phrase::read(&String::from_utf8_lossy(text));
+        let read = phrase::parse(&String::from_utf8_lossy(text));
         matches!(read, Err(PhraseError::Count { count: ..24, .. } | PhraseError::Missing(_)))
     };
     while is_incomplete(&text) && lines.read_until(b'\n', &mut text).context("the words cannot be read")? > 0 {}
@@ -77,7 +77,7 @@ pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
 
 /// Extracts the key's seed from text that contains its words.
 fn seed(text: &str) -> anyhow::Result<[u8; 32]> {
-    Ok(*phrase::read(text).context("this is not a cluster key")?)
+    Ok(*phrase::parse(text).context("this is not a cluster key")?)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub(crate) struct MeetArgs {
 
 /// Parses `HOST` or `HOST:PORT`.
 pub(super) fn parse_address(text: &str) -> Result<Address, ParseValueError> {
-    Address::read(text, NODE_PORT)
+    Address::parse(text, NODE_PORT)
 }
 
 pub(super) async fn meet(data: &Path, addresses: &[Address]) -> anyhow::Result<u8> {

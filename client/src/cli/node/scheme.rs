@@ -49,7 +49,7 @@ pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
     };
 
     model.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
-    let consequences = model.preview(&[ClusterChange::Choose(scheme)]);
+    let consequences = model.preview(&[ClusterChange::ChooseScheme(scheme)]);
     eprintln!("With {scheme}:\n{consequences}");
     let needs_confirmation = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(!needs_confirmation || confirm_on_terminal("Go on?"), "nothing was changed");
@@ -68,11 +68,11 @@ fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
         return Ok(EXIT_OK);
     }
     // With two nodes, new stripes name a third copy, which repair can add later.
-    if model.signed_scheme() != model.scheme() {
+    if model.header_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
     for scheme in model.schemes_to_offer() {
-        say!("\nWith 'potluck node scheme {scheme}':\n{}", model.preview(&[ClusterChange::Choose(scheme)]));
+        say!("\nWith 'potluck node scheme {scheme}':\n{}", model.preview(&[ClusterChange::ChooseScheme(scheme)]));
     }
     if let Some(disks) = model.disks_for_more_parity() {
         say!("\n{disks}");

@@ -42,7 +42,7 @@ pub(crate) struct JoinArgs {
 /// Founds a cluster with this node, and shows the cluster key, which signs administrative decisions.
 pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
     let mut sources = ConfigSources::from(setup_args.config);
-    let config = consent::load(&mut sources).await?;
+    let config = consent::load_config_and_ask_about_port_mapping(&mut sources).await?;
     // This is `None` unless the flags change `node.toml`. It is written only once the node exists.
     let config_edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let (cluster_key, cert) = setup::found_cluster(&config)?;
@@ -74,7 +74,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let inviter_addresses = token.bootstrap_addresses();
 
     let mut sources = ConfigSources::from(args.setup_args.config);
-    let config = consent::load(&mut sources).await?;
+    let config = consent::load_config_and_ask_about_port_mapping(&mut sources).await?;
     let config_edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let needs_only_addresses = is_member && !args.setup_args.run && config_edit.is_none();

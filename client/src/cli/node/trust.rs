@@ -89,7 +89,7 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
     let data = &args.data_dir.data;
     let node = super::find_node(&admin_client, &args.node).await?;
-    print_preview(&admin_client, "Without that machine", ClusterChange::Retire(node)).await;
+    print_preview(&admin_client, "Without that machine", ClusterChange::DeclareLostOrEvict(node)).await;
 
     let admitted = admitted_nodes(&admin_client, data, node).await?;
     let vault_lines = admitted_vault_lines(&admin_client.members().await?, node);
@@ -142,7 +142,7 @@ pub(super) async fn declare_lost(args: TargetNodeArgs) -> anyhow::Result<u8> {
         admin_client.key_prompt = None;
     }
 
-    print_preview(&admin_client, "Without that machine", ClusterChange::Retire(node)).await;
+    print_preview(&admin_client, "Without that machine", ClusterChange::DeclareLostOrEvict(node)).await;
     let text = admin_client.admin(ClusterDecision::Lost(node).to_call()).await?.text;
     say!("{} is {text}. The others take its place on the ring; if it comes back, it counts again.", node.short());
     Ok(EXIT_OK)

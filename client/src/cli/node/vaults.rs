@@ -16,7 +16,7 @@ use potluck_proto::human::{ByteSize, format_size};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::records::vault_ending::ENDED_VAULT_RETENTION;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 use potluck_proto::wire;
 use potluck_proto::wire::{admin, reply, request};
 
@@ -165,7 +165,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
     let before = admin_client.members().await?;
-    let vault = find(&before, &bare(&args.vault).to_ascii_lowercase())?;
+    let vault = find(&before, &strip_blanks_and_quotes(&args.vault).to_ascii_lowercase())?;
     let bytes = args.size.0;
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = admin_client.admin(admin::Kind::Quota(call)).await?;
@@ -197,7 +197,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 /// Makes a vault count in the share of the member who owns the node `machine`.
 async fn assign(args: VaultArgs, machine: &NodeSelector) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
-    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    let vault = find(&admin_client.members().await?, &strip_blanks_and_quotes(&args.vault).to_ascii_lowercase())?;
     let node = super::find_node(&admin_client, machine).await?;
     admin_client.admin(potluck_node::admin::ClusterDecision::Assign(vault, node).to_call()).await?;
     say!(
@@ -211,8 +211,8 @@ async fn assign(args: VaultArgs, machine: &NodeSelector) -> anyhow::Result<u8> {
 
 async fn end(args: VaultArgs) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
-    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    print_preview(&admin_client, "Without that vault", ClusterChange::End(vault)).await;
+    let vault = find(&admin_client.members().await?, &strip_blanks_and_quotes(&args.vault).to_ascii_lowercase())?;
+    print_preview(&admin_client, "Without that vault", ClusterChange::EndVault(vault)).await;
     admin_client.admin(admin::Kind::End(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     let id = vault.short();
@@ -228,7 +228,7 @@ async fn end(args: VaultArgs) -> anyhow::Result<u8> {
 /// Cancels the end of a vault.
 async fn keep(args: VaultArgs) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
-    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    let vault = find(&admin_client.members().await?, &strip_blanks_and_quotes(&args.vault).to_ascii_lowercase())?;
     admin_client.admin(admin::Kind::Keep(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     say!("Vault {} stays. The other nodes hear of it within a minute; then it takes new files again.", vault.short());

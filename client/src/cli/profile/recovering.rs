@@ -17,7 +17,7 @@ use potluck_engine::ExitCode;
 use potluck_engine::archive::{FileError, RestoreError};
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{
-    FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended_key_folder,
+    FinishedStep, RunTracker, StepFacts, StepKind, StepResult, nightly_vault, unattended_key_folder,
 };
 use potluck_engine::recovery::{PendingRevocation, Recovery, local_setup_record};
 use potluck_engine::session::{Session, SessionError};
@@ -37,7 +37,7 @@ use crate::system::{OWN_NODE, SystemError};
 /// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. `completes_clean_run` marks the last
 /// backup of a run without failures or gaps. When this computer is replaced, only such a backup proves that it has
 /// handed over all its files.
-pub(super) fn setup_record(profile: &Path, completes_clean_run: bool, screen: &Screen) -> Option<Bytes> {
+pub(super) fn encode_setup_record(profile: &Path, completes_clean_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
     setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
@@ -72,7 +72,7 @@ pub(super) async fn continue_recovery(
     context: &CommandContext<'_>,
     profile: &Path,
     is_agent_run: bool,
-    report: &mut RunReport,
+    report: &mut RunTracker,
 ) {
     let CommandContext { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
@@ -92,7 +92,7 @@ pub(super) async fn continue_recovery(
         result = open_and_recover(&home, &vault, is_agent_run, options, screen) => result,
     };
 
-    // `record_step_health` only informs `status`. `end` records a failed step, which makes the backup wait.
+    // `record_step_health` only informs `status`. `finish_step` records a failed step, which makes the backup wait.
     match &result {
         Ok(ExitCode::Success) => report.record_step_health(step.kind, ExitCode::Success),
         Err(error) if !must_delay_backup(&vault, error) => {
@@ -102,7 +102,7 @@ pub(super) async fn continue_recovery(
         _ => {
             report.failure_reason = Some(failure_summary(result.as_ref().err()));
             let step_result = StepResult::of_error(exit_code(result, screen));
-            report.end(FinishedStep { step, result: step_result, took: start_time.elapsed() });
+            report.finish_step(FinishedStep { step, result: step_result, took: start_time.elapsed() });
         }
     }
 }
@@ -197,7 +197,7 @@ impl RecoveryRun<'_> {
     async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
         let Some(revocation) = PendingRevocation::load_or_resume(self.session, self.vault)? else { return Ok(()) };
         // `revoke` returns `None` if it must wait, because the lost computer's last backup cannot be read now.
-        revocation.revoke(self.session).await?.ok_or(SystemError::UnreadBackup)?;
+        revocation.revoke(self.session).await?.ok_or(SystemError::LastBackupUnreadable)?;
         // If requested, lock the vault, which removes the recovery phrase from this computer. The new key file gets no
         // passphrase, because it is used at night.
         if revocation.lock_afterwards && self.session.access().lock_status().has_secret {

@@ -2,7 +2,7 @@
 //!
 //! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
 //! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunReport` collects the results, and decides from them whether the next step
+//! and the `after` command. The engine's `RunTracker` collects the results, and decides from them whether the next step
 //! may begin. An *erased* path was removed from all backups by the user, and is excluded from new ones.
 
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
-    AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunReport, SelectionLog, SkipReason, StepFacts, StepId,
-    StepKind, StepResult, nightly_vault, unattended_key_folder, vault_to_recode, waits_for_first_friend,
+    AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunTracker, SelectionLog, SkipReason, StepFacts,
+    StepId, StepKind, StepResult, nightly_vault, unattended_key_folder, vault_to_recode, waits_for_first_friend,
 };
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
@@ -48,8 +48,8 @@ pub(in crate::cli) struct ProfileRun<'a> {
 
 impl ProfileRun<'_> {
     /// Runs all steps except the agent's maintenance, and prints their errors.
-    pub(in crate::cli) async fn run(&self) -> RunReport {
-        let mut report = RunReport::new(self.retry_timeout);
+    pub(in crate::cli) async fn run(&self) -> RunTracker {
+        let mut report = RunTracker::new(self.retry_timeout);
         // This comes first, as it adds folders to the profile.
         Box::pin(recovering::continue_recovery(self.context, self.path, self.is_agent_run, &mut report)).await;
         if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
@@ -59,7 +59,7 @@ impl ProfileRun<'_> {
     }
 
     /// Loads the profile, runs all steps after the recovery, and records their results.
-    async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
+    async fn run_profile(&self, report: &mut RunTracker) -> anyhow::Result<()> {
         // This is `None` unless the profile is the nightly one.
         let nightly = nightly_vault(self.path).map(|(_, vault)| vault);
         let profile = match &nightly {
@@ -122,7 +122,7 @@ impl ProfileRun<'_> {
     }
 
     /// Logs which folders the nightly run has backed up, and ends the exclusions that are no longer needed.
-    fn finish_nightly_run(&self, vault: &VaultFolder, profile: &Profile, report: &RunReport) {
+    fn finish_nightly_run(&self, vault: &VaultFolder, profile: &Profile, report: &RunTracker) {
         if matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace) {
             self.warn_if_not_logged(SelectionLog::note_saved(vault, profile, (self.context.environment.clock)()));
         }
@@ -135,11 +135,11 @@ impl ProfileRun<'_> {
         profile: &Profile,
         steps: &[ProfileStep],
         nightly: Option<&VaultFolder>,
-        report: &mut RunReport,
+        report: &mut RunTracker,
     ) {
         let CommandContext { screen, environment, .. } = self.context;
         let has_begun = report.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
-        let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
+        let is_postponed = self.is_agent_run && report.exit_code() == ExitCode::Interrupted;
         if !has_begun || is_postponed {
             return;
         }
@@ -157,7 +157,7 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps between the `before` and `after` commands, as far as they are due.
-    async fn run_vault_steps(&self, configured_steps: &[ProfileStep], report: &mut RunReport) {
+    async fn run_vault_steps(&self, configured_steps: &[ProfileStep], report: &mut RunTracker) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
@@ -194,7 +194,7 @@ impl ProfileRun<'_> {
 
     /// Stops excluding erased paths that no longer exist on the disk, so that a later file of the same name is backed
     /// up.
-    fn stop_excluding_deleted_paths(&self, vault: &VaultFolder, report: &RunReport) {
+    fn stop_excluding_deleted_paths(&self, vault: &VaultFolder, report: &RunTracker) {
         let screen = self.context.screen;
         let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
         if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
@@ -271,7 +271,7 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps of one kind, and records their results.
-    async fn run_steps(&self, steps: Vec<ProfileStep>, report: &mut RunReport) {
+    async fn run_steps(&self, steps: Vec<ProfileStep>, report: &mut RunTracker) {
         let screen = self.context.screen;
         let step_count = steps.len();
         for mut step in steps {
@@ -280,20 +280,21 @@ impl ProfileRun<'_> {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
                 // recovery must know whether the snapshot ends a run that has stored everything.
-                let is_clean_so_far = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
+                let is_clean_so_far =
+                    report.exit_code() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
                 let is_last_backup = id.number == step_count;
-                backup.setup = recovering::setup_record(self.path, is_clean_so_far && is_last_backup, screen);
+                backup.setup = recovering::encode_setup_record(self.path, is_clean_so_far && is_last_backup, screen);
             }
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
             let result = self.run_with_retries(&step, id, report).await;
-            report.end(FinishedStep { step: id, result, took: start_time.elapsed() });
+            report.finish_step(FinishedStep { step: id, result, took: start_time.elapsed() });
         }
     }
 
     /// Runs one step, and retries it while too few nodes answer. Prints and records the error of each attempt.
-    async fn run_with_retries(&self, step: &ProfileStep, id: StepId, report: &mut RunReport) -> StepResult {
+    async fn run_with_retries(&self, step: &ProfileStep, id: StepId, report: &mut RunTracker) -> StepResult {
         let screen = self.context.screen;
         loop {
             let result = match step.clone().run(report, screen).await {
@@ -316,7 +317,7 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the `before` command, and aborts the run if it fails.
-    fn run_before_command(&self, command: &str, report: &mut RunReport) {
+    fn run_before_command(&self, command: &str, report: &mut RunTracker) {
         let start_time = Instant::now();
         let error = match shell(command, ExitCode::Success) {
             // The command may have done part of its work, which `after` undoes.
@@ -329,19 +330,23 @@ impl ProfileRun<'_> {
     }
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
-    fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
+    fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunTracker) {
         let step_result = StepResult::of_error(exit_code(Err(error), self.context.screen));
         if step_result.code != ExitCode::Interrupted {
             report.failure_reason.get_or_insert(CANNOT_START);
         }
-        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result: step_result, took });
+        report.finish_step(FinishedStep {
+            step: StepId { kind: StepKind::Before, number: 1 },
+            result: step_result,
+            took,
+        });
     }
 
     /// Runs the `after` command.
-    fn run_after_command(&self, command: &str, report: &mut RunReport) {
+    fn run_after_command(&self, command: &str, report: &mut RunTracker) {
         // Ignore the command's own exit code, because one such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every
         // good night. Only 126 and 127 count, with which the shell says that it cannot run a program.
-        let result = shell(command, report.exit()).map(|status| match status.code() {
+        let result = shell(command, report.exit_code()).map(|status| match status.code() {
             Some(126 | 127) => ExitCode::Missing,
             _ => ExitCode::Success,
         });
@@ -350,14 +355,14 @@ impl ProfileRun<'_> {
 }
 
 /// Begins the step of this `kind`, or returns why it is skipped. In an idle run, no step has work.
-fn begin_step(report: &mut RunReport, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
+fn begin_step(report: &mut RunTracker, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
     let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
     report.try_begin(kind, facts)
 }
 
 /// Begins the step of the profile's `before` or `after` command, and returns that command. Returns `None` if there is
 /// none, or the step is skipped.
-fn begin_command_step<'a>(report: &mut RunReport, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
+fn begin_command_step<'a>(report: &mut RunTracker, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
     let is_due = begin_step(report, kind, command.is_some()).is_ok();
     if is_due { command } else { None }
 }

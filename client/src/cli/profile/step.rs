@@ -5,7 +5,7 @@ use futures_util::FutureExt;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::StoreError;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::nightly::{Profile, ProfileError, ProfileSection, RunReport, StepKind, StepResult};
+use potluck_engine::nightly::{Profile, ProfileError, ProfileSection, RunTracker, StepKind, StepResult};
 use potluck_engine::session::SessionError;
 
 use crate::cli::backups::backup::{BackupArgs, BackupOutcome, backup};
@@ -46,7 +46,7 @@ pub(super) enum StepCommand {
 impl StepCommand {
     pub(super) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(match section.step.kind {
-            StepKind::Backup => Self::Backup(BackupArgs::read(section)?.into()),
+            StepKind::Backup => Self::Backup(BackupArgs::from_profile(section)?.into()),
             StepKind::Forget => Self::Forget(ForgetArgs::read(section)?.into()),
             StepKind::Prune => Self::Prune(PruneArgs::read(section)?),
             // A profile has sections for only these four commands.
@@ -77,7 +77,7 @@ impl ProfileStep {
     }
 
     /// Runs the step once, without retries.
-    pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<StepResult> {
+    pub(super) async fn run(self, report: &mut RunTracker, screen: &Screen) -> anyhow::Result<StepResult> {
         const INTERRUPT_HINT: &str = "Nothing is lost: the next run goes on from there.";
         let Self { kind, options, command } = self;
         let has_from_flag = !options.sources.is_empty();

@@ -148,7 +148,7 @@ mod tests {
     fn full_sheet(seed: u8) -> RecoverySheet {
         let addresses = ["192.168.100.100:4701", "[2a01:1111:2222:3333:4444:5555:6666:7777]:4701"];
         let mut node = SheetNode::at(NodeId([1; 32]), addresses.map(|address| address.parse().unwrap()).into());
-        node.name = Some(Address::read("nas.example.org", NODE_PORT).unwrap());
+        node.name = Some(Address::parse("nas.example.org", NODE_PORT).unwrap());
         let cluster = SecretKey::from_seed(&CLUSTER_SEED).public().into();
         RecoverySheet { secret: VaultSecret::from_bytes([seed; 32]), cluster, nodes: vec![node; NODES_LIMIT] }
     }

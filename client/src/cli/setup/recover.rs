@@ -135,7 +135,7 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     // The copies are registered now, so the later steps must not treat `--from` as their only source.
     context.options.sources.clear();
     let context = &context;
-    let vault = host_context(context).chosen_vault()?;
+    let vault = host_context(context).existing_or_new_vault()?;
     let began_ms = (context.environment.clock)();
     if follows_existing_recovery(context, &args, &vault, began_ms)? {
         return follow_progress(context, &vault, began_ms).await;
@@ -172,7 +172,7 @@ fn follows_existing_recovery(
         existing_recovery.is_some_and(|recovery| args.follows_existing(&recovery.plan, is_unfinished));
     if follows_existing && is_unfinished {
         // Every run of the agent continues the recovery before it backs up.
-        AgentFolder::of(&context.home).request_backup(vault)?;
+        AgentFolder::of(&context.home).request_run(vault)?;
         open::start_agent(context)?;
     }
     Ok(follows_existing)
@@ -196,7 +196,7 @@ fn register_copies(context: &CommandContext<'_>, folders: &SourceFolders) -> any
     let are_all_copies = folders.copies.len() == context.options.sources.len();
     anyhow::ensure!(are_all_copies, UsageError("beside a club, --from takes only copies".into()));
     for copy in &folders.copies {
-        let vault = host_context(context).chosen_vault()?;
+        let vault = host_context(context).existing_or_new_vault()?;
         RegisteredCopies::register(&vault, copy.path(), (context.environment.clock)())?;
     }
     Ok(())
@@ -330,7 +330,7 @@ fn request_retry_if_incomplete(
     }
     let requested_ms = (context.environment.clock)();
     context.screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
-    AgentFolder::of(&context.home).request_backup(vault)?;
+    AgentFolder::of(&context.home).request_run(vault)?;
     Ok(Some(requested_ms))
 }
 

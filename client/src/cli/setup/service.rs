@@ -10,7 +10,7 @@ use crate::system::os::service;
 use crate::system::service::{ServiceNotice, VERSION};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Service {
+pub(crate) enum ServiceCommand {
     /// Make the node's user, folder and unit
     Prepare {
         /// A folder on a further disk for its shards
@@ -45,7 +45,7 @@ pub(crate) enum Service {
     System { words: Vec<String> },
 }
 
-impl Service {
+impl ServiceCommand {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Prepare { disk } => service::prepare(&disk, print_notice)?,

@@ -190,7 +190,7 @@ fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
          key, from your second paper. Or press Enter to do that later:"
     );
     let mut text = Zeroizing::new(String::new());
-    while matches!(phrase::read(&text), Err(PhraseError::Count { .. } | PhraseError::Missing(_))) {
+    while matches!(phrase::parse(&text), Err(PhraseError::Count { .. } | PhraseError::Missing(_))) {
         let line = prompt::ask("")?.ok_or(Interrupted)?;
         if line.is_empty() {
             break;

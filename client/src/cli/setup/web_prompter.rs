@@ -132,7 +132,7 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
     }
     // A recovery ends with a backup of its own.
     if !outcome.is_recovery {
-        AgentFolder::of(&context.home).request_backup(&outcome.join.vault)?;
+        AgentFolder::of(&context.home).request_run(&outcome.join.vault)?;
     }
     Ok(())
 }
@@ -186,7 +186,7 @@ impl WebPrompter<'_> {
 
     /// Like `exchange`, but first words the `rejection` for the web UI.
     fn ask(&self, question: &impl Serialize, rejection: Option<&SystemError>) -> anyhow::Result<WireAnswer> {
-        self.exchange(question, rejection.map(|why| explain::error(why)))
+        self.exchange(question, rejection.map(|why| explain::message_for_error(why)))
     }
 
     /// Shows a paper of this `kind` until the user has correctly typed a randomly chosen word of it.
@@ -296,7 +296,9 @@ impl Prompter for WebPrompter<'_> {
         ask_until_valid(
             None,
             |rejection| self.ask_recovery_phrase(needs_address, rejection.as_ref()),
-            |answer| VaultSecret::from_words(&answer.text).map_err(|why| SystemError::Unparsable(Message::plain(why))),
+            |answer| {
+                VaultSecret::from_words(&answer.text).map_err(|why| SystemError::UnparsableSecret(Message::plain(why)))
+            },
         )
     }
 
@@ -321,7 +323,7 @@ impl Prompter for WebPrompter<'_> {
     /// Shows the cluster key until the user has it on paper, and returns its words.
     fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let words = Zeroizing::new(node.cluster_key()?);
-        self.show_until_confirmed("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?))?;
+        self.show_until_confirmed("key", &PrintedPaper::of_cluster_key(&phrase::parse(&words)?))?;
         Ok(Some(words))
     }
 }

@@ -158,7 +158,7 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
 /// Adds the nodes' verdicts on this vault's data and on the whole cluster, where they differ from what is shown above
 /// them. The overall verdict can differ from the nodes', because it includes local problems.
 fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
-    let overall_verdict = status.vault_verdict();
+    let overall_verdict = status.vault_answer();
     let vault_verdict = status.nodes_vault_verdict();
     let cluster_verdict = status.nodes_cluster_verdict();
     if overall_verdict != vault_verdict {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use potluck_process::signals::StopSignal;
-use potluck_proto::text::{Text, bare};
+use potluck_proto::text::{Text, strip_blanks_and_quotes};
 use zeroize::Zeroizing;
 
 use crate::cli::failure::{Interrupted, UsageError};
@@ -63,7 +63,7 @@ pub(crate) fn ask_until_valid<T>(
 
 /// Asks for a yes or a no.
 pub(crate) fn ask_yes_no(question: &str, default: bool) -> anyhow::Result<bool> {
-    let read = |answer: &str| match bare(answer).to_lowercase().as_str() {
+    let read = |answer: &str| match strip_blanks_and_quotes(answer).to_lowercase().as_str() {
         "y" | "yes" | "on" | "true" | "1" => Ok(true),
         "n" | "no" | "off" | "false" | "0" => Ok(false),
         _ => Err("Type yes or no.".into()),

@@ -81,7 +81,11 @@ pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow
     if new_passphrase != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
-    crate::system::join::switch_to_own_key(crate::cli::local_system::host_context(context), session.folder()).await?;
+    crate::system::join::switch_nightly_backup_to_device_key(
+        crate::cli::local_system::host_context(context),
+        session.folder(),
+    )
+    .await?;
     let exposure = search_for_phrase(context, &session).await;
     print_theft_protection(context, &session, Some(&exposure))?;
     screen.remark(

@@ -149,7 +149,7 @@ fn print_report(screen: &Screen, report: &MoveReport, old_vault: &Session, new_n
 human::count(report.snapshots, "snapshot"),
 human::count(report.files, "present file")
 ))?;
-    if !RegisteredCopies::of(old_vault.folder()).all.is_empty() {
+    if !RegisteredCopies::of(old_vault.folder()).by_path.is_empty() {
         screen.note(format!(
             "your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {new_name}' begins one"
         ));

@@ -189,13 +189,13 @@ async fn respond_to_theft(
     args: &VaultRecoverArgs,
     is_interactive: bool,
 ) -> anyhow::Result<LockOutReport> {
-    let theft = TheftResponse::survey(session).await?;
+    let theft = TheftResponse::list_devices(session).await?;
     let mut stolen_devices = args.device.clone();
     if args.device.is_empty() {
         for device in theft.devices() {
             let question =
                 format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
-            let probably_belongs_to_owner = TheftResponse::is_likely_owners(device);
+            let probably_belongs_to_owner = TheftResponse::is_likely_on_owners_computer(device);
             let was_stolen = if is_interactive {
                 prompt::ask_yes_no(&question, probably_belongs_to_owner)?
             } else {
@@ -294,7 +294,7 @@ fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     let ui_text = format!(
         "{step} If you have the founder's paper with the club's key, you can do that here yourself. {admitted_nodes_question}"
     );
-    Message::new(ui_text.trim_end(), text).with_remedy(&Remedy::EvictMachine { node })
+    Message::new(ui_text.trim_end(), text).with_remedy(&Remedy::EvictNode { node })
 }
 
 /// Explains when and how to move to a vault with a new recovery phrase.
@@ -324,18 +324,18 @@ fn new_phrase_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
             format!("If your 24 words were stored on the stolen computer, {advice}."),
         )
     };
-    message.with_remedy(&Remedy::NewWords)
+    message.with_remedy(&Remedy::ChangeRecoveryPhrase)
 }
 
 /// Says which of the deleted data has not come back.
 fn missing_data_advice(lockout: &LockOutReport) -> Message {
-    let (Some(undone), Some(missing_snapshot_count)) = (&lockout.undone, lockout.still_missing) else {
+    let (Some(undone), Some(missing_snapshot_count)) = (&lockout.undone, lockout.forgotten_snapshot_count) else {
         let uncertainty = "It is not known whether anything is still missing";
         let ui_text = format!("{uncertainty}. Look at the deleted files when more machines are on.");
         return Message::new(ui_text, format!("{uncertainty}: run this again when more machines are up."))
             .with_remedy(&Remedy::FindDeleted);
     };
-    let mut missing = Vec::from_iter(lockout.still_lost.iter().map(|loss| loss.text()));
+    let mut missing = Vec::from_iter(lockout.remaining_deletions.iter().map(|loss| loss.text()));
     if undone.unreadable > 0 {
         missing.push(format!("{} of the history", human::count(undone.unreadable, "part")));
     }

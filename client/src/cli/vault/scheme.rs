@@ -47,7 +47,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: SchemeArgs) -> anyho
         SchemeRequest::Auto => session.scheme_choice().set(None)?,
         SchemeRequest::Fixed(scheme) => session.scheme_choice().set(Some(scheme))?,
     }
-    if request != SchemeRequest::Show && session.may_change().is_ok() {
+    if request != SchemeRequest::Show && session.require_change_right().is_ok() {
         publish_choice(screen, &session).await;
     } else {
         adopt_published_choice(screen, &session).await;

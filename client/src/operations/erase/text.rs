@@ -127,7 +127,7 @@ impl EraseOperation<'_> {
             None => "Only the room that no other file or backup needs is free.".into(),
         }));
         messages.push(Message::details_only(TRASH_NOTE));
-        if !RegisteredCopies::of(self.session.folder()).all.is_empty() {
+        if !RegisteredCopies::of(self.session.folder()).by_path.is_empty() {
             messages.push(Message::plain(COPIES_NOTE));
         }
         if has_stripes_to_repack {

@@ -2,9 +2,9 @@
 //! the vault and the nightly backup, and replaces a lost computer's node.
 //!
 //! Three types hold the user's choices: `SetupOptions` has the flags, `EarlyAnswers` the answers so far, and
-//! `JoinOptions` the final choices. A `Join` holds what was found on this computer, and has the methods that set it up.
-//! The *opened vault* is an existing one that the user has opened with its recovery phrase, usually to recover a lost
-//! computer's files.
+//! `JoinOptions` the final choices. A `LocalSetup` holds what was found on this computer, and has the methods that set
+//! it up. The *opened vault* is an existing one that the user has opened with its recovery phrase, usually to recover a
+//! lost computer's files.
 
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::recovery::Recovery;
@@ -21,14 +21,14 @@ use crate::operations::governance::ClusterAdmin;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::error::{SystemError, step};
 use crate::system::host::{HostContext, SetupEvent};
-use crate::system::join::{Join, JoinOptions, SetupSecrets};
+use crate::system::join::{JoinOptions, LocalSetup, SetupSecrets};
 
 /// Runs the steps that all modes share: the remaining questions, the node, the vault and the nightly backup.
 pub(super) async fn execute<'a, P: Prompter>(
     host: HostContext<'a>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: Join<'a>,
+    join: LocalSetup<'a>,
     mut answers: EarlyAnswers,
 ) -> Result<SetupOutcome<'a>, P::Error> {
     let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
@@ -40,7 +40,7 @@ pub(super) async fn execute<'a, P: Prompter>(
     }
     // A vault that was set up without this wizard may have other computers, whose notification targets suit this one
     // too.
-    if join.has_vault_without_join() && !join_options.folders.is_empty() {
+    if join.has_vault_set_up_without_wizard() && !join_options.folders.is_empty() {
         Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
     }
 
@@ -55,15 +55,15 @@ pub(super) async fn execute<'a, P: Prompter>(
 
     if let Some(opened_vault) = &opened_vault {
         // The user has just been asked about the earlier backups, and needs no warning on how to restore them.
-        outcome.former_latest = None;
-        let has_reported_node_lost = opened_vault.has_reported_node;
+        outcome.previous_latest_snapshot = None;
+        let has_reported_node_lost = opened_vault.has_reported_node_lost;
         if has_reported_node_lost && !join.may_have_node() {
             outcome.node_info = replace_lost_node(wizard, options, &join, &mut join_options).await?;
         }
     }
     let is_first_setup = is_new_vault || opened_vault.is_some();
     report_final_warnings(host, wizard, &outcome, is_first_setup).await?;
-    let lockout_report = opened_vault.and_then(|vault| vault.locked_out);
+    let lockout_report = opened_vault.and_then(|vault| vault.lockout_report);
     Ok(SetupOutcome { join, join_options, join_outcome: outcome, is_recovery, began_ms, lockout_report })
 }
 
@@ -77,7 +77,7 @@ async fn report_final_warnings<P: Prompter>(
     if outcome.node_info.is_some()
         && let Some(warning) = potluck_sys::os::sleep_warning()
     {
-        host.listener.report(SetupEvent::Sleeps(warning));
+        host.listener.report(SetupEvent::ComputerSleeps(warning));
     }
     if is_first_setup && outcome.settings.notify.desktop && !test_notifications(wizard).await? {
         host.listener.report(SetupEvent::NotificationUnseen);
@@ -99,17 +99,17 @@ fn warn_about_second_vault(host: HostContext<'_>, node_info: Option<&NodeInfo>, 
 /// the recovery phrase. Returns whether there is one.
 ///
 /// Call this before the agent is started, because a later request would cause a second run and backup.
-fn request_recovery(join: &Join<'_>, opened_vault: Option<&OpenedVault>) -> Result<bool, SystemError> {
+fn request_recovery(join: &LocalSetup<'_>, opened_vault: Option<&OpenedVault>) -> Result<bool, SystemError> {
     let has_recovery =
         Recovery::is_pending(&join.vault) || (opened_vault.is_some() && Recovery::unfinished(&join.vault).is_some());
     if has_recovery {
         // Every run of the agent continues a recovery before it backs up.
-        AgentFolder::of(join.host().home).request_backup(&join.vault)?;
+        AgentFolder::of(join.host().home).request_run(&join.vault)?;
     }
     Ok(has_recovery)
 }
 
-fn has_recovery_ended_since(join: &Join<'_>, since_ms: u64) -> bool {
+fn has_recovery_ended_since(join: &LocalSetup<'_>, since_ms: u64) -> bool {
     Recovery::read(&join.vault).ok().flatten().is_some_and(|recovery| recovery.ended_ms >= Some(since_ms))
 }
 
@@ -118,7 +118,7 @@ fn has_recovery_ended_since(join: &Join<'_>, since_ms: u64) -> bool {
 fn deliver_secrets<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     secrets: SetupSecrets,
 ) -> Result<bool, P::Error> {
     let is_phrase_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
@@ -126,7 +126,7 @@ fn deliver_secrets<P: Prompter>(
     if secrets.has_cluster_key
         && let Some(key_words) = wizard.prompter.deliver_cluster_key(&join.node)?
         && !wants_keys_to_stay
-        && let Err(why) = join.node.lock_key(&key_words)
+        && let Err(why) = join.node.remove_cluster_key(&key_words)
     {
         join.host().listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });
     }
@@ -138,7 +138,7 @@ fn deliver_secrets<P: Prompter>(
 async fn replace_lost_node<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     join_options: &mut JoinOptions,
 ) -> Result<Option<NodeInfo>, P::Error> {
     let pending_bytes = Recovery::unfinished(&join.vault)
@@ -156,7 +156,7 @@ fn start_node<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     join_options: &JoinOptions,
 ) -> Result<Option<NodeInfo>, P::Error> {
     let Some(node_info) = join.start_node(join_options)? else { return Ok(None) };

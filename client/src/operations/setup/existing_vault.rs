@@ -28,7 +28,7 @@ use super::prompter::{Prompter, RecoveryPhraseAnswer, TextQuestion, Wizard, YesN
 use super::{DeviceCode, SetupOptions};
 use crate::system::error::SystemError;
 use crate::system::host::{HostContext, Passphrase, SetupEvent, refuse_sudo};
-use crate::system::join::{PassphraseUse, protection};
+use crate::system::join::{PassphraseUse, protection_for_passphrase};
 
 const ADDRESS_ADVICE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
 the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";
@@ -67,7 +67,7 @@ fn parse_sheet(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, SystemError
         (Ok(sheet), _) => (sheet.secret.clone(), Some(sheet).filter(|sheet| !sheet.nodes.is_empty())),
         (_, Ok(secret)) => (secret, None),
         (Err(SheetError::Words(why)), _) | (_, Err(why)) => {
-            return Err(SystemError::Unparsable(Message::plain(format!("the words cannot be read: {why}"))));
+            return Err(SystemError::UnparsableSecret(Message::plain(format!("the words cannot be read: {why}"))));
         }
     };
     Ok(EnteredSheet {
@@ -120,7 +120,7 @@ pub(super) async fn open<P: Prompter>(
     default_address: Option<NodeAddress>,
 ) -> Result<(Session, State, Passphrase), P::Error> {
     refuse_sudo()?;
-    let vault = host.chosen_vault()?;
+    let vault = host.existing_or_new_vault()?;
     let default_address = host.environment.node.clone().or(default_address);
     let passphrase = ask_passphrase(wizard, &vault)?;
     let ask_phrase = |prompter: &P, rejection: Option<&SystemError>| {
@@ -274,7 +274,7 @@ async fn open_vault(
 ) -> Result<Option<(Session, State)>, SessionError> {
     const WAIT: &str = "all machines to tell what they know of your backups";
     let environment = host.environment;
-    let protection = protection(passphrase);
+    let protection = protection_for_passphrase(passphrase);
     if vault.is_set_up() {
         phrase_check::check_phrase(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
@@ -305,7 +305,7 @@ async fn open_vault(
 /// contains the device's keys, and a short one says where to fetch them. The key file gets no passphrase.
 pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<(), SystemError> {
     refuse_sudo()?;
-    let vault = host.chosen_vault()?;
+    let vault = host.existing_or_new_vault()?;
     let environment = host.environment;
     let token = match code {
         DeviceCode::Long(token) => *token,

@@ -13,7 +13,7 @@ use potluck_engine::human;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 use super::prompter::{FoldersAnswer, FoldersQuestion, Prompter, Wizard, YesNoQuestion, reject};
 use crate::system::error::SystemError;
@@ -134,7 +134,7 @@ pub(super) fn with_link_targets<P: Prompter>(
         let target = &human::path(&target_path);
         let is_backed_up = folders.iter().any(|folder| target_path.starts_with(folder));
         if !wizard.is_interactive {
-            host.listener.report(SetupEvent::LinkLeadsOut { link, target });
+            host.listener.report(SetupEvent::SymlinkOutsideBackup { link, target });
         } else if !is_backed_up && wizard.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
             folders.push(target_path);
         }
@@ -220,7 +220,7 @@ fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, SystemError> {
 fn resolve_folders<'a>(typed_paths: impl IntoIterator<Item = &'a str>) -> Result<Vec<PathBuf>, SystemError> {
     typed_paths
         .into_iter()
-        .map(bare)
+        .map(strip_blanks_and_quotes)
         .filter(|path| !path.is_empty())
         .map(|path| resolve_folder(Path::new(path)))
         .collect()

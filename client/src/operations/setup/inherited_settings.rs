@@ -19,7 +19,7 @@ use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{AgentSettings, Profile};
-use potluck_engine::recovery::{LostComputer, RecoveryLocations, RecoveryPlan};
+use potluck_engine::recovery::{BackedUpComputer, RecoveryLocations, RecoveryPlan};
 use potluck_engine::vault::setup::RecordedCopy;
 use potluck_proto::human::Span;
 use potluck_sys::durable;
@@ -141,8 +141,11 @@ impl PathTranslator<'_> {
 /// Translates the paths in the user's decisions to this computer, and drops those that have no counterpart here.
 fn translate_choices(choices: &mut UserChoices, locations: &RecoveryLocations) {
     let translate = |path: &str| Some(as_stored(&locations.local_path_of_setting(path)?).display().to_string());
-    choices.accepted = choices.accepted.iter().filter_map(|(kind, path)| Some((*kind, translate(path)?))).collect();
-    for paths in choices.erased.iter_mut().flat_map(|erased| [&mut erased.dropped, &mut erased.excluded]) {
+    choices.accepted_gaps =
+        choices.accepted_gaps.iter().filter_map(|(kind, path)| Some((*kind, translate(path)?))).collect();
+    for paths in
+        choices.erased.iter_mut().flat_map(|erased| [&mut erased.removed_backup_paths, &mut erased.added_exclusions])
+    {
         *paths = paths.iter().filter_map(|path| locations.local_path_of_setting(path.to_str()?)).collect();
     }
 }
@@ -221,7 +224,7 @@ fn describe_schedule(settings: &AgentSettings) -> String {
 
 impl InheritedSettings {
     /// Reads the settings of `lost`, and translates their paths according to `plan`.
-    pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
+    pub(super) fn of(lost: &BackedUpComputer, plan: &RecoveryPlan) -> Self {
         let locations = &plan.locations;
         let absent_folders = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.local_path));
         let restored_paths = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
@@ -344,7 +347,7 @@ impl InheritedSettings {
         let needs_any_consent = !self.settings_needing_consent().is_empty();
         // Folders that have never been backed up are left from a recovery with another target, and are dropped.
         let current_folders = nightly.changeable_folders()?.unwrap_or_default();
-        if nightly.has_run() {
+        if nightly.has_ever_succeeded() {
             let additional_folders =
                 Vec::from_iter(current_folders.into_iter().filter(|folder| !self.folders.contains(folder)));
             self.folders.extend(additional_folders);
@@ -353,7 +356,7 @@ impl InheritedSettings {
             RegisteredCopies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
                 .map_err(step("the list of copies is not saved"))?;
         }
-        if nightly.has_run() {
+        if nightly.has_ever_succeeded() {
             return Ok(self.folders);
         }
 

@@ -2,7 +2,7 @@
 //! reachability. A question is skipped if a flag has answered it. The computer is not changed yet.
 //!
 //! The inputs are the flags (`SetupOptions`), the answers so far (`EarlyAnswers`), and what was found on this computer
-//! (`Join`). The output is the final choices (`JoinOptions`).
+//! (`LocalSetup`). The output is the final choices (`JoinOptions`).
 //!
 //! To *lock* a vault is to remove its recovery phrase from this computer. A *passphrase* is something else: it encrypts
 //! the local key file.
@@ -16,13 +16,13 @@ use super::folders::{FolderChoice, ProfileKind};
 use super::prompter::{Prompter, Wizard};
 use super::{EarlyAnswers, SetupOptions, folders, reachability, space};
 use crate::system::error::SystemError;
-use crate::system::join::{Join, JoinOptions, Locking, PassphraseUse};
+use crate::system::join::{JoinOptions, LocalSetup, Locking, PassphraseUse};
 
 /// Asks for everything that the options leave open, and returns the complete options for the join.
 pub(super) fn complete_options<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<JoinOptions, P::Error> {
     let mut disks: Vec<PathBuf> =
@@ -67,20 +67,20 @@ pub(super) fn complete_options<P: Prompter>(
 }
 
 /// Validates the value of `--space`.
-fn check_space_flag(join: &Join<'_>, disks: &[PathBuf], offer: ByteSize) -> Result<ByteSize, SystemError> {
+fn check_space_flag(join: &LocalSetup<'_>, disks: &[PathBuf], offer: ByteSize) -> Result<ByteSize, SystemError> {
     match offer {
         ByteSize(0) if join.is_founding() => Err(SystemError::FounderGivesNothing),
-        ByteSize(1..) if !join.may_have_node() => Err(SystemError::SpaceWithoutInvitation),
+        ByteSize(1..) if !join.may_have_node() => Err(SystemError::SpaceNeedsInvite),
         _ => space::accept_from_flag(join, disks, offer),
     }
 }
 
 /// Decides whether to lock the vault. Without a flag, that is done only if this run shows the recovery phrase.
-fn choose_locking(options: &SetupOptions, join: &Join<'_>, shows_phrase: bool) -> Locking {
+fn choose_locking(options: &SetupOptions, join: &LocalSetup<'_>, shows_phrase: bool) -> Locking {
     match options.lock {
         Some(true) => Locking::Yes,
         // Locking a vault that was set up without this wizard could shut out other programs that use it.
-        None if shows_phrase && !join.has_vault_without_join() => Locking::IfPhraseSaved,
+        None if shows_phrase && !join.has_vault_set_up_without_wizard() => Locking::IfPhraseSaved,
         _ => Locking::No,
     }
 }
@@ -88,7 +88,7 @@ fn choose_locking(options: &SetupOptions, join: &Join<'_>, shows_phrase: bool) -
 /// Asks for the passphrase if the setup needs one, unless it was already given to open an existing vault.
 fn choose_passphrase<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     answers: &EarlyAnswers,
     backup_folders: &[PathBuf],
     locking: Locking,
@@ -109,7 +109,7 @@ fn choose_passphrase<P: Prompter>(
 fn choose_name_and_folders<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<FolderChoice, P::Error> {
     let is_invite_anonymous = answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
@@ -126,7 +126,7 @@ fn choose_name_and_folders<P: Prompter>(
 fn review_folders<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     folders: Vec<PathBuf>,
     excluded_paths: &[PathBuf],
 ) -> Result<Vec<PathBuf>, P::Error> {
@@ -146,7 +146,7 @@ fn review_folders<P: Prompter>(
 fn obtain_recovery_phrase<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     shows_phrase: bool,
 ) -> Result<(), P::Error> {
     let is_needed_for_locking = options.lock == Some(true)

@@ -20,7 +20,7 @@ use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::message::Message;
-use potluck_engine::recovery::{LostComputer, Recovery};
+use potluck_engine::recovery::{BackedUpComputer, Recovery};
 use potluck_engine::session::{Session, SessionError, State};
 use potluck_engine::tasks::theft::LockOutReport;
 use potluck_engine::tasks::waiting;
@@ -42,7 +42,7 @@ use crate::system::agent_folder::AgentFolder;
 use crate::system::container;
 use crate::system::error::{SystemError, step, write_error};
 use crate::system::host::{HostContext, Passphrase, SetupEvent, refuse_sudo};
-use crate::system::join::{PassphraseUse, protection, record_sheet_shown};
+use crate::system::join::{PassphraseUse, protection_for_passphrase, record_sheet_shown};
 use crate::system::nightly::NightlyBackup;
 
 /// The computer name which means that nothing is recovered.
@@ -54,13 +54,13 @@ pub(super) struct OpenedVault {
     /// The local paths of the folders that the lost computer backed up.
     pub(super) folders: Option<Vec<PathBuf>>,
     /// What was done to lock a thief out.
-    pub(super) locked_out: Option<LockOutReport>,
+    pub(super) lockout_report: Option<LockOutReport>,
     /// Whether the lost computer's node was reported to the cluster.
-    pub(super) has_reported_node: bool,
+    pub(super) has_reported_node_lost: bool,
 }
 
 /// Adds this computer to an existing vault. That is a recovery in which no computer is chosen, so no files come back.
-pub(super) async fn add<P: Prompter>(
+pub(super) async fn add_this_computer<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
@@ -70,7 +70,7 @@ pub(super) async fn add<P: Prompter>(
 }
 
 /// Makes this computer the replacement of one that still works.
-pub(super) async fn replace<P: Prompter>(
+pub(super) async fn replace_working_computer<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
@@ -85,7 +85,7 @@ pub(super) async fn renew_key<P: Prompter>(
     wizard: &Wizard<'_, P>,
 ) -> Result<OpenedVault, P::Error> {
     refuse_sudo()?;
-    let vault = &host.folder().map_err(SystemError::from)?;
+    let vault = &host.existing_vault().map_err(SystemError::from)?;
     let may_choose_new = false;
     let passphrase = match vault.needs_passphrase().map_err(SystemError::from)? {
         Some(true) => wizard.prompter.passphrase(PassphraseUse::Opening, vault, may_choose_new)?,
@@ -105,7 +105,7 @@ pub(super) async fn renew_key<P: Prompter>(
             host.environment,
             vault,
             phrase.clone(),
-            protection(&passphrase),
+            protection_for_passphrase(&passphrase),
         )
         .await?;
         // Delete the separate key that scheduled backups have used, as the twin has it too.
@@ -122,8 +122,8 @@ pub(super) async fn renew_key<P: Prompter>(
     Ok(OpenedVault {
         passphrase,
         folders: NightlyBackup::of(vault)?.folders()?,
-        locked_out: None,
-        has_reported_node: false,
+        lockout_report: None,
+        has_reported_node_lost: false,
     })
 }
 
@@ -136,7 +136,8 @@ pub(super) async fn recover<P: Prompter>(
     address: Option<NodeAddress>,
 ) -> Result<OpenedVault, P::Error> {
     let (session, state, passphrase) = existing_vault::open(host, wizard, options, address).await?;
-    let mut opened_vault = OpenedVault { passphrase, folders: None, locked_out: None, has_reported_node: false };
+    let mut opened_vault =
+        OpenedVault { passphrase, folders: None, lockout_report: None, has_reported_node_lost: false };
     let marker = recovery_marker(session.folder());
     let result = Box::pin(plan_recovery(host, wizard, options, &session, state, &mut opened_vault)).await;
     session.close().await;
@@ -197,13 +198,14 @@ async fn plan_recovery<P: Prompter>(
     }
     // Without a theft, the lost computer's node is reported and its devices are revoked only now, after the approval.
     let computer_with_lost_node = if loss_report.still_works { None } else { lost };
-    opened_vault.has_reported_node = give_up_node(host, session, computer_with_lost_node).await;
+    opened_vault.has_reported_node_lost = give_up_node(host, session, computer_with_lost_node).await;
     let computer_to_revoke = match lost {
         // A replaced computer still needs its key for one last backup.
         Some(_) if awaits_last_backup(vault) => None,
         // Nodes would reject a copy's backups if they came from a revoked device.
         Some(lost) if cluster_lacks_backups => {
-            host.listener.report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::UnreadBackup) });
+            host.listener
+                .report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::LastBackupUnreadable) });
             None
         }
         lost => lost,
@@ -228,7 +230,7 @@ async fn find_candidates(
     session: &Session,
     state: &State,
     options: &RecoveryOptions,
-) -> Result<Vec<LostComputer>, SystemError> {
+) -> Result<Vec<BackedUpComputer>, SystemError> {
     for warning in staleness_warnings(state) {
         host.listener.report(SetupEvent::Warning(Message::new("The club may not show your newest backups.", warning)));
     }
@@ -245,7 +247,7 @@ fn stop_running_recovery(host: HostContext<'_>, vault: &VaultFolder) -> Result<(
     if is_recovery_running(host, vault) {
         // Stopping the agent would stop its container, and this command with it.
         if container::is_for_agent() {
-            return Err(SystemError::RecoveryRuns);
+            return Err(SystemError::RecoveryIsRunning);
         }
         LocalAgent::of(host.home)?.stop()?;
     }
@@ -255,8 +257,8 @@ fn stop_running_recovery(host: HostContext<'_>, vault: &VaultFolder) -> Result<(
 /// Calls off an unfinished replacement of another computer than `lost`, so that that computer resumes its backups.
 async fn abandon_earlier_replacement(
     session: &Session,
-    computers: &[LostComputer],
-    lost: Option<&LostComputer>,
+    computers: &[BackedUpComputer],
+    lost: Option<&BackedUpComputer>,
 ) -> Result<(), SystemError> {
     if let Some(replacement) = Recovery::unfinished(session.folder()).filter(Recovery::awaits_last_backup)
         && !lost.is_some_and(|lost| replacement.plan.is_for(lost))
@@ -273,7 +275,7 @@ async fn abandon_earlier_replacement(
 async fn save_approval(
     host: HostContext<'_>,
     session: &Session,
-    lost: &LostComputer,
+    lost: &BackedUpComputer,
     answers: &RecoveryOptions,
     approval: ApprovedRecovery,
 ) -> Result<Option<Vec<PathBuf>>, SystemError> {
@@ -292,13 +294,13 @@ async fn save_approval(
     recovery.plan.save_known_disks(vault, lost).map_err(step("the list of disks is not saved"))?;
     let folders = inherited.apply(host, vault, allows_commands)?;
     // Gaps that were accepted in an earlier recovery must not keep this one from fetching those files.
-    UserChoices::change(vault, |choices| choices.accepted.retain(|(kind, _)| *kind != GapKind::Unrecovered))
+    UserChoices::change(vault, |choices| choices.accepted_gaps.retain(|(kind, _)| *kind != GapKind::Unrecovered))
         .map_err(step("the choices are not saved"))?;
     Ok(Some(folders))
 }
 
 /// Records in the vault that this computer succeeds the `stolen` one. A failure only causes a warning.
-async fn record_successor_of_stolen(host: HostContext<'_>, session: &Session, stolen: Option<&LostComputer>) {
+async fn record_successor_of_stolen(host: HostContext<'_>, session: &Session, stolen: Option<&BackedUpComputer>) {
     if let Some(stolen) = stolen
         && let Err(why) = Box::pin(note_successor(session, &stolen.devices)).await
     {
@@ -309,7 +311,7 @@ async fn record_successor_of_stolen(host: HostContext<'_>, session: &Session, st
 
 /// Reports the `lost` computer's node to the cluster, and returns whether there was one. A cluster of two first has to
 /// remove that node from its ring, as it could not accept writes otherwise.
-async fn give_up_node(host: HostContext<'_>, session: &Session, lost: Option<&LostComputer>) -> bool {
+async fn give_up_node(host: HostContext<'_>, session: &Session, lost: Option<&BackedUpComputer>) -> bool {
     retire_node_in_cluster_of_two(host, session, lost).await;
     succession::report_lost_node(host, session, lost, LossKind::Lost).await
 }
@@ -324,15 +326,15 @@ fn awaits_last_backup(vault: &VaultFolder) -> bool {
 async fn lock_thief_out(
     host: HostContext<'_>,
     session: &Session,
-    computers: &[LostComputer],
-    stolen: &mut Option<LostComputer>,
+    computers: &[BackedUpComputer],
+    stolen: &mut Option<BackedUpComputer>,
     since_ms: Option<u64>,
     opened_vault: &mut OpenedVault,
 ) -> Result<(State, bool), SystemError> {
     retire_node_in_cluster_of_two(host, session, stolen.as_ref()).await;
     let lock_out = Box::pin(async {
         remove_recovery_phrase(host, session, &opened_vault.passphrase, LossKind::Stolen).await?;
-        opened_vault.locked_out =
+        opened_vault.lockout_report =
             Some(revoke_stolen_devices(host, session, computers, stolen.as_ref(), since_ms).await?);
         let state = session.state().await?;
         let mut is_trusted = true;
@@ -343,7 +345,7 @@ async fn lock_thief_out(
     });
     let lock_out = lock_out.await;
     // Report the node even after a failure: without it, the remaining nodes may form a quorum for the next attempt.
-    opened_vault.has_reported_node =
+    opened_vault.has_reported_node_lost =
         succession::report_lost_node(host, session, stolen.as_ref(), LossKind::Stolen).await;
     lock_out
 }

@@ -18,7 +18,7 @@ use super::SetupOptions;
 use super::prompter::{Prompter, TextQuestion, Wizard, YesNoQuestion, reject};
 use crate::system::error::SystemError;
 use crate::system::host::{HostContext, SetupEvent};
-use crate::system::join::Join;
+use crate::system::join::LocalSetup;
 
 /// Returns whether the options already set one of these settings.
 fn has_setting(options: &SetupOptions, settings: &[Setting]) -> bool {
@@ -48,7 +48,7 @@ fn is_widely_reachable(address: &Address) -> bool {
 /// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
 pub(super) fn ask_port_mapping<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
     let should_ask = join.is_founding()
@@ -82,7 +82,7 @@ fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) ->
 /// Offers the DHT to a node that has just joined a cluster whose founder uses it. Returns the node's updated state.
 pub(super) fn offer_dht_to_joiner<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
@@ -99,7 +99,7 @@ pub(super) fn offer_dht_to_joiner<P: Prompter>(
 /// Asks a founder whether to publish the address on the DHT. Returns the node's setting if the answer is yes.
 pub(super) fn ask_founder_about_dht<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
     let agrees = join.is_founding() && agrees_to_dht(wizard, options)?;
@@ -110,7 +110,7 @@ pub(super) fn ask_founder_about_dht<P: Prompter>(
 pub(super) fn ask_external_address<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
@@ -139,7 +139,7 @@ pub(super) fn ask_external_address<P: Prompter>(
 
 /// Parses and validates an external address. Returns `None` for empty input.
 pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Address>, SystemError> {
-    match Address::read(typed, port) {
+    match Address::parse(typed, port) {
         _ if typed.trim().is_empty() => Ok(None),
         Ok(address) if !is_external(&address) => {
             reject("that works only inside this house. Your router's page shows the outside address")

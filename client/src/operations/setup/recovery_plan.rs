@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::recovery::{self, LostComputer, Recovery};
+use potluck_engine::recovery::{self, BackedUpComputer, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, State};
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 use super::inherited_settings::InheritedSettings;
 use super::prompter::{BackupSummary, Prompter, RecoveryAnswer, RecoveryPreview, Wizard, YesNoQuestion, reject};
@@ -68,15 +68,16 @@ enum PlanDecision {
 pub(crate) async fn as_of(
     session: &Session,
     state: &State,
-    computer: &LostComputer,
+    computer: &BackedUpComputer,
     backup: Option<&str>,
-) -> Result<LostComputer, SystemError> {
+) -> Result<BackedUpComputer, SystemError> {
     let Some(typed) = backup else { return Ok(computer.clone()) };
     let line = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
         format!("\n  {}  {}, {}", human::short_id(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
     };
-    let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
-    Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
+    let unknown = || SystemError::UnknownBackup(computer.backups.iter().map(line).collect());
+    Ok(Box::pin(computer.as_of(session, state, computer.backup(strip_blanks_and_quotes(typed)).ok_or_else(unknown)?))
+        .await?)
 }
 
 /// Explains what happens to an old computer that still works.
@@ -117,7 +118,7 @@ struct PreviousRecoveries {
 }
 
 impl PreviousRecoveries {
-    fn read(vault: &VaultFolder, lost: &LostComputer) -> Self {
+    fn read(vault: &VaultFolder, lost: &BackedUpComputer) -> Self {
         let unfinished = Recovery::unfinished(vault);
         let of_same_computer = Recovery::read(vault).ok().flatten().filter(|recovery| recovery.plan.is_for(lost));
         Self { unfinished, of_same_computer }
@@ -142,7 +143,7 @@ impl PreviousRecoveries {
 pub(super) struct RecoveryPlanner<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
-    pub(super) lost: &'a LostComputer,
+    pub(super) lost: &'a BackedUpComputer,
     /// What the user has said about the loss, such as whether and when the computer was stolen.
     pub(super) options: &'a RecoveryOptions,
     /// Whether a thief may have made the computer's last backups.
@@ -193,7 +194,7 @@ impl RecoveryPlanner<'_> {
                     let Some(inherited) = inherited.map(Box::new) else { return Ok(ApprovedRecovery::Unchanged) };
                     return Ok(ApprovedRecovery::Plan { recovery: recovery.into(), inherited, allows_commands });
                 }
-                PlanDecision::Stop => return Err(SystemError::NotBegun.into()),
+                PlanDecision::Stop => return Err(SystemError::RecoveryNotStarted.into()),
             }
         }
     }
@@ -232,7 +233,7 @@ impl RecoveryPlanner<'_> {
     async fn new_plan(
         &self,
         earlier: Option<&Recovery>,
-        computer: &LostComputer,
+        computer: &BackedUpComputer,
         target: &Path,
         is_interactive: bool,
     ) -> Result<recovery::RecoveryPlan, SystemError> {
@@ -251,7 +252,7 @@ impl RecoveryPlanner<'_> {
         plan.is_stolen = self.options.is_stolen || was_stolen_in_earlier_plan;
         if !is_interactive {
             // Nobody can choose a backup from before a mass deletion, so those files count as not restored.
-            plan.accept_losses_unasked();
+            plan.accept_losses_without_asking();
         }
         Ok(plan)
     }
@@ -279,7 +280,7 @@ impl RecoveryPlanner<'_> {
             bytes: backup.snapshot.size(),
             lost_after: mass_deletions
                 .iter()
-                .find(|deletion| deletion.before.as_ref() == Some(&backup.id))
+                .find(|deletion| deletion.baseline_id.as_ref() == Some(&backup.id))
                 .map(|deletion| deletion.files),
         };
         // The total includes the files that are already restored, so their space counts as available.

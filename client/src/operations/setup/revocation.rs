@@ -6,7 +6,7 @@
 //! `step` adds what has failed to an error, and `waiting` shows the user what a slow call is waiting for.
 
 use potluck_engine::message::Message;
-use potluck_engine::recovery::{LostComputer, PendingRevocation};
+use potluck_engine::recovery::{BackedUpComputer, PendingRevocation};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse};
 use potluck_engine::tasks::waiting;
@@ -14,7 +14,7 @@ use potluck_proto::member::LossKind;
 
 use crate::system::error::{SystemError, step, step_with};
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
-use crate::system::join::protection;
+use crate::system::join::protection_for_passphrase;
 
 fn thief_not_locked_out() -> Message {
     Message::new(
@@ -35,7 +35,7 @@ const CANNOT_SAVE_PENDING: &str = "the note to shut the lost computer out cannot
 pub(super) async fn revoke_lost_computer(
     host: HostContext<'_>,
     session: &Session,
-    lost: Option<&LostComputer>,
+    lost: Option<&BackedUpComputer>,
     should_lock: bool,
     passphrase: &Passphrase,
 ) -> Result<(), SystemError> {
@@ -55,7 +55,7 @@ pub(super) async fn revoke_lost_computer(
     pending.lock_afterwards = should_lock;
     pending.write(vault).map_err(step(CANNOT_SAVE_PENDING))?;
 
-    let computer_name = lost.map_or("the lost computer", LostComputer::host);
+    let computer_name = lost.map_or("the lost computer", BackedUpComputer::host);
     let revoked_devices = revoke_pending(host, session, &pending).await;
     let is_revoked = revoked_devices.is_ok();
     // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it. Locking
@@ -87,11 +87,11 @@ async fn revoke_pending(
     let revocation = Box::pin(pending.revoke(session));
     let device_names = waiting(host.observer, "the machines to shut the lost computer out", revocation).await?;
     // Nothing is revoked while the lost computer may have a backup that this one has not read.
-    device_names.ok_or(SystemError::UnreadBackup)
+    device_names.ok_or(SystemError::LastBackupUnreadable)
 }
 
 /// Old backups do not record whether the computer had a node, so only an explicit "no" rules that out.
-fn may_have_had_node(computer: &LostComputer) -> bool {
+fn may_have_had_node(computer: &BackedUpComputer) -> bool {
     computer.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))
 }
 
@@ -99,7 +99,7 @@ fn may_have_had_node(computer: &LostComputer) -> bool {
 pub(super) async fn retire_node_in_cluster_of_two(
     host: HostContext<'_>,
     session: &Session,
-    lost: Option<&LostComputer>,
+    lost: Option<&BackedUpComputer>,
 ) {
     // This is harmless if the guess is wrong: a node that was only offline rejoins when it starts.
     if lost.is_some_and(may_have_had_node) {
@@ -119,7 +119,7 @@ pub(super) async fn remove_recovery_phrase(
     passphrase: &Passphrase,
     loss_kind: LossKind,
 ) -> Result<(), SystemError> {
-    let locking = Box::pin(session.access().lock(protection(passphrase)));
+    let locking = Box::pin(session.access().lock(protection_for_passphrase(passphrase)));
     let Err(error) = waiting(host.observer, "the machines to list this computer", locking).await else { return Ok(()) };
     if loss_kind == LossKind::Stolen {
         // If just the quorum is missing and the vault was locked before, the online nodes can still accept revocations.
@@ -140,17 +140,17 @@ pub(super) async fn remove_recovery_phrase(
 pub(super) async fn revoke_stolen_devices(
     host: HostContext<'_>,
     session: &Session,
-    computers: &[LostComputer],
-    stolen: Option<&LostComputer>,
+    computers: &[BackedUpComputer],
+    stolen: Option<&BackedUpComputer>,
     last_safe_ms: Option<u64>,
 ) -> Result<LockOutReport, SystemError> {
     let revocation = Box::pin(async {
-        let response = TheftResponse::survey(session).await?;
+        let response = TheftResponse::list_devices(session).await?;
         let stolen_devices = response.devices().filter(|device| {
-            let has_device = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
+            let has_device = |computer: &BackedUpComputer| computer.devices.contains(&device.cert.device());
             match stolen {
                 Some(stolen) => has_device(stolen),
-                None => TheftResponse::is_likely_owners(device) && !computers.iter().any(has_device),
+                None => TheftResponse::is_likely_on_owners_computer(device) && !computers.iter().any(has_device),
             }
         });
         let device_names = stolen_devices.map(|device| device.name.clone()).collect();
@@ -160,6 +160,6 @@ pub(super) async fn revoke_stolen_devices(
     let search = Box::pin(PhraseExposure::search(session));
     let exposure = waiting(host.observer, "a search of the vault for its words", search).await;
     report.secret_exposed |= exposure.as_ref().is_ok_and(|exposure| !exposure.files.is_empty());
-    host.listener.report(SetupEvent::ExposureSearched { exposure, knows_time: last_safe_ms.is_some() });
+    host.listener.report(SetupEvent::PhraseExposureSearched { exposure, knows_time: last_safe_ms.is_some() });
     Ok(report)
 }

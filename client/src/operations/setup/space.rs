@@ -21,7 +21,7 @@ use crate::operations::space::{self, MIN_OFFER, SpaceChange};
 use crate::system::copies::real_path;
 use crate::system::error::SystemError;
 use crate::system::host::SetupEvent;
-use crate::system::join::Join;
+use crate::system::join::LocalSetup;
 
 const GB: u64 = 1_000_000_000;
 
@@ -105,13 +105,13 @@ fn suggested_offers(
 }
 
 /// Returns the capacity of the current or the former node, or else a quarter of the `free` space.
-fn base_offer(join: &Join<'_>, free: u64) -> u64 {
+fn base_offer(join: &LocalSetup<'_>, free: u64) -> u64 {
     let inherited_offer = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
     join.current_capacity().or(inherited_offer).unwrap_or(quarters_of(1, free).max(MIN_OFFER.min(free)))
 }
 
 /// Returns the sentence that states the assumptions behind the suggested offers, or an empty string.
-fn estimate_premise(join: &Join<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
+fn estimate_premise(join: &LocalSetup<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
     match cluster {
         Some(cluster) if cluster.table.members().count() == 1 => "These figures change as more friends join.",
         None if join.is_founding() => {
@@ -134,7 +134,7 @@ fn parse_offer(typed: &str, default: u64) -> Result<ByteSize, SystemError> {
 /// member will back up. A newcomer gets a larger default if that lets the cluster tolerate two failures.
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     disks: &[PathBuf],
     folders: &[PathBuf],
     excluded: &[PathBuf],
@@ -183,11 +183,15 @@ pub(super) fn choose<P: Prompter>(
 }
 
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
-pub(super) fn accept_from_flag(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, SystemError> {
+pub(super) fn accept_from_flag(
+    join: &LocalSetup<'_>,
+    disks: &[PathBuf],
+    space: ByteSize,
+) -> Result<ByteSize, SystemError> {
     space::check_minimum(join, space)?;
     // An unreadable disk is reported when the node starts.
     if let Some(max_offer) = space::largest_offer(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
-        join.host().listener.report(SetupEvent::OfferBeyondDisks(max_offer));
+        join.host().listener.report(SetupEvent::OfferExceedsDisks(max_offer));
     }
     Ok(space)
 }
@@ -210,7 +214,7 @@ enum SharedDiskDecision {
 /// `disks`. Returns whether backups should wait until a second node has joined.
 pub(super) fn resolve_shared_disk<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     backed_up_folders: &[PathBuf],
     disks: &mut Vec<PathBuf>,
 ) -> Result<bool, P::Error> {
@@ -246,7 +250,7 @@ pub(super) fn resolve_shared_disk<P: Prompter>(
 /// Shows how a new capacity would affect the cluster, and asks for confirmation if it would harm a member.
 pub(super) fn confirm_change<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    join: &Join<'_>,
+    join: &LocalSetup<'_>,
     space: ByteSize,
 ) -> Result<(), P::Error> {
     if space.0 == 0 || join.current_capacity() == Some(space.0) {

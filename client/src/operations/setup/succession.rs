@@ -2,10 +2,10 @@
 //!
 //! The successor is admitted by an invite that another node issues automatically, or else by the *cluster key*, the
 //! founder's 24 words that administer the cluster. To *prepare a join* is to obtain such an admission and inspect the
-//! computer. The resulting `Join` has not changed anything yet.
+//! computer. The resulting `LocalSetup` has not changed anything yet.
 
 use potluck_engine::message::Message;
-use potluck_engine::recovery::LostComputer;
+use potluck_engine::recovery::BackedUpComputer;
 use potluck_engine::session::Session;
 use potluck_engine::tasks::waiting;
 use potluck_node::admin::{NodeInfo, Readmission};
@@ -20,13 +20,13 @@ use super::prompter::{Prompter, TextQuestion, Wizard};
 use super::{SetupOptions, space, survey};
 use crate::system::error::SystemError;
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
-use crate::system::join::{Admission, Join, JoinOptions, PassphraseUse};
+use crate::system::join::{Admission, JoinOptions, LocalSetup, PassphraseUse};
 
 /// Reports the node of a `lost` computer as lost or stolen. Returns whether a node was reported.
 pub(super) async fn report_lost_node(
     host: HostContext<'_>,
     session: &Session,
-    lost: Option<&LostComputer>,
+    lost: Option<&BackedUpComputer>,
     fate: LossKind,
 ) -> bool {
     let Some(lost) = lost else { return false };
@@ -43,10 +43,10 @@ pub(super) async fn report_lost_node(
         match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, certainly_has_node)
         {
             NodeOfComputer::Known(node) => node,
-            NodeOfComputer::Among(nodes) => {
+            NodeOfComputer::Ambiguous(nodes) => {
                 if !nodes.is_empty() {
                     host.listener
-                        .report(SetupEvent::NodeAmbiguous { labels: nodes.into_iter().map(label).collect(), fate });
+                        .report(SetupEvent::LostNodeAmbiguous { labels: nodes.into_iter().map(label).collect(), fate });
                 }
                 return false;
             }
@@ -65,17 +65,17 @@ pub(super) async fn report_lost_node(
 
 /// Parses the words of a cluster key, and checks that it is the key of `cluster`.
 pub(crate) fn parse_cluster_key(words: &str, cluster: ClusterId) -> Result<Key, SystemError> {
-    let key = phrase::read(words).map_err(|why| SystemError::Unparsable(Message::plain(why)))?;
+    let key = phrase::parse(words).map_err(|why| SystemError::UnparsableSecret(Message::plain(why)))?;
     if ClusterId::from(SecretKey::from_seed(&key).public()) != cluster {
         let why = "these words are not this club's key. It is on the founder's second paper, not on the recovery sheet";
-        return Err(SystemError::Unparsable(Message::plain(why)));
+        return Err(SystemError::UnparsableSecret(Message::plain(why)));
     }
     Ok(key)
 }
 
 /// A prepared join, or the reason why this computer is not admitted. Unlike an error of the prompter, such a reason
-/// need not end the setup. `SpaceWithoutInvitation` means that the member needs an ordinary invite from a friend.
-type PreparedSetup<'a> = Result<Join<'a>, SystemError>;
+/// need not end the setup. `SpaceNeedsInvite` means that the member needs an ordinary invite from a friend.
+type PreparedSetup<'a> = Result<LocalSetup<'a>, SystemError>;
 
 /// Creates a node on this computer that replaces the member's former one.
 pub(super) struct Succession<'a, 'b, P> {
@@ -87,7 +87,7 @@ pub(super) struct Succession<'a, 'b, P> {
 impl<'a, P: Prompter> Succession<'a, '_, P> {
     /// Prepares a join with an automatic invite, if the member has a node that may be replaced.
     async fn prepare_join_by_invite(&self, session: &Session) -> PreparedSetup<'a> {
-        let (lost_node, capacity) = session.own_node().replaceable_node().ok_or(SystemError::SpaceWithoutInvitation)?;
+        let (lost_node, capacity) = session.own_node().replaceable_node().ok_or(SystemError::SpaceNeedsInvite)?;
         let request = Box::pin(session.own_node().invite_replacement());
         let token = waiting(self.host.observer, "a machine that can invite", request).await?;
         let mut join = survey(self.host, self.options, Admission::Invited(token))?;
@@ -104,7 +104,8 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
     fn prepare_join_by_cluster_key(&self, session: &Session, words: &str) -> PreparedSetup<'a> {
         let key = parse_cluster_key(words, session.cluster_id())?;
         let table = session.cluster().members().view().table;
-        let former_node = table.losses().former_node(&session.vault_id()).ok_or(SystemError::SpaceWithoutInvitation)?;
+        let former_node =
+            table.losses().likely_predecessor(&session.vault_id()).ok_or(SystemError::SpaceNeedsInvite)?;
         let readmission = Readmission::new(&key, session.vault_id(), &table);
         let mut join = survey(self.host, self.options, Admission::ByClusterKey(readmission))?;
         join.former_capacity = Some(former_node.weight());
@@ -124,7 +125,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
             return Ok(by_invite);
         }
         if !self.wizard.is_interactive {
-            return Ok(Err(SystemError::SpaceWithoutClusterKey));
+            return Ok(Err(SystemError::SpaceNeedsClusterKey));
         }
         let validate = |typed: Zeroizing<String>| {
             if typed.trim().is_empty() {
@@ -135,12 +136,12 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         };
         Ok(match self.wizard.ask_text(TextQuestion::ClusterKey, validate)? {
             Some(words) => self.prepare_join_by_cluster_key(session, &words),
-            None => Err(SystemError::SpaceWithoutClusterKey),
+            None => Err(SystemError::SpaceNeedsClusterKey),
         })
     }
 
     async fn open_vault_and_prepare_join(&self, passphrase: &Passphrase) -> Result<PreparedSetup<'a>, P::Error> {
-        let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
+        let session = match self.host.open(&self.host.existing_or_new_vault()?, passphrase).await {
             Ok(session) => session,
             Err(why) => return Ok(Err(why.into())),
         };
@@ -150,8 +151,8 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
     }
 
     /// Prepares a join for a computer that was recovered in an earlier run. Returns `None` if it needs a manual invite.
-    pub(super) async fn prepare_join_after_recovery(&self) -> Result<Option<Join<'a>>, P::Error> {
-        let vault = self.host.chosen_vault()?;
+    pub(super) async fn prepare_join_after_recovery(&self) -> Result<Option<LocalSetup<'a>>, P::Error> {
+        let vault = self.host.existing_or_new_vault()?;
         if !vault.is_set_up() {
             return Ok(None);
         }
@@ -165,7 +166,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
             _ => return Ok(None),
         };
         match Box::pin(self.open_vault_and_prepare_join(&passphrase)).await? {
-            Err(SystemError::SpaceWithoutInvitation) => Ok(None),
+            Err(SystemError::SpaceNeedsInvite) => Ok(None),
             prepared_setup => Ok(Some(prepared_setup?)),
         }
     }
@@ -191,7 +192,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
                 .await
         };
         Ok(add_node.await.unwrap_or_else(|why| {
-            self.host.listener.report(SetupEvent::NoSuccessor(why));
+            self.host.listener.report(SetupEvent::NodeNotReplaced(why));
             None
         }))
     }

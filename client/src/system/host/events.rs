@@ -22,13 +22,13 @@ pub(crate) trait SetupListener {
 /// A warning or a progress message for the user. None of these stops the operation.
 pub(crate) enum SetupEvent<'a> {
     /// A child process succeeded, but printed these warnings.
-    Warnings(&'a str),
+    ChildWarnings(&'a str),
     /// A general warning, for example that the vault's state may be out of date.
     Warning(Message),
     /// Friends will contact the founder's node at this address.
     ExternalAddress(&'a Address),
     /// A symlink points outside the backed-up folders, and no user was present to decide about it.
-    LinkLeadsOut { link: &'a str, target: &'a str },
+    SymlinkOutsideBackup { link: &'a str, target: &'a str },
     /// A cloud drive or a decrypted view is mounted inside the backed-up folders, and is excluded.
     MountLeftOut(&'a Path),
     /// A new profile excludes at least this many bytes of trash and caches.
@@ -47,17 +47,17 @@ pub(crate) enum SetupEvent<'a> {
     RevocationDeferred { name: &'a str, why: SystemError },
     /// After a theft, the vault's files were searched for the recovery phrase, which the thief could have read there.
     /// `knows_time` is set if the user dated the theft.
-    ExposureSearched { exposure: Result<PhraseExposure, SessionError>, knows_time: bool },
+    PhraseExposureSearched { exposure: Result<PhraseExposure, SessionError>, knows_time: bool },
     /// The commands in the lost computer's profile were not adopted. They are saved in this file.
     CommandsLeftOut(&'a Path),
     /// The notification targets were copied from another computer. Holds its name, and a description of the targets.
     NotificationsCopied(Result<Option<(String, String)>, SystemError>),
     /// No nightly device could be added, so the nightly backup uses the computer's own key.
-    OwnKeyAtNight(SystemError),
+    NightlyDeviceNotAdded(SystemError),
     /// The next steps call sudo, which may ask for a password.
     NeedsSudo,
     /// The computer runs a node, but is configured to sleep. The text says when, and how to change that.
-    Sleeps(String),
+    ComputerSleeps(String),
     /// The user did not see the test notification.
     NotificationUnseen,
     /// The node is about to redeem its invite.
@@ -75,19 +75,19 @@ pub(crate) enum SetupEvent<'a> {
     /// The node with this label was reported as lost or stolen, unless there is a `failure`.
     NodeReported { label: String, fate: LossKind, failure: Option<SessionError> },
     /// The lost computer may have run any of the nodes with these labels, so none was reported.
-    NodeAmbiguous { labels: Vec<String>, fate: LossKind },
+    LostNodeAmbiguous { labels: Vec<String>, fate: LossKind },
     /// This computer could not replace the reported node.
-    NoSuccessor(SystemError),
+    NodeNotReplaced(SystemError),
     /// A preview of how a change will affect the cluster, with a title.
     Preview(String),
     /// The offered space exceeds the disks' free space, which is this many bytes.
-    OfferBeyondDisks(u64),
+    OfferExceedsDisks(u64),
     /// The file system of `folder` has no permissions. `has_keys` is false if the folder holds only shards.
     NoPermissions { folder: &'a Path, has_keys: bool },
     /// An invite admits one node and one vault. The part that this setup has not used could not be invalidated.
     TokenStillValid(SessionError),
     /// An existing vault was opened.
-    Opened(&'a Session),
+    VaultOpened(&'a Session),
     /// The cluster has only one node. If `spreads` is set, the nightly backup adds redundancy once there are more.
     NoRedundancy { spreads: bool },
     /// Locking failed, so the computer keeps the recovery phrase and gets a nightly device.
@@ -95,9 +95,9 @@ pub(crate) enum SetupEvent<'a> {
     /// The agent will not start after a reboot, because there is no service manager or the installation failed.
     NoAgentService(Option<SystemError>),
     /// The user may have scheduled the nightly backup with cron or launchd, and should remove that job.
-    ForeignScheduler,
+    ManualScheduleMayRemain,
     /// The nightly device cannot be revoked, because its folder is too damaged to identify it.
-    UnknownDevice(SessionError),
+    NightlyDeviceUnidentified(SessionError),
     /// A former nightly device of `vault` is not revoked yet. Repeating the command retries that.
     NotRevoked { vault: &'a VaultFolder, why: SystemError, after: RevocationCause },
 }

@@ -12,12 +12,12 @@ use potluck_engine::session::Session;
 use potluck_node::admin::{NodeInfo, Request, Setting};
 use potluck_proto::human::Address;
 
-use super::{Admission, Join, JoinOptions};
+use super::{Admission, JoinOptions, LocalSetup};
 use crate::system::container;
 use crate::system::error::SystemError;
 use crate::system::host::SetupEvent;
 
-impl Join<'_> {
+impl LocalSetup<'_> {
     /// Creates the node or updates its settings, and waits until it is running. Returns `None` if no node is wanted.
     pub(crate) fn start_node(&self, options: &JoinOptions) -> Result<Option<NodeInfo>, SystemError> {
         let JoinOptions { space, disks, moves_shards, .. } = options;

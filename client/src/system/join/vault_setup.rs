@@ -20,7 +20,10 @@ use potluck_engine::tasks::waiting;
 use potluck_node::admin::{ClusterDecision, InviteScope, InviteTerms, NodeInfo, Request};
 use potluck_proto::invite::Invitation;
 
-use super::{Admission, Join, JoinOptions, JoinOutcome, Locking, SetupSecrets, protection, record_sheet_shown};
+use super::{
+    Admission, JoinOptions, JoinOutcome, LocalSetup, Locking, SetupSecrets, protection_for_passphrase,
+    record_sheet_shown,
+};
 use crate::system::agent;
 use crate::system::agent::LocalAgent;
 use crate::system::error::{SystemError, step};
@@ -28,7 +31,7 @@ use crate::system::host::{Passphrase, RevocationCause, SetupEvent};
 use crate::system::migrate::LegacyTimer;
 use crate::system::os::service;
 
-impl Join<'_> {
+impl LocalSetup<'_> {
     /// Sets up the vault, the nightly backup and the agent, but makes no backup. Call `start_node` first.
     ///
     /// `node_now` is the result of `start_node`. `deliver_secrets` shows the secrets to the user, and returns whether
@@ -46,13 +49,13 @@ impl Join<'_> {
 
         let session = self.open_vault_if_needed(node_now.as_ref(), options).await?;
         self.link_node_and_vault(session.as_ref(), node_now.as_ref(), is_new_vault).await?;
-        if has_folders && self.nightly.may_have_foreign_job() {
-            self.host.listener.report(SetupEvent::ForeignScheduler);
+        if has_folders && self.nightly.may_have_manual_schedule() {
+            self.host.listener.report(SetupEvent::ManualScheduleMayRemain);
         }
         self.enable_retention_for_new_setup(is_new_vault)?;
         // If this is the computer's first backup into an existing vault, `latest` will soon mean another snapshot.
         // Remember the present one, so that the user can be told.
-        let former_latest = match &session {
+        let previous_latest_snapshot = match &session {
             Some(session) if has_folders && !is_new_vault && !self.has_nightly_key() => {
                 self.latest_snapshot(session).await?
             }
@@ -81,7 +84,7 @@ impl Join<'_> {
             node_info: node_now,
             profile: has_folders.then(|| self.nightly.profile()),
             settings,
-            former_latest,
+            previous_latest_snapshot,
         })
     }
 
@@ -230,7 +233,7 @@ impl Join<'_> {
             // Adding a device is a write, which needs more nodes than reading. A recovery should not wait for them, so
             // it uses the computer's own key.
             Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
-                host.listener.report(SetupEvent::OwnKeyAtNight(why));
+                host.listener.report(SetupEvent::NightlyDeviceNotAdded(why));
                 nightly.use_computer_key(*host)
             }
             added => added,
@@ -273,7 +276,7 @@ impl Join<'_> {
         if *locking == Locking::No {
             return Ok(());
         }
-        let lock_request = session.access().lock(protection(passphrase));
+        let lock_request = session.access().lock(protection_for_passphrase(passphrase));
         match waiting(self.host.observer, "nodes to list this machine", lock_request).await {
             Err(why) if *locking == Locking::IfPhraseSaved => self.host.listener.report(SetupEvent::NotLocked(why)),
             locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
@@ -318,7 +321,7 @@ impl Join<'_> {
             let session = self.host.open(&self.vault, passphrase).await?;
             // A computer without the recovery phrase may go on only if the vault was locked (its keys have been
             // rotated), and this device may delete.
-            let is_locked = session.access().lock_status().epoch > 0 && session.may_remove().is_ok();
+            let is_locked = session.access().lock_status().epoch > 0 && session.require_prune_right().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
         let token = match &self.admission {
@@ -328,7 +331,13 @@ impl Join<'_> {
                 self.node.invite(terms)?.token.parse().map_err(step(FAILED))?
             }
         };
-        let creation = Session::create(self.host.environment, self.vault.clone(), token, protection(passphrase), None);
+        let creation = Session::create(
+            self.host.environment,
+            self.vault.clone(),
+            token,
+            protection_for_passphrase(passphrase),
+            None,
+        );
         let created =
             waiting(self.host.observer, "nodes to admit the vault and to take its first state", creation).await;
         let (session, _) = created.map_err(step(FAILED))?;

@@ -109,7 +109,7 @@ impl LocalNode<'_> {
         if !is_running() {
             return Ok(());
         }
-        let pid = self.background_pid().ok_or_else(|| SystemError::StartedOtherwise(self.data.clone()))?;
+        let pid = self.background_pid().ok_or_else(|| SystemError::NodeNotStartedBySetup(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
         poll_until(NODE_TIMEOUT, || (!is_running()).then_some(())).ok_or(SystemError::DoesNotStop(pid))
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use potluck_proto::id::StripeId;
 
-use super::LocalSource;
+use super::LocalShards;
 
 /// The maximum number of candidates. Beyond it, all stripes are checked instead.
 const MAX_CANDIDATES: usize = 65_536;
@@ -20,9 +20,9 @@ pub(crate) enum Candidates {
     Only(BTreeSet<StripeId>),
 }
 
-impl LocalSource {
+impl LocalShards {
     /// Adds candidates for listing.
-    pub(crate) fn propose_for_listing(&self, stripes: impl IntoIterator<Item = StripeId>) {
+    pub(crate) fn add_listing_candidates(&self, stripes: impl IntoIterator<Item = StripeId>) {
         let mut candidates = self.candidates.lock();
         let Candidates::Only(selected) = &mut *candidates else { return };
         selected.extend(stripes);
@@ -32,7 +32,7 @@ impl LocalSource {
     }
 
     /// Makes every local stripe a candidate for listing.
-    pub(crate) fn propose_all_for_listing(&self) {
+    pub(crate) fn make_all_listing_candidates(&self) {
         *self.candidates.lock() = Candidates::All;
     }
 

@@ -35,7 +35,7 @@ const PAUSE_PER_STRIPE: Duration = Duration::from_micros(100);
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let inventory = &sync.inventory;
     let untagged = sync.blocking(find_untagged).await.unwrap_or_default();
-    let _ = inventory.local_source.vaults_of_untagged_stripes.set(untagged);
+    let _ = inventory.local_shards.vaults_of_untagged_stripes.set(untagged);
     if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
@@ -95,7 +95,7 @@ fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
 /// Adopts the candidates that qualify. Returns the pause before the next call.
 async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
     let tracked_vaults = Arc::new(sync.inventory.tracked_vaults());
-    match sync.inventory.local_source.take_candidates() {
+    match sync.inventory.local_shards.take_candidates() {
         Candidates::Only(stripes) => {
             if !stripes.is_empty() {
                 let page = stripes.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect();
@@ -130,7 +130,7 @@ async fn adopt_page(
     page: Vec<(StripeId, Vec<ShardInfo>)>,
 ) {
     let undecided = sync.blocking(move |sync| adopt(sync, &tracked_vaults, &page)).await;
-    sync.inventory.local_source.propose_for_listing(undecided.unwrap_or_default());
+    sync.inventory.local_shards.add_listing_candidates(undecided.unwrap_or_default());
 }
 
 /// Adds those of `stripes` to the list that have enough holders or were proved by an audit. Returns the undecided ones,
@@ -142,7 +142,7 @@ fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId
     let mut undecided = Vec::new();
     for (stripe, shards) in stripes {
         let Some(HeldShards { bytes, live_set_number, .. }) = HeldShards::from_live_shards(shards) else { continue };
-        let vault = sync.inventory.local_source.vault_of(stripe, shards[0].vault);
+        let vault = sync.inventory.local_shards.vault_of(stripe, shards[0].vault);
         if tracked_vaults.binary_search(&vault).is_err() {
             continue;
         }

@@ -3,7 +3,7 @@
 //!
 //! Nothing depends on the notification: replicas also poll periodically.
 //!
-//! The same changes update `Inventory::local_source`, this node's record of its own shards. It needs the *losses*
+//! The same changes update `Inventory::local_shards`, this node's record of its own shards. It needs the *losses*
 //! (removals of shards) for the node's status, and the stripes that have gained a shard, to check later that the
 //! inventory lists them.
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     };
     let start_notification = |node| notify_after_delay(sync, node, pending_nodes).boxed();
     // Call `nodes_to_notify` whenever the store changes, and `start_notification` for each node that it returns.
-    for_each_due(&sync.inventory.local_source.changed, &mut nodes_to_notify, &start_notification).await;
+    for_each_due(&sync.inventory.local_shards.changed, &mut nodes_to_notify, &start_notification).await;
 }
 
 /// Waits for further changes, and then notifies a node. If that fails, the node stays pending.
@@ -57,7 +57,7 @@ async fn notify_after_delay(sync: &InventorySync, node: NodeId, pending_nodes: &
 /// Reads the store's changes from `next_change_number` on, and advances that number. Records the losses and the gains,
 /// and returns the changed vaults.
 fn record_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BTreeSet<VaultTag> {
-    let local_shards = &sync.inventory.local_source;
+    let local_shards = &sync.inventory.local_shards;
     let now = Instant::now();
     let first_number = *next_change_number;
     let changes = sync.store.with_table(|table| {
@@ -80,7 +80,7 @@ fn record_new_changes(sync: &InventorySync, next_change_number: &mut u64) -> BTr
         }
     }
     let gains = changes.iter().filter(|change| !change.is_loss);
-    local_shards.propose_for_listing(gains.map(|change| change.stripe));
+    local_shards.add_listing_candidates(gains.map(|change| change.stripe));
     for (vault, number) in last_loss_numbers {
         local_shards.record_loss(vault, number, now);
     }
@@ -94,10 +94,10 @@ fn assume_all_vaults_changed(
     last_change_number: Option<u64>,
     now: Instant,
 ) -> BTreeSet<VaultTag> {
-    let local_shards = &sync.inventory.local_source;
+    let local_shards = &sync.inventory.local_shards;
     let view = sync.membership.view();
     let all_vaults: BTreeSet<_> = view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect();
-    local_shards.propose_all_for_listing();
+    local_shards.make_all_listing_candidates();
     if let Some(number) = last_change_number {
         for vault in &all_vaults {
             local_shards.record_loss(*vault, number, now);

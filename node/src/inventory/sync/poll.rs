@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{CALL_TIMEOUT, InventorySync, backoff, for_each_due, serve};
 use crate::context::Subsystem;
-use crate::inventory::polling::{AppliedReport, HoldingsReport};
 use crate::inventory::holdings;
 use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, range_bounds};
+use crate::inventory::polling::{AppliedReport, HoldingsReport};
 use crate::inventory::sources::{Cursor, Poll, PollResult};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
@@ -63,7 +63,7 @@ async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
         biased;
         result = timeout(POLL_TIMEOUT, poller.fetch_changes(&poll)) => result.ok().flatten(),
         // A node that has gone down or restarted will not answer.
-        _ = views.wait_for(|view| !poll.is_same_session(view, &node)) => None,
+        _ = views.wait_for(|view| !poll.is_node_continuously_up(view, &node)) => None,
     };
     let failure_count = sync.inventory.end_poll(&node, &poll, result);
     if failure_count > 0 {
@@ -84,7 +84,7 @@ impl Poller<'_> {
     fn resumable_result<'p>(&self, poll: &'p Poll) -> Option<&'p PollResult> {
         let previous = poll.last_result.as_ref()?;
         // The result has a live set number for each vault that was polled.
-        let previous_vaults = previous.live_sets.keys();
+        let previous_vaults = previous.live_set_numbers.keys();
         let is_comparison_recent = previous.compared_at.elapsed() < COMPARE_INTERVAL;
         (previous_vaults.eq(&self.vaults) && is_comparison_recent).then_some(previous)
     }
@@ -116,7 +116,7 @@ impl Poller<'_> {
             if !reply.has_more {
                 let live_set_numbers = self.vaults.iter().copied().zip(reply.live_sets).collect();
                 self.catch_up_on_live_sets(&live_set_numbers);
-                return Some(PollResult { cursor, live_sets: live_set_numbers, compared_at });
+                return Some(PollResult { cursor, live_set_numbers, compared_at });
             }
         }
         None
@@ -157,7 +157,7 @@ impl Poller<'_> {
         }
         if has_lost_shard {
             // Start a repair pass.
-            self.sync.alerts.pass_wanted.notify_one();
+            self.sync.alerts.survey_wanted.notify_one();
         }
         Some(())
     }
@@ -184,7 +184,7 @@ impl Poller<'_> {
     fn catch_up_on_live_sets(&self, peer_numbers: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
             let peer_number = peer_numbers.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
-            if peer_number > self.sync.vaults.live_sets.number(&vault) {
+            if peer_number > self.sync.vaults.live_sets.followed_number(&vault) {
                 // This node lacks the live set, so ask the task that fetches live sets.
                 self.sync.vaults.live_sets.hint(vault, peer_number);
             } else if peer_number > self.sync.inventory.applied_live_set(VaultTag::from(&vault)) {

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{CALL_TIMEOUT, InventorySync};
 use crate::context::Subsystem;
-use crate::inventory::file::pages;
+use crate::inventory::file::pages_newest_first;
 use crate::inventory::{ListedStripe, replicated_vaults};
 use crate::membership::View;
 use crate::store::VaultTag;
@@ -228,7 +228,7 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
     let mut reply = send(Vec::new()).await?;
     let entry_count =
         if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.file_len()).await.ok()? };
-    for page in pages(0..entry_count) {
+    for page in pages_newest_first(0..entry_count) {
         let mut differs = [false; 256];
         for first_byte in reply.differing.iter().filter_map(|first| u8::try_from(*first).ok()) {
             differs[usize::from(first_byte)] = true;

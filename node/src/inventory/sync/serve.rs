@@ -35,7 +35,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
         return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
     }
     // Log records of an old format name no vault. Refuse until their vaults have been looked up, soon after the start.
-    let are_vaults_known = sync.inventory.local_source.vaults_of_untagged_stripes.get().is_some();
+    let are_vaults_known = sync.inventory.local_shards.vaults_of_untagged_stripes.get().is_some();
     if !are_vaults_known {
         return Err(wire::Error::new(Code::Overloaded, "this node is still reading its store"));
     }
@@ -47,7 +47,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
         // Read the live sets last, so that the caller learns of each one that has removed one of these shards.
         let live_sets = live_set_numbers(sync, &vaults);
         let encoded_holdings = holdings::encode(&vaults, &reported);
-        HoldingsReply { lines: encoded_holdings.into(), live_sets, run: sync.inventory.local_source.run_id, ..reply }
+        HoldingsReply { lines: encoded_holdings.into(), live_sets, run: sync.inventory.local_shards.run_id, ..reply }
     });
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
@@ -57,14 +57,14 @@ fn live_set_numbers(sync: &InventorySync, tags: &[VaultTag]) -> Vec<u64> {
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
     let numbers: BTreeMap<VaultTag, u64> =
-        vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.number(&vault))).collect();
+        vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.followed_number(&vault))).collect();
     tags.iter().map(|tag| numbers.get(tag).copied().unwrap_or(0)).collect()
 }
 
 /// Reports the stripes that have changed since the change number `call.since`. The reply says `has_forgotten` if that
 /// number is from another run of this node, or is too old. Its `next` is the change number for the next call.
 fn report_changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> PartialReply {
-    let local_shards = &sync.inventory.local_source;
+    let local_shards = &sync.inventory.local_shards;
     let is_same_run = call.run == local_shards.run_id;
     let (changes, next_change_number) = sync.store.with_table(|table| {
         let changes = if is_same_run { table.changes().since(call.since) } else { None };
@@ -136,7 +136,7 @@ fn holdings_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> im
         let page = sync.store.stripe_page(after, PAGE_SIZE);
         after = Some(page.last()?.0);
         let holding = |(stripe, shards): &(_, smallvec::SmallVec<[ShardInfo; 1]>)| {
-            let vault = sync.inventory.local_source.vault_of(stripe, shards[0].vault);
+            let vault = sync.inventory.local_shards.vault_of(stripe, shards[0].vault);
             vaults.binary_search(&vault).ok()?;
             Some(Holding { vault, prefix: prefix(stripe), shards: Some(HeldShards::from_live_shards(shards)?) })
         };

@@ -34,11 +34,11 @@ impl PeerScores {
     }
 
     /// Returns when the absences were last checked, if that is known.
-    pub(crate) fn checked_ms(&self) -> Option<u64> {
+    pub(crate) fn absences_checked_ms(&self) -> Option<u64> {
         *self.checked_ms.lock()
     }
 
-    pub(crate) fn set_checked_ms(&self, checked_ms: Option<u64>) {
+    pub(crate) fn set_absences_checked_ms(&self, checked_ms: Option<u64>) {
         *self.checked_ms.lock() = checked_ms;
     }
 }

@@ -41,7 +41,7 @@ impl PeerScores {
                 encoder.u64(peer.absence.generation).u64(peer.absence.time.as_secs());
             }
         }
-        encoder.u64(self.checked_ms().unwrap_or(0));
+        encoder.u64(self.absences_checked_ms().unwrap_or(0));
         durable::replace(&folder.join(FILE), encoder.as_slice())
     }
 }

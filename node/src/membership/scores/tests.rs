@@ -9,7 +9,7 @@ use super::*;
 fn credit_depends_on_uptime_and_audits() {
     let scores = PeerScores::default();
     let [good, sleepy, failing, empty] = [1, 2, 3, 4].map(|id| NodeId([id; 32]));
-    assert_eq!(scores.credited_fraction(&good, true, 1.0), INITIAL_CREDIT);
+    assert_eq!(scores.credited_fraction(&good, true, 1.0), NEWCOMER_SHARE_FRACTION);
     for window in 0..=WINDOWS as u64 {
         let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
         scores.sample_uptime(up, window * WINDOW.as_millis() as u64);
@@ -19,7 +19,7 @@ fn credit_depends_on_uptime_and_audits() {
         [good, sleepy, failing, empty].map(|node| (scores.credited_fraction(&node, true, 1.0) * 100.0).round()),
         [100.0, 25.0, 11.0, 0.0]
     );
-    assert_eq!(scores.credited_fraction(&empty, false, 1.0), INITIAL_CREDIT);
+    assert_eq!(scores.credited_fraction(&empty, false, 1.0), NEWCOMER_SHARE_FRACTION);
 }
 
 #[test]
@@ -117,13 +117,13 @@ fn scores_survive_a_restart() {
     scores.record_loss(PEER);
     let away = BTreeMap::from([(PEER, Absence { generation: 3, time: Duration::from_secs(7) })]);
     scores.set_absences(&away);
-    scores.set_checked_ms(Some(9));
+    scores.set_absences_checked_ms(Some(9));
     scores.write(folder.path()).unwrap();
     let read = PeerScores::read(folder.path()).unwrap();
-    assert_eq!((read.absences(), read.checked_ms()), (away.clone(), Some(9)));
+    assert_eq!((read.absences(), read.absences_checked_ms()), (away.clone(), Some(9)));
     let bytes = std::fs::read(folder.path().join(FILE)).unwrap();
     let of_version_2 = decode(&[&[2, 0], &bytes[2..bytes.len() - 8]].concat()).unwrap();
-    assert_eq!((of_version_2.absences(), of_version_2.checked_ms()), (away, None));
+    assert_eq!((of_version_2.absences(), of_version_2.absences_checked_ms()), (away, None));
     let mut read = read.peers.lock()[&PEER].clone();
     let written = scores.peers.lock()[&PEER].clone();
     assert!((read.failed - written.failed).abs() < 1e-3);

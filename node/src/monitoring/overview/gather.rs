@@ -216,7 +216,7 @@ impl EarlierReports {
     /// Returns the smallest stripe width in the cluster. Nodes that were voted lost count too, as they still hold
     /// shards.
     fn cluster_min_stripe_width(&self, view: &View) -> Option<usize> {
-        let widths = view.table.members_ignoring_votes().filter_map(|node| self.min_stripe_width.get(&node));
+        let widths = view.table.members_including_voted_lost().filter_map(|node| self.min_stripe_width.get(&node));
         widths.min().map(|width| *width as usize)
     }
 
@@ -276,7 +276,7 @@ fn confirmed_absences_ms(replies: &[(NodeId, StatusReply)]) -> BTreeMap<NodeId, 
 fn current_shares(view: &View, replies: &[(NodeId, StatusReply)]) -> Shares {
     let usage_reports = replies.iter().filter_map(|(node, status)| Some((*node, status.usage_report.as_ref()?)));
     let always_shown_vault = None;
-    Shares::of(&view.table, &view.capacity_model().disks(), usage_reports)
+    Shares::of(&view.table, &view.capacity_model().usable_space(), usage_reports)
         .without_departed(&view.table, always_shown_vault)
 }
 

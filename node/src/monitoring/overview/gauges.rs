@@ -87,7 +87,11 @@ fn add_stripe_gauges(gauges: &mut Gauges, stripes: &StripeTotals) {
     let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
     let help = "Stripes by condition; at_risk ones are repaired first, and may still bear a failure.";
     gauges.add("stripes", help, conditions);
-    gauges.one("repair_left_seconds", "Due repairs of the busiest node.", stripes.repairing_ms.div_ceil(1000));
+    gauges.one(
+        "repair_left_seconds",
+        "Due repairs of the busiest node.",
+        stripes.unblocked_repair_left_ms.div_ceil(1000),
+    );
 
     let shortfalls = Reason::ALL.map(|reason| {
         let shortfall = stripes.shortfalls.iter().find(|shortfall| shortfall.reason() == reason);

@@ -40,7 +40,7 @@ impl Monitor {
             "stripes_by_spare": summary.stripes.by_spare,
             "at_risk_bytes": summary.at_risk_bytes,
             "unreadable_bytes": summary.unreadable_bytes,
-            "repair": { "left_ms": summary.stripes.repairing_ms, "reasons": shortfalls_json(&overview) },
+            "repair": { "left_ms": summary.stripes.unblocked_repair_left_ms, "reasons": shortfalls_json(&overview) },
             "vaults": vaults_json(&overview),
             "shares": overview.shares,
             "members": Value::from_iter(summary.members.iter().map(member_json)),

@@ -18,10 +18,10 @@ use crate::throttle::disk_hours;
 
 /// The time in which each shard is due once. It is deliberately not a whole number of days. Otherwise a shard would
 /// always be due at the same hour, and some shards of a node that is off every night would never be audited.
-pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
+pub const AUDIT_CYCLE: Duration = Duration::from_secs(85 * 3600);
 
 /// Time between two rounds of audits.
-pub const INTERVAL: Duration = Duration::from_secs(30);
+pub const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How much faster than real time the schedule's clock runs while audits are allowed.
 const CLOCK_SPEEDUP: u32 = disk_hours::CYCLE_HOURS;
@@ -30,14 +30,14 @@ const CLOCK_SPEEDUP: u32 = disk_hours::CYCLE_HOURS;
 pub(crate) const AUDITS_PER_ROUND: usize = 8;
 /// The most audits that a node makes in one cycle.
 pub(crate) const AUDITS_PER_CYCLE: u64 =
-    AUDITS_PER_ROUND as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / CLOCK_SPEEDUP as u64;
+    AUDITS_PER_ROUND as u64 * AUDIT_CYCLE.as_secs() / ROUND_INTERVAL.as_secs() / CLOCK_SPEEDUP as u64;
 
 /// Extra challenges per round for peers that have failed some, so that they are soon either shut out or trusted again.
-pub(crate) const SUSPECT_AUDITS_PER_ROUND: usize = 4;
+pub(crate) const FAILING_PEER_AUDITS_PER_ROUND: usize = 4;
 
 /// Returns the number of the audit cycle at the time `schedule_ms` on the schedule's clock.
-pub(crate) fn cycle(schedule_ms: u64) -> usize {
-    (u128::from(schedule_ms) / CYCLE.as_millis()) as usize
+pub(crate) fn cycle_number(schedule_ms: u64) -> usize {
+    (u128::from(schedule_ms) / AUDIT_CYCLE.as_millis()) as usize
 }
 
 /// Returns a stripe's position in the cycle: the first eight bytes of its id. The cycle spans the whole range of `u64`.
@@ -48,7 +48,7 @@ pub(crate) fn position_of(stripe: &StripeId) -> u64 {
 /// Returns the positions that fall due between two readings of the schedule's clock. There are two ranges because the
 /// cycle wraps. After a clock change or a suspend, at most two rounds' worth is due.
 pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
-    let clock_advance_per_round = CLOCK_SPEEDUP * INTERVAL;
+    let clock_advance_per_round = CLOCK_SPEEDUP * ROUND_INTERVAL;
     let max_advance_ms = (2 * clock_advance_per_round).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(max_advance_ms), now_ms);
     let start = position_at(last_ms);
@@ -58,7 +58,7 @@ pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
 
 /// Returns the position that is due at a time on the schedule's clock: the elapsed fraction of the cycle, times 2^64.
 fn position_at(schedule_ms: u64) -> u64 {
-    let cycle_ms = CYCLE.as_millis();
+    let cycle_ms = AUDIT_CYCLE.as_millis();
     let elapsed_ms = u128::from(schedule_ms) % cycle_ms;
     ((elapsed_ms << 64) / cycle_ms) as u64
 }
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn every_position_is_due_once_per_cycle() {
-        let cycle = CYCLE.as_millis() as u64;
+        let cycle = AUDIT_CYCLE.as_millis() as u64;
         let mut now = 5 * cycle;
         let mut next = 0;
         while now < 6 * cycle {
             let last = now;
-            now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
+            now = (now + ROUND_INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
             for positions in due_positions(last, now) {
                 if !positions.is_empty() {
                     assert_eq!(positions.start, next);
@@ -125,9 +125,9 @@ mod tests {
     fn a_node_that_is_off_ten_hours_a_day_has_each_shard_challenged_within_two_weeks() {
         const HOUR: u64 = 3600;
         for (position, sleeps) in
-            (0..CYCLE.as_secs() / HOUR).flat_map(|position| (0..24).map(move |sleeps| (position, sleeps)))
+            (0..AUDIT_CYCLE.as_secs() / HOUR).flat_map(|position| (0..24).map(move |sleeps| (position, sleeps)))
         {
-            let turns = (0..20).map(|cycle| cycle * CYCLE.as_secs() / HOUR + position);
+            let turns = (0..20).map(|cycle| cycle * AUDIT_CYCLE.as_secs() / HOUR + position);
             let heard: Vec<u64> = turns.filter(|hour| (hour + 24 - sleeps) % 24 >= 10).collect();
             assert!(
                 heard[0] <= 14 * 24 && heard.windows(2).all(|two| two[1] - two[0] <= 14 * 24),

@@ -57,11 +57,11 @@ impl CensusBatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeadReference {
     /// No. This node's inventory is up to date and does not list the stripe, though a later head may refer to it.
-    NotListed,
+    Unreferenced,
     /// Probably not. This node's inventory does not list the stripe, but may have missed a head.
-    NotSeen,
+    InventoryIncomplete,
     /// Unknown, because this node does not keep the vault's inventory.
-    Unknown,
+    NoInventory,
 }
 
 /// Which node claims which shards of one stripe.
@@ -69,16 +69,16 @@ pub(crate) enum HeadReference {
 pub(crate) struct Census {
     pub(crate) scheme: Scheme,
     /// Bytes of each shard.
-    pub(crate) len: u32,
+    pub(crate) shard_len: u32,
     pub(crate) vault: VaultTag,
     /// Whether the vault is scheduled for deletion.
-    pub(crate) is_ending: bool,
+    pub(crate) is_vault_being_deleted: bool,
     /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
-    pub(crate) complete: bool,
-    /// Only meaningful if the stripe is not `complete`.
+    pub(crate) was_ever_readable: bool,
+    /// Only meaningful if the stripe is not `was_ever_readable`.
     pub(crate) head_reference: HeadReference,
     /// The time until which the writer may still be uploading the other shards.
-    pub(crate) arrives_until: Option<Instant>,
+    pub(crate) upload_deadline: Option<Instant>,
     /// The live shards that count.
     pub(crate) live: Indices,
     /// The shards in the trash, from which they can be revived.
@@ -94,16 +94,16 @@ pub(crate) struct Census {
 
 impl Census {
     /// Starts a census with this node's own shards. Returns `None` if there are none.
-    pub(crate) fn new(me: NodeId, held: &[ShardInfo], is_ending: bool) -> Option<Self> {
+    pub(crate) fn new(me: NodeId, held: &[ShardInfo], is_vault_being_deleted: bool) -> Option<Self> {
         let &ShardInfo { scheme, len, vault, .. } = held.first()?;
         let mut census = Self {
             scheme,
-            len,
+            shard_len: len,
             vault,
-            is_ending,
-            complete: held.iter().any(|shard| shard.complete),
-            head_reference: HeadReference::Unknown,
-            arrives_until: None,
+            is_vault_being_deleted,
+            was_ever_readable: held.iter().any(|shard| shard.complete),
+            head_reference: HeadReference::NoInventory,
+            upload_deadline: None,
             live: Indices::new(),
             trash: Indices::new(),
             uncounted: Indices::new(),
@@ -154,8 +154,18 @@ impl Census {
 
     /// Returns the planner's input, without fallback nodes.
     pub(super) fn facts<'a>(&'a self, preference_list: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
-        let &Self { scheme, complete, ref live, ref absent, ref trash, ref uncounted, .. } = self;
-        StripeFacts { scheme, preference_list, fallbacks: &[], up, live, absent, trash, uncounted, complete }
+        let &Self { scheme, was_ever_readable, ref live, ref absent, ref trash, ref uncounted, .. } = self;
+        StripeFacts {
+            scheme,
+            preference_list,
+            rebuild_targets: &[],
+            up,
+            live,
+            absent,
+            trash,
+            uncounted,
+            was_ever_readable,
+        }
     }
 }
 
@@ -177,5 +187,5 @@ pub(crate) fn live_indices(held: &[ShardInfo]) -> impl Iterator<Item = usize> {
 /// Returns the bytes that a stripe's repair is charged to the background rate limit: k shards are fetched, and `steps`
 /// are placed.
 pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
-    (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
+    (shard_cost(census.shard_len as usize) * (census.scheme.k() + steps)) as u64
 }

@@ -43,7 +43,7 @@ pub(crate) fn shed_action<'a>(
     index: usize,
     zone_of: impl Fn(&NodeId) -> &'a str,
 ) -> Option<ShedAction> {
-    if let Some(keeper) = plan::keepers(facts, me, index).next() {
+    if let Some(keeper) = plan::sole_holders_of(facts, me, index).next() {
         // The copy may go only if the stripe keeps as many shards on separate nodes without it.
         return plan::is_redundant_copy(facts, me, index).then_some(ShedAction::Drop { keeper });
     }
@@ -52,7 +52,7 @@ pub(crate) fn shed_action<'a>(
     let other_holders: Vec<NodeId> =
         facts.live.keys().chain(facts.absent.keys()).copied().filter(|node| *node != me).collect();
     let is_candidate = |node: &NodeId| *node != me && facts.up.contains(node) && !other_holders.contains(node);
-    let candidates: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_candidate).collect();
+    let candidates: Vec<NodeId> = facts.rebuild_targets.iter().copied().filter(is_candidate).collect();
     // The stripe's missing shards have the first claim on the candidates.
     if candidates.len() <= plan::plan(facts).missing {
         return None;
@@ -133,13 +133,13 @@ mod tests {
             let facts = StripeFacts {
                 scheme: Scheme::new(2, 2).unwrap(),
                 preference_list: &self.preference_list,
-                fallbacks: &self.fallbacks,
+                rebuild_targets: &self.fallbacks,
                 up: &self.up,
                 live: &self.live,
                 absent: &self.absent,
                 trash: &none,
                 uncounted: &none,
-                complete: true,
+                was_ever_readable: true,
             };
             let zone = |node: &NodeId| zones.get(usize::from(node.0[0]) - 1..usize::from(node.0[0])).unwrap_or("");
             shed_action(&facts, node(1), 0, zone)

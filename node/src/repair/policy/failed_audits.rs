@@ -58,12 +58,12 @@ mod tests {
         let held = |index: usize| BTreeSet::from([index]);
         let mut census = Census {
             scheme: Scheme::new(2, 2).unwrap(),
-            len: 1,
+            shard_len: 1,
             vault: VaultTag::default(),
-            complete: true,
-            head_reference: HeadReference::Unknown,
-            arrives_until: None,
-            is_ending: false,
+            was_ever_readable: true,
+            head_reference: HeadReference::NoInventory,
+            upload_deadline: None,
+            is_vault_being_deleted: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),
             uncounted: BTreeMap::new(),
@@ -71,7 +71,7 @@ mod tests {
             absent: BTreeMap::new(),
         };
         let steps = |census: &Census| {
-            let facts = StripeFacts { fallbacks: &nodes, ..census.facts(&nodes, &up) };
+            let facts = StripeFacts { rebuild_targets: &nodes, ..census.facts(&nodes, &up) };
             plan(&facts).steps
         };
         assert_eq!(steps(&census), [RepairStep::Revive { node: nodes[3], index: 3 }]);

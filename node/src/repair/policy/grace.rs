@@ -114,7 +114,12 @@ pub(crate) struct GraceInputs {
 impl GraceInputs {
     /// Describes a stripe with `reachable` shards and `absent` more on absent nodes. No shard's holder is unknown.
     #[must_use]
-    pub(crate) fn new(scheme: Scheme, condition: StripeCondition, reachable: usize, absent: usize) -> Self {
+    pub(crate) fn with_known_holders(
+        scheme: Scheme,
+        condition: StripeCondition,
+        reachable: usize,
+        absent: usize,
+    ) -> Self {
         Self {
             condition,
             may_be_on_absent_nodes: false,

@@ -31,7 +31,7 @@ use super::context::RepairContext;
 use super::counts::StripeCounts;
 use super::locations::LocationCache;
 use super::moves::AssessedBatch;
-use super::plan::{StripeCondition, Surplus};
+use super::plan::{ShardMove, StripeCondition};
 use super::progress::RepairProgress;
 use super::queue::RepairQueue;
 use super::refresh::Refresh;
@@ -54,15 +54,15 @@ pub(crate) struct RepairLedger {
     /// Stripes whose shards do not decode to what their header says. They are not tried again.
     malformed: BTreeSet<StripeId>,
     /// Picks the healthy stripes that are due for a periodic assessment.
-    refresh: Refresh,
+    periodic_checks: Refresh,
     /// The members, the ring and the nodes that were up at the beginning of the latest pass.
     pass_view: Arc<View>,
     /// The view with which `locations` was last updated.
     locations_view: Arc<View>,
     /// The nodes that were up at the beginning of the latest pass, and not excluded for failing audits.
-    up: BTreeSet<NodeId>,
+    usable_nodes: BTreeSet<NodeId>,
     /// The ring of the last pass in which this node reached a majority, and so could move shards.
-    balanced_ring: Option<Arc<Ring>>,
+    last_majority_ring: Option<Arc<Ring>>,
     /// The nodes that have come up since that pass.
     arrivals: BTreeSet<NodeId>,
     /// An upper bound on the stripes that still wait for their first assessment with that ring.
@@ -79,7 +79,7 @@ struct Pass {
     /// The number of stripes visited.
     visited_count: usize,
     /// Stripes that are counted when their answers are in.
-    pending: BTreeSet<StripeId>,
+    awaiting_answers: BTreeSet<StripeId>,
     /// The last stripe that was put on the agenda, if the pass has reached its limit.
     resume_after: Option<StripeId>,
 }
@@ -94,11 +94,11 @@ impl RepairLedger {
             locations: LocationCache::default(),
             shortages: BTreeMap::new(),
             malformed: BTreeSet::new(),
-            refresh: Refresh::default(),
+            periodic_checks: Refresh::default(),
             locations_view: pass_view.clone(),
             pass_view,
-            up: BTreeSet::new(),
-            balanced_ring: None,
+            usable_nodes: BTreeSet::new(),
+            last_majority_ring: None,
             arrivals: BTreeSet::new(),
             unassessed_count: 0,
             window: Window::default(),
@@ -110,7 +110,7 @@ impl RepairLedger {
     /// move.
     #[must_use]
     pub(crate) fn has_node_gone_down(&self, view: &View) -> bool {
-        self.up.iter().any(|node| !view.is_up(node))
+        self.usable_nodes.iter().any(|node| !view.is_up(node))
     }
 
     /// Returns whether a change from the view `before` calls for an immediate pass. It does if a node has gone down,
@@ -127,13 +127,13 @@ impl RepairLedger {
             || has_node_left
             || has_node_restarted
             || has_just_started
-            || self.shortages.values().any(Shortage::needs_arrivals)
+            || self.shortages.values().any(Shortage::waits_for_more_nodes)
     }
 
     /// Returns whether all stripes were assessed with this view's ring, and none waits for a repair or a move.
     #[must_use]
     pub(crate) fn is_rebalanced(&self, view: &View) -> bool {
-        self.has_seen_ring(view)
+        self.is_last_majority_ring(view)
             && self.unassessed_count == 0
             && self.queue.is_empty()
             && !self.window.has_pending_moves()
@@ -148,7 +148,7 @@ impl RepairLedger {
     pub(crate) fn is_idle(&self, now: Instant) -> bool {
         let has_backlog = self.pass.resume_after.is_some() || !self.queue.is_empty() || self.agenda.next().is_some();
         let has_open_questions = self.pass.counts.unknown > 0 || self.locations.has_rechecks();
-        !has_backlog && !has_open_questions && self.shortages.values().all(|shortage| shortage.recheck_at > now)
+        !has_backlog && !has_open_questions && self.shortages.values().all(|shortage| shortage.reassess_at > now)
     }
 
     /// Returns a batch of the short stripes for which some node has reported a change, or may have more shards.
@@ -178,7 +178,7 @@ impl RepairLedger {
                 continue;
             }
             if shortage.is_due() && !self.malformed.contains(stripe) {
-                due_bytes += shortage.bytes;
+                due_bytes += shortage.repair_bytes;
             }
             let absence_grace = self.absence_grace(context, stripe);
             let holders_to_replace =
@@ -198,11 +198,11 @@ impl RepairLedger {
     /// Returns the cost of the repairs that this node leads, in bytes of the background budget.
     #[must_use]
     pub(crate) fn repair_bytes(&self) -> u64 {
-        self.window.untracked_repair_cost + self.shortages.values().map(|shortage| shortage.bytes).sum::<u64>()
+        self.window.untracked_repair_cost + self.shortages.values().map(|shortage| shortage.repair_bytes).sum::<u64>()
     }
 
-    fn has_seen_ring(&self, view: &View) -> bool {
-        self.balanced_ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring))
+    fn is_last_majority_ring(&self, view: &View) -> bool {
+        self.last_majority_ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring))
     }
 
     /// Returns the number of short stripes that this node leads, so that each counts once in the cluster.
@@ -230,7 +230,7 @@ impl RepairLedger {
     pub(crate) fn needs_recheck(&self, view: &View, stripe: &StripeId) -> bool {
         let Some(nodes_to_recheck) = self.locations.nodes_to_recheck(stripe) else { return true };
         let is_up = |node: NodeId| view.is_up(&node);
-        self.locations.unreported_holders(stripe).any(is_up)
+        self.locations.holders_to_ask_again(stripe).any(is_up)
             || (self.is_short(stripe) && nodes_to_recheck.into_iter().any(is_up))
     }
 
@@ -239,14 +239,14 @@ impl RepairLedger {
     pub(crate) fn apply_view(&mut self, context: &RepairContext<'_>, moved: NodesByStripe) -> Vec<NodeId> {
         for (stripe, nodes) in moved {
             self.locations.mark_for_recheck(stripe, nodes);
-            self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck_at = context.now);
+            self.shortages.entry(stripe).and_modify(|shortage| shortage.reassess_at = context.now);
         }
         let before = std::mem::replace(&mut self.locations_view, context.view.clone());
         for node in restarted_peers(&before, &context.view) {
             self.locations.record_restart(&node, context.now);
             for (stripe, shortage) in &mut self.shortages {
                 if self.locations.holds(&node, stripe) {
-                    shortage.recheck_at = context.now;
+                    shortage.reassess_at = context.now;
                 }
             }
         }
@@ -364,7 +364,7 @@ impl RepairLedger {
         batch: &AssessedBatch,
         cause: AssessmentCause,
         is_full: bool,
-    ) -> Vec<(StripeId, usize, Surplus)> {
+    ) -> Vec<(StripeId, usize, ShardMove)> {
         let mut all_moves = Vec::new();
         for stripe in batch.stripes.keys() {
             let moves = batch.placement(context, stripe).rebalance(is_full);

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 /// clock all rates are this many times higher, and all durations this many times shorter.
 const TIME_SCALE: u32 = 8;
 
-/// A stripe with up to this many bytes of data may take one slot. A larger one takes `MAX_SLOTS`.
+/// A stripe with up to this many bytes of data may take one slot. A larger one takes `MAX_SLOTS_PER_STRIPE`.
 const SLOT_BYTES: u64 = 8 << 20;
-pub(crate) const MAX_SLOTS: u32 = 2;
+pub(crate) const MAX_SLOTS_PER_STRIPE: u32 = 2;
 
 /// A request is *hedged* (sent to a second source too) if its remainder would take this many times as long as a whole
 /// shard from that source.
@@ -133,7 +133,7 @@ impl SourceLinks {
 
     /// Returns the slots that a stripe of this size takes while it is repaired.
     pub(crate) fn slots(&self, stripe_bytes: u64) -> u32 {
-        if stripe_bytes <= SLOT_BYTES && self.concurrency == Concurrency::Doubled { 1 } else { MAX_SLOTS }
+        if stripe_bytes <= SLOT_BYTES && self.concurrency == Concurrency::Doubled { 1 } else { MAX_SLOTS_PER_STRIPE }
     }
 
     /// Records how long a shard's download or upload took, compared with the time `allowed`. Near that deadline,
@@ -182,7 +182,7 @@ mod tests {
         let mut links = SourceLinks::new(Instant::now());
         let slots = [30, 5, 30, 50, 5].map(|seconds| {
             links.record_transfer(Duration::from_secs(seconds), Duration::from_secs(60), links.began);
-            assert_eq!(links.slots(16 << 20), MAX_SLOTS);
+            assert_eq!(links.slots(16 << 20), MAX_SLOTS_PER_STRIPE);
             links.slots(2 * SHARD)
         });
         assert_eq!(slots, [2, 1, 1, 2, 2]);

@@ -33,11 +33,11 @@ enum HolderStatus {
     /// It is up and still has its shards. It is absent once it goes down or restarts.
     Up,
     /// It has been absent since this time. It is `Up` again when it reports the same lineage, and `Lost` otherwise.
-    Away(Instant),
+    AbsentSince(Instant),
     /// Its shards are lost, as after a change of disk.
     Lost,
     /// It was only assumed to hold shards while it was absent. It is up now, but has not reported its shards yet.
-    Unreported,
+    AssumedAndBack,
 }
 
 /// A node with a particular disk. After a new lineage, the same node gets a new `Holder`.
@@ -55,7 +55,7 @@ struct Holder {
 impl Holder {
     /// Returns whether it is absent, and has been for less than `grace_period`.
     fn is_within_grace(&self, grace_period: Duration, now: Instant) -> bool {
-        matches!(self.status, HolderStatus::Away(since) if now.saturating_duration_since(since) < grace_period)
+        matches!(self.status, HolderStatus::AbsentSince(since) if now.saturating_duration_since(since) < grace_period)
     }
 }
 
@@ -67,14 +67,14 @@ pub struct StripeSummary {
     /// Its first holder that is up, which is responsible for it.
     pub(crate) leader: NodeId,
     /// How many more shards it may lose and stay readable.
-    pub(crate) spare: usize,
+    pub(crate) spare_shards: usize,
 }
 
 /// A holder number that no `Holder` has. It means that no node which was asked has the shard, but an absent one may.
-const UNKNOWN: u16 = u16::MAX;
+const HOLDER_UNKNOWN: u16 = u16::MAX;
 
 /// A holder number that no `Holder` has. It means that the last holder no longer has the shard.
-const GONE: u16 = u16::MAX - 1;
+const SHARD_LOST: u16 = u16::MAX - 1;
 
 /// A shard's index and the number of its last known holder. There are many of these, so it takes only four bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,10 +97,11 @@ impl ShardSlot {
 struct LocatedStripe {
     scheme: Scheme,
     /// Bytes of each of its shards.
-    len: u32,
+    shard_len: u32,
     /// Whether all its shards were once accounted for, so that its upload is over.
     was_whole: bool,
-    /// The number of the last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
+    /// The number of the last holder that lost its shard, while some shard is [`SHARD_LOST`]. Otherwise
+    /// [`HOLDER_UNKNOWN`].
     last_lost_holder: u16,
     /// One slot for each shard. They are inline for most schemes, which saves a cache miss per stripe and pass.
     slots: SmallVec<[ShardSlot; 16]>,
@@ -110,9 +111,9 @@ impl LocatedStripe {
     /// Returns the number of the last holder of the first shard that is gone in `new_slots`, which replace this entry's
     /// slots.
     fn last_holder_of_gone_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
-        let gone_slot = new_slots.iter().find(|slot| slot.holder == GONE)?;
+        let gone_slot = new_slots.iter().find(|slot| slot.holder == SHARD_LOST)?;
         let holder = self.slots.iter().find(|slot| slot.index == gone_slot.index)?.holder;
-        Some(if holder == GONE { self.last_lost_holder } else { holder })
+        Some(if holder == SHARD_LOST { self.last_lost_holder } else { holder })
     }
 }
 
@@ -160,8 +161,8 @@ impl LocationCache {
             }
             match holder.status {
                 HolderStatus::Up if up.get(&holder.node) == Some(&holder.up_since) => continue,
-                HolderStatus::Up => holder.status = HolderStatus::Away(now),
-                HolderStatus::Away(_) | HolderStatus::Lost | HolderStatus::Unreported => {}
+                HolderStatus::Up => holder.status = HolderStatus::AbsentSince(now),
+                HolderStatus::AbsentSince(_) | HolderStatus::Lost | HolderStatus::AssumedAndBack => {}
             }
             if up.contains_key(&holder.node) {
                 returned_nodes.push(holder.node);
@@ -174,9 +175,9 @@ impl LocationCache {
             if is_gone(node) {
                 *status = HolderStatus::Lost;
             } else if up.contains_key(node) {
-                *status = HolderStatus::Unreported;
+                *status = HolderStatus::AssumedAndBack;
             }
-            matches!(status, HolderStatus::Away(_))
+            matches!(status, HolderStatus::AbsentSince(_))
         });
         returned_nodes
     }
@@ -187,7 +188,7 @@ impl LocationCache {
         let Some(number) = self.holder_numbers.get(node).copied() else { return };
         let holder = &mut self.holders[usize::from(number)];
         if holder.status == HolderStatus::Up {
-            holder.status = HolderStatus::Away(now);
+            holder.status = HolderStatus::AbsentSince(now);
         }
         let slots = self.stripes.values_mut().flat_map(|cached| cached.slots.iter_mut());
         for slot in slots.filter(|slot| slot.holder == number) {
@@ -207,7 +208,7 @@ impl LocationCache {
         let existing_number = self.holder_numbers.get(&node).copied();
         // A node that is known only from the inventory, which may be out of date, is treated as restarted.
         if let Some(number) = existing_number
-            && !self.has_reported(&node)
+            && !self.has_reported_lineage(&node)
         {
             self.record_restart(&node, up_since);
             self.holders[usize::from(number)].lineage = Some(lineage.clone());
@@ -232,7 +233,7 @@ impl LocationCache {
 
     /// Numbers a new holder. After 65,534 the numbers run out, and everything is forgotten and asked again.
     fn add_holder(&mut self, holder: Holder) -> Option<u16> {
-        let number = u16::try_from(self.holders.len()).ok().filter(|number| *number < GONE);
+        let number = u16::try_from(self.holders.len()).ok().filter(|number| *number < SHARD_LOST);
         match number {
             Some(_) => self.holders.push(holder),
             None => *self = Self::default(),
@@ -240,13 +241,13 @@ impl LocationCache {
         number
     }
 
-    /// Caches the `holders` of a stripe with shards of `len` bytes, each as its node and shard index. `position` gives
-    /// a node's position in the preference list. A shard without a holder stays with its previous one, unless that node
-    /// is lost or has `answered` without claiming it.
+    /// Caches the `holders` of a stripe with shards of `shard_len` bytes, each as its node and shard index. `position`
+    /// gives a node's position in the preference list. A shard without a holder stays with its previous one, unless
+    /// that node is lost or has `answered` without claiming it.
     pub fn record_assessment(
         &mut self,
         stripe: StripeId,
-        (scheme, len): (Scheme, u32),
+        (scheme, shard_len): (Scheme, u32),
         holders: &[(NodeId, usize)],
         answered: &BTreeSet<NodeId>,
         position: impl Fn(&NodeId) -> usize,
@@ -263,9 +264,9 @@ impl LocationCache {
         slots.sort_by_key(|slot| self.holder_at(slot).map_or(usize::MAX, |holder| position(&holder.node)));
 
         let last_lost_holder =
-            previous.as_ref().and_then(|previous| previous.last_holder_of_gone_shard(&slots)).unwrap_or(UNKNOWN);
+            previous.as_ref().and_then(|previous| previous.last_holder_of_gone_shard(&slots)).unwrap_or(HOLDER_UNKNOWN);
         let was_whole = previous.is_some_and(|previous| previous.was_whole);
-        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole, last_lost_holder, slots });
+        self.stripes.insert(stripe, LocatedStripe { scheme, shard_len, was_whole, last_lost_holder, slots });
         self.rechecks.remove(&stripe);
     }
 
@@ -279,12 +280,12 @@ impl LocationCache {
     ) -> ShardSlot {
         let previous_slot =
             previous.and_then(|previous| previous.slots.iter().find(|slot| usize::from(slot.index) == index));
-        let Some(previous_slot) = previous_slot else { return ShardSlot::new(UNKNOWN, index) };
+        let Some(previous_slot) = previous_slot else { return ShardSlot::new(HOLDER_UNKNOWN, index) };
         match self.holder_at(previous_slot) {
-            Some(holder) if holder.status == HolderStatus::Lost => ShardSlot::new(GONE, index),
+            Some(holder) if holder.status == HolderStatus::Lost => ShardSlot::new(SHARD_LOST, index),
             // That holder was only assumed.
-            Some(holder) if holder.lineage.is_none() => ShardSlot::new(UNKNOWN, index),
-            Some(holder) if answered.contains(&holder.node) => ShardSlot::new(GONE, index),
+            Some(holder) if holder.lineage.is_none() => ShardSlot::new(HOLDER_UNKNOWN, index),
+            Some(holder) if answered.contains(&holder.node) => ShardSlot::new(SHARD_LOST, index),
             _ => *previous_slot,
         }
     }
@@ -292,12 +293,12 @@ impl LocationCache {
     /// Returns a stripe's indices whose last holder is unknown.
     pub(crate) fn unknown_indices(&self, stripe: &StripeId) -> impl Iterator<Item = usize> {
         let slots = self.stripes.get(stripe).into_iter().flat_map(|cached| cached.slots.iter());
-        slots.filter(|slot| slot.holder == UNKNOWN).map(|slot| usize::from(slot.index))
+        slots.filter(|slot| slot.holder == HOLDER_UNKNOWN).map(|slot| usize::from(slot.index))
     }
 
     /// Returns whether a node has reported its lineage since this one started.
     #[must_use]
-    pub(crate) fn has_reported(&self, node: &NodeId) -> bool {
+    pub(crate) fn has_reported_lineage(&self, node: &NodeId) -> bool {
         self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
     }
 
@@ -306,7 +307,7 @@ impl LocationCache {
     /// forget the shards on absent nodes.
     pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
         let existing_number = self.assumed.get(&node).copied();
-        let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
+        let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::AbsentSince(since) };
         let Some(number) = existing_number.or_else(|| self.add_holder(holder())) else { return };
         self.assumed.insert(node, number);
         let slots = self.stripes.get_mut(stripe).into_iter().flat_map(|cached| cached.slots.iter_mut());
@@ -319,9 +320,9 @@ impl LocationCache {
     /// count as lost, so that repair does not wait for absent nodes.
     pub(crate) fn record_loss(&mut self, stripe: &StripeId) {
         let Some(cached) = self.stripes.get_mut(stripe) else { return };
-        if !cached.slots.iter().any(|slot| slot.holder == GONE) {
-            for slot in cached.slots.iter_mut().filter(|slot| slot.holder == UNKNOWN) {
-                slot.holder = GONE;
+        if !cached.slots.iter().any(|slot| slot.holder == SHARD_LOST) {
+            for slot in cached.slots.iter_mut().filter(|slot| slot.holder == HOLDER_UNKNOWN) {
+                slot.holder = SHARD_LOST;
             }
         }
     }
@@ -344,16 +345,16 @@ impl LocationCache {
     #[must_use]
     pub(crate) fn nodes_to_recheck(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
         let marked_nodes = || self.rechecks.get(stripe).into_iter().flatten().copied();
-        self.stripes.contains_key(stripe).then(|| marked_nodes().chain(self.unreported_holders(stripe)).collect())
+        self.stripes.contains_key(stripe).then(|| marked_nodes().chain(self.holders_to_ask_again(stripe)).collect())
     }
 
     /// Returns the holders of a stripe that have lost data, restarted or returned, and have not been asked about it
     /// since.
-    pub(crate) fn unreported_holders(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn holders_to_ask_again(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let unreported = self.slots_of(stripe).filter(|(slot, holder)| match holder.status {
-            HolderStatus::Lost | HolderStatus::Unreported => true,
+            HolderStatus::Lost | HolderStatus::AssumedAndBack => true,
             HolderStatus::Up => slot.is_stale,
-            HolderStatus::Away(_) => false,
+            HolderStatus::AbsentSince(_) => false,
         });
         unreported.map(|(_, holder)| holder.node)
     }
@@ -372,9 +373,9 @@ impl LocationCache {
     /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
     pub(crate) fn absent_holders(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let away = self.slots_of(stripe).filter(|(slot, holder)| match holder.status {
-            HolderStatus::Away(_) => true,
+            HolderStatus::AbsentSince(_) => true,
             HolderStatus::Up => slot.is_stale,
-            HolderStatus::Lost | HolderStatus::Unreported => false,
+            HolderStatus::Lost | HolderStatus::AssumedAndBack => false,
         });
         away.map(|(_, holder)| holder.node)
     }
@@ -382,7 +383,9 @@ impl LocationCache {
     /// Returns how many shards of a stripe are known to be lost.
     #[must_use]
     pub(crate) fn lost_count(&self, stripe: &StripeId) -> usize {
-        self.stripes.get(stripe).map_or(0, |cached| cached.slots.iter().filter(|slot| slot.holder == GONE).count())
+        self.stripes
+            .get(stripe)
+            .map_or(0, |cached| cached.slots.iter().filter(|slot| slot.holder == SHARD_LOST).count())
     }
 
     /// Forgets the stripes that `keep` rejects.
@@ -454,7 +457,7 @@ impl LocationCache {
         condition.needs_no_repair().then_some(StripeSummary {
             condition,
             leader: leader?,
-            spare: reachable.saturating_sub(cached.scheme.k()),
+            spare_shards: reachable.saturating_sub(cached.scheme.k()),
         })
     }
 }

@@ -20,7 +20,7 @@ use super::census::{Census, has, shards};
 use super::context::RepairContext;
 use super::excess::{ShedAction, shed_action};
 use super::plan;
-use super::plan::{RepairPlan, StripeFacts, Surplus};
+use super::plan::{RepairPlan, ShardMove, StripeFacts};
 use crate::membership::View;
 use crate::membership::scores::Trust;
 use crate::store::VaultTag;
@@ -40,7 +40,7 @@ pub(crate) enum Handoff {
     Send(Vec<NodeId>),
     /// `keeper` has the shard too, but is not vetted. The first of the vetted `takers` that accepts it keeps a second
     /// copy.
-    DropAfterVettedCopy { keeper: NodeId, takers: Vec<NodeId> },
+    CopyThenDrop { keeper: NodeId, takers: Vec<NodeId> },
     /// The ring has no node for the shard. The stripe does without it, once these nodes have proved their own shards.
     DropWithoutReplacement(Vec<(NodeId, usize)>),
 }
@@ -110,7 +110,7 @@ impl Placement<'_> {
     /// Returns a predicate: whether a node would accept a shard of the stripe, and is no less trusted than
     /// `worst_trust`.
     fn would_accept(&self, worst_trust: Trust) -> impl Fn(&NodeId) -> bool {
-        let refusing = self.context.refusals.refusing_nodes(self.census.vault, self.census.len, self.context.now);
+        let refusing = self.context.refusals.refusing_nodes(self.census.vault, self.census.shard_len, self.context.now);
         // `Trust` sorts from the most trusted to the least.
         move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= worst_trust
     }
@@ -121,18 +121,18 @@ impl Placement<'_> {
 
     /// Returns the local shards that belong elsewhere and can go now. A shard is sent if its home lacks it, and
     /// released (moved to the trash) if its home has it.
-    pub(super) fn rebalance(&self, is_store_full: bool) -> Vec<(usize, Surplus)> {
+    pub(super) fn rebalance(&self, is_store_full: bool) -> Vec<(usize, ShardMove)> {
         let Self { context, up, stripe, census } = self;
         let preference_list = context.preference_list(stripe, census.scheme);
-        let mut moves = plan::surplus(&census.facts(&preference_list, up), context.view.me);
+        let mut moves = plan::moves_to_homes(&census.facts(&preference_list, up), context.view.me);
         let may_send = !self.is_needed_as_holder() && (is_store_full || !self.awaits_recode());
         let may_release = !self.involves_unvetted_node(&preference_list);
         moves.retain(|(index, shard_move)| match shard_move {
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
-            Surplus::Send { home } => {
+            ShardMove::Send { home } => {
                 may_send && !has(&census.trash, home, *index) && self.would_accept(Trust::Full)(home)
             }
-            Surplus::Release { home } => {
+            ShardMove::Release { home } => {
                 may_release
                     && census.homes.contains(home)
                     && (is_store_full || (self.is_steady(home) && !self.keeps_copy_for(home)))
@@ -176,7 +176,7 @@ impl Placement<'_> {
     fn keeps_copy_for(&self, home: &NodeId) -> bool {
         let Self { context, census, .. } = self;
         let table = &self.context.view.table;
-        context.scores.was_away_for(home, context.config.repair_lazy_after)
+        context.scores.was_down_for_at_least(home, context.config.repair_lazy_after)
             && table.record(&context.view.me).is_some_and(|record| record.used() < record.capacity / 2)
             && !table.vaults().any(|cert| cert.quota() > 0 && VaultTag::from(&cert.vault()) == census.vault)
     }
@@ -188,7 +188,8 @@ impl Placement<'_> {
         let facts = self.census.facts(&preference_list, self.up);
         // A node that does not report itself full may still lack space for a shard of this size.
         let has_space = |node: &NodeId| {
-            self.context.view.table.takes_shards(node) && !self.context.refusals.keeps_refusing(*node, self.census.len)
+            self.context.view.table.takes_shards(node)
+                && !self.context.refusals.keeps_refusing(*node, self.census.shard_len)
         };
         let usable_nodes: Vec<NodeId> =
             preference_list.iter().copied().filter(|node| has_space(node) || facts.live.contains_key(node)).collect();
@@ -207,7 +208,7 @@ impl Placement<'_> {
     /// Returns enough other holders, with their indices, for the stripe to do without this node's shards. Returns
     /// `None` if there are too few, or if one of the `usable_nodes` could still take a shard.
     fn holders_that_suffice(&self, facts: &StripeFacts<'_>, usable_nodes: &[NodeId]) -> Option<Vec<(NodeId, usize)>> {
-        let mut other_holders = plan::holders(facts);
+        let mut other_holders = plan::one_holder_per_index(facts);
         other_holders.retain(|(node, _)| *node != self.context.view.me && facts.preference_list.contains(node));
         // An absent node does not count, because it gets its shard from repair.
         let usable_up_count = usable_nodes.iter().filter(|node| self.up.contains(node)).count();
@@ -237,11 +238,11 @@ impl Placement<'_> {
         takers.sort_by_key(is_unvetted);
 
         let home_with_copy = home.filter(|home| has(facts.live, home, index));
-        let keepers = home_with_copy.into_iter().chain(plan::keepers(facts, me, index));
+        let keepers = home_with_copy.into_iter().chain(plan::sole_holders_of(facts, me, index));
         if let Some(keeper) = keepers.min_by_key(is_unvetted) {
             takers.retain(|node| !is_unvetted(node));
             if is_unvetted(&keeper) && !takers.is_empty() {
-                return Handoff::DropAfterVettedCopy { keeper, takers };
+                return Handoff::CopyThenDrop { keeper, takers };
             }
             return Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) };
         }
@@ -263,15 +264,16 @@ impl Placement<'_> {
         let staying = BTreeSet::from_iter(
             facts.preference_list.iter().copied().filter(|node| *node != me && self.up.contains(node)),
         );
-        let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
+        let holders = BTreeMap::from_iter(plan::one_holder_per_index(&StripeFacts { up: &staying, ..*facts }));
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_redundant_copy(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
-                // `plan::holders` pairs each shard with a separate node. A node is redundant if as many pairs remain
-                // without it. If A and B both have only shard 3, both are redundant, and either may take this shard.
+                // `plan::one_holder_per_index` pairs each shard with a separate node. A node is redundant if as many
+                // pairs remain without it. If A and B both have only shard 3, both are redundant, and either may take
+                // this shard.
                 let is_redundant = |node: &NodeId| {
                     let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
-                    plan::holders(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
+                    plan::one_holder_per_index(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
                 };
                 let redundant_nodes = staying.iter().filter(|node| !has(facts.live, node, index) && is_redundant(node));
                 let mut takers = Vec::from_iter(redundant_nodes.copied().filter(self.would_accept(Trust::Suspect)));
@@ -305,7 +307,7 @@ impl Placement<'_> {
         let others = view.ring.stripe_preference_list(stripe, census.scheme).among(&present);
         let takers: Vec<NodeId> = others.iter().filter(self.would_accept(Trust::Full)).collect();
         let preference_list = context.preference_list(stripe, census.scheme);
-        let facts = StripeFacts { fallbacks: &takers, ..census.facts(&preference_list, up) };
+        let facts = StripeFacts { rebuild_targets: &takers, ..census.facts(&preference_list, up) };
         let zone = |node: &NodeId| view.table.record(node).map_or("", |record| record.cert.zone());
         self.local_indices()
             .filter_map(|index| Some((shed_action(&facts, view.me, index, zone)?, **stripe, index)))
@@ -351,7 +353,7 @@ impl Placement<'_> {
         let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
         let preference_list = self.context.preference_list(self.stripe, scheme);
         homes.iter().any(|home| !view.is_up(home))
-            && plan::holders(&self.census.facts(&preference_list, self.up)).len() > scheme.k()
+            && plan::one_holder_per_index(&self.census.facts(&preference_list, self.up)).len() > scheme.k()
     }
 
     /// Returns the nodes to notify when a shard has moved: the other holders and the homes.

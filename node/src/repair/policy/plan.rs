@@ -27,7 +27,7 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) preference_list: &'a [NodeId],
     /// The nodes that may receive a rebuilt shard, best first. Their order is the preference list of a ring without the
     /// absent nodes, so that the shards stay spread over the zones.
-    pub(crate) fallbacks: &'a [NodeId],
+    pub(crate) rebuild_targets: &'a [NodeId],
     /// The nodes that are up.
     pub(crate) up: &'a BTreeSet<NodeId>,
     /// The indices that each node holds, by its answer or by repair's cache. Leaving and lost nodes may be included.
@@ -39,7 +39,7 @@ pub(crate) struct StripeFacts<'a> {
     /// The indices on nodes that were evicted, or have failed audits. They do not count, but repair may read them.
     pub(crate) uncounted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// Whether k of its shards were once confirmed to exist.
-    pub(crate) complete: bool,
+    pub(crate) was_ever_readable: bool,
 }
 
 /// A stripe's health.
@@ -61,7 +61,7 @@ pub(crate) enum StripeCondition {
 
 impl StripeCondition {
     /// Classifies a stripe by its numbers of distinct shards: those that are `reachable`, those of them that are on
-    /// `separate` nodes, and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
+    /// `separate` nodes, and further ones on temporarily `absent` nodes. See [`StripeFacts::was_ever_readable`].
     #[must_use]
     pub(crate) fn classify(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
@@ -151,7 +151,7 @@ pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
 /// among them later. So unlike `maximum_matching`, this prefers nodes early in the preference list, and always includes
 /// that leader.
 #[must_use]
-pub(crate) fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
+pub(crate) fn one_holder_per_index(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
     let mut maximum = maximum_matching(facts.scheme.n(), &live);
     let mut found = BTreeSet::new();
@@ -193,7 +193,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
         coverage.reachable.len(),
         matched_count,
         coverage.absent.len(),
-        facts.complete,
+        facts.was_ever_readable,
     );
 
     let mut wanted = wanted_indices(facts, &coverage, condition);
@@ -206,7 +206,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     let has_enough_sources = source_indices.len() >= facts.scheme.k();
     if has_enough_sources {
         let is_free = |node: &NodeId| facts.up.contains(node) && !occupied_nodes.contains(node);
-        let mut target_nodes: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_free).collect();
+        let mut target_nodes: Vec<NodeId> = facts.rebuild_targets.iter().copied().filter(is_free).collect();
         // Nodes without any shard come before those with a duplicate.
         target_nodes.sort_by_cached_key(|node| live_up.contains_key(node));
         add_rebuild_steps(facts, &to_rebuild, &target_nodes, &mut steps);
@@ -375,7 +375,7 @@ pub(super) fn preference_position(preference_list: &[NodeId], node: &NodeId) -> 
 
 /// What a node should do with a *surplus* shard: one that it holds although another node is the shard's home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Surplus {
+pub(crate) enum ShardMove {
     /// Send the shard to its home, which lacks it.
     Send {
         /// The home.
@@ -389,7 +389,7 @@ pub(crate) enum Surplus {
     },
 }
 
-impl Surplus {
+impl ShardMove {
     pub(crate) fn home(self) -> NodeId {
         let (Self::Send { home } | Self::Release { home }) = self;
         home
@@ -402,13 +402,17 @@ impl Surplus {
 
 /// Returns the misplaced shards on `me`, each with its move. A shard whose home is not up is left out.
 #[must_use]
-pub(crate) fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
-    surplus_by(&assignment(facts), facts, me)
+pub(crate) fn moves_to_homes(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, ShardMove)> {
+    moves_to_homes_with(&assignment(facts), facts, me)
 }
 
-/// Like `surplus`, with the facts' `assignment` computed once for many nodes.
+/// Like `moves_to_homes`, with the facts' `assignment` computed once for many nodes.
 #[must_use]
-pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
+pub(crate) fn moves_to_homes_with(
+    assignment: &ShardAssignment,
+    facts: &StripeFacts<'_>,
+    me: NodeId,
+) -> Vec<(usize, ShardMove)> {
     let Some(local_indices) = facts.live.get(&me) else { return Vec::new() };
     let mut found = Vec::new();
     for &index in local_indices {
@@ -420,9 +424,9 @@ pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, 
         };
         let held = facts.live.get(&home).is_some_and(|held| held.contains(&index));
         if !held {
-            found.push((index, Surplus::Send { home }));
+            found.push((index, ShardMove::Send { home }));
         } else if is_redundant_copy(facts, me, index) {
-            found.push((index, Surplus::Release { home }));
+            found.push((index, ShardMove::Release { home }));
         }
     }
     found
@@ -442,7 +446,7 @@ pub(super) fn is_redundant_copy(facts: &StripeFacts<'_>, me: NodeId, index: usiz
 
 /// Returns the nodes, in preference order, that hold this shard and no other of the stripe, so that `me` may rely on
 /// them. A node with several shards counts for only one.
-pub(crate) fn keepers(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
+pub(crate) fn sole_holders_of(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
     let only = BTreeSet::from([index]);
     others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))
 }

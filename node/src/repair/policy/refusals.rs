@@ -57,7 +57,7 @@ enum StateAtRefusal {
 impl StateAtRefusal {
     fn of_node(record: Option<&MemberRecord>) -> Self {
         let (start_count, capacity) = record.map_or((0, 0), |record| (record.start_count, record.capacity));
-        let (fill, full) = record.map_or((0, false), |record| (record.fill, record.full));
+        let (fill, full) = record.map_or((0, false), |record| (record.used_sixteenths, record.full));
         Self::Node { start_count, capacity, fill, full }
     }
 
@@ -71,7 +71,7 @@ impl StateAtRefusal {
             Self::Node { start_count, capacity, fill, full } => table.record(node).is_none_or(|record| {
                 record.start_count != start_count
                     || record.capacity > capacity
-                    || record.fill < fill
+                    || record.used_sixteenths < fill
                     || (full && !record.full)
             }),
             Self::Quota { vault, bytes } => {
@@ -270,7 +270,7 @@ mod tests {
         let id = NodeId::from(key.public());
         let mut table = MemberTable::new(cluster.public().into());
         let mut generation = 0;
-        let mut publish = |table: &mut MemberTable, start_count, capacity, fill, full| {
+        let mut publish = |table: &mut MemberTable, start_count, capacity, used_sixteenths, full| {
             generation += 1;
             let cert = MemberCert::issue(&cluster, id, "a", 0, 0);
             let addresses = Vec::new();
@@ -286,7 +286,7 @@ mod tests {
                 left,
                 leaving,
                 full,
-                fill,
+                used_sixteenths,
                 software,
             };
             assert!(table.add_record(record.sign(&key)));

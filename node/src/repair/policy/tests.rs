@@ -65,7 +65,7 @@ impl World {
         let mut table = MemberTable::new(cluster.public().into());
         for key in (1..=nodes).map(|seed| SecretKey::from_seed(&[seed; 32])) {
             let cert = MemberCert::issue(&cluster, key.public().into(), "", 0, 0);
-            let (addresses, left, leaving, full, fill) = Default::default();
+            let (addresses, left, leaving, full, used_sixteenths) = Default::default();
             let software = String::new();
             let record = MemberRecord {
                 cert,
@@ -76,7 +76,7 @@ impl World {
                 left,
                 leaving,
                 full,
-                fill,
+                used_sixteenths,
                 software,
             };
             assert!(table.add_record(record.sign(&key)));

@@ -84,7 +84,7 @@ impl StripeRepair<'_> {
         self.repair.throttle.pace_transfer(shard_cost(shard_len), is_urgent).await;
         let sent_at = Instant::now();
         let is_accepted = place(self.repair, self.view, self.slow_nodes, to_place, target).await;
-        self.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard_len), Instant::now());
+        self.link_speeds.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard_len), Instant::now());
         is_accepted
     }
 
@@ -126,7 +126,7 @@ pub(super) async fn place(
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
     // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
     // trash the shard.
-    let live_set = repair.vaults.live_sets.max_touched(&header.id());
+    let live_set = repair.vaults.live_sets.max_protected_through(&header.id());
     if target == view.me {
         let shared = repair.clone();
         let header = header.clone();

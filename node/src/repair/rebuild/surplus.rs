@@ -73,7 +73,7 @@ pub(crate) async fn trash_after_proof(
     let is_trashed = proves_reliably(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
     // The copy is gone, so it no longer counts among the bytes that are exempt from the quota.
     if is_trashed && let Some(copy) = copy {
-        repair.vaults.shares.uncharged.lock().remove(&copy);
+        repair.vaults.shares.uncharged.lock().remove_extra_copy(&copy);
     }
     is_trashed
 }

@@ -102,7 +102,7 @@ impl StripeRepair<'_> {
                     }
                     // That holder is probably placing the other shards now.
                     waiting_since = None;
-                    self.links.lock().repair_time(header.shard_len)
+                    self.link_speeds.lock().repair_time(header.shard_len)
                 }
             };
             drop((memory, fetch));
@@ -112,7 +112,7 @@ impl StripeRepair<'_> {
     }
 
     /// Returns whether all holders of this stripe compete for its repair.
-    pub(super) fn is_contested(&self, header: &SignedHeader) -> bool {
+    pub(super) fn is_shared_repair(&self, header: &SignedHeader) -> bool {
         sharing::is_large(header.shard_len)
     }
 
@@ -135,7 +135,7 @@ impl StripeRepair<'_> {
         ShardTarget { index, target }: ShardTarget,
         waiting_since: Option<Instant>,
     ) -> Turn {
-        let duration = self.links.lock().repair_time(header.shard_len);
+        let duration = self.link_speeds.lock().repair_time(header.shard_len);
         let Some(reply) = self.reserve_at_target(header, index, target, duration).await else { return Turn::Ours };
         let was_being_rebuilt = waiting_since.is_some();
         let claims_shard = reply.is_held;
@@ -163,7 +163,7 @@ impl StripeRepair<'_> {
     ) -> Option<wire::RebuildingReply> {
         let repair = self.repair;
         let stripe = header.id();
-        if !self.is_contested(header) || self.slow_nodes.contains(&target) {
+        if !self.is_shared_repair(header) || self.slow_nodes.contains(&target) {
             return None;
         }
         if target == self.view.me {

@@ -82,14 +82,14 @@ pub(super) fn describe_from_inventory(
     local_shards: &[ShardInfo],
 ) -> Option<InventoriedStripe> {
     let first = *local_shards.first()?;
-    let mut entry = repair.inventory.entry(repair.inventory.local_source.vault_of(&stripe, first.vault), &stripe)?;
+    let mut entry = repair.inventory.entry(repair.inventory.local_shards.vault_of(&stripe, first.vault), &stripe)?;
     // The inventory lists a stripe once a head refers to it.
     let may_be_uploading = entry.list_state == ListState::Unlisted && !entry.has_enough_holders;
     if may_be_uploading || entry.scheme != Some(first.scheme) {
         return None;
     }
     let failed = repair.failed_audits.of(&stripe);
-    let has_lost =
+    let has_lost_shard =
         entry.has_lost_shard || !failed.is_empty() || entry.shards.iter().any(|(node, _)| view.is_gone(node));
     let unproved = failed.iter().filter(|shard| entry.shards.contains(shard)).map(|(node, _)| *node).collect();
     // Drop the shards that have failed an audit, and take the local ones from the store, which is more current.
@@ -99,7 +99,7 @@ pub(super) fn describe_from_inventory(
     Some(InventoriedStripe {
         stripe,
         local_shard: ShardInfo { complete, ..first },
-        has_lost,
+        has_lost_shard,
         shards: entry.shards,
         unproved,
     })
@@ -206,7 +206,7 @@ impl Survey<'_> {
     async fn visit_all(&mut self) -> CompletedPass {
         let max_wait = INVENTORY_WAIT + scaled_by_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD);
         // Give the inventory time to get a report from every node.
-        sync::wait_for_complete_count(&self.repair.inventory_sync, max_wait).await;
+        sync::wait_for_complete_summary(&self.repair.inventory_sync, max_wait).await;
         let versions = versions(self.repair);
         let context = self.update_ledger().await;
         let repair = self.repair;
@@ -228,7 +228,7 @@ impl Survey<'_> {
                 ledger.admit(&context, entry, is_store_full);
             }
         }
-        self.work_agenda().await;
+        self.assess_due_stripes().await;
         let counts = self.ledger.end_pass(|stripe| {
             let local_shards = repair.store.shards_of(stripe);
             !local_shards.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &local_shards)

@@ -4,7 +4,7 @@
 //! stripes they hold. A shard is sent after one assessment, and trashed after a later one. A *pass* visits all local
 //! stripes, and schedules the assessments.
 //!
-//! The *ledger* is repair's state, and plans the moves. Each move is a `Surplus`: `Send` a shard to its home, or
+//! The *ledger* is repair's state, and plans the moves. Each move is a `ShardMove`: `Send` a shard to its home, or
 //! `Release` the local copy. Moves are slow, so they run inside `while_watching_alerts`, which keeps handling reported
 //! losses.
 
@@ -16,7 +16,7 @@ use super::Survey;
 use crate::repair::policy::agenda::AssessmentCause;
 use crate::repair::policy::census::{NodesByStripe, has};
 use crate::repair::policy::moves::AssessedBatch;
-use crate::repair::policy::plan::Surplus;
+use crate::repair::policy::plan::ShardMove;
 use crate::repair::rebuild::{self, SendResult};
 use crate::repair::{challenge, departure, notify};
 
@@ -39,7 +39,7 @@ impl Survey<'_> {
     }
 
     /// Executes `moves`, each given with its stripe and shard index. Returns the nodes whose shards have changed.
-    async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
+    async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, ShardMove)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
         let was_full = self.repair.store.is_full();
@@ -56,12 +56,12 @@ impl Survey<'_> {
             // A full node drops copies without the usual waiting time. Once it has space, such moves must be planned
             // again.
             let is_outdated = was_full && !repair.store.is_full();
-            let has_urgent_work = self.yield_to_repair().await;
+            let has_urgent_work = self.repair_and_check_for_urgent_work().await;
             let must_postpone = has_urgent_work || is_outdated || skipped_homes.contains(&home);
             match shard_move {
                 // The recheck brings the stripe back in the next pass.
                 _ if must_postpone => self.ledger.locations.mark_for_recheck(stripe, [home]),
-                Surplus::Send { .. } => match self.send_home(batch, stripe, index, home).await {
+                ShardMove::Send { .. } => match self.send_home(batch, stripe, index, home).await {
                     SendResult::Stored => _ = changed_nodes.entry(stripe).or_default().insert(home),
                     SendResult::NoAnswer => {
                         self.ledger.locations.mark_for_recheck(stripe, [home]);
@@ -69,7 +69,7 @@ impl Survey<'_> {
                     }
                     SendResult::Refused => {}
                 },
-                Surplus::Release { .. } => {
+                ShardMove::Release { .. } => {
                     let is_trashed =
                         self.while_watching_alerts(rebuild::trash_after_proof(repair, view, stripe, index, home)).await;
                     if is_trashed {

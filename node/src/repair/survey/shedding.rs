@@ -35,7 +35,7 @@ pub(super) struct Shedding {
     /// The end of the pause after such a lap.
     retry_at: Option<Instant>,
     /// Whether shedding has run out of time, and should continue when the task is idle.
-    pub(crate) is_cut_short: bool,
+    pub(crate) has_work_left: bool,
 }
 
 impl Shedding {
@@ -64,7 +64,7 @@ impl Survey<'_> {
         let deadline = Instant::now() + time.min(MAX_SHED_TIME);
         self.shed_until(deadline).await;
         // A call without any time has not tried, and must not be repeated at once.
-        self.shedding.is_cut_short = !time.is_zero() && Instant::now() >= deadline;
+        self.shedding.has_work_left = !time.is_zero() && Instant::now() >= deadline;
     }
 
     async fn shed_until(&mut self, deadline: Instant) {
@@ -116,7 +116,7 @@ impl Survey<'_> {
             if repair.own_record.excess_bytes() == 0 {
                 break;
             }
-            if self.yield_to_repair().await || Instant::now() >= deadline {
+            if self.repair_and_check_for_urgent_work().await || Instant::now() >= deadline {
                 is_finished = false;
                 break;
             }

@@ -68,7 +68,7 @@ impl Survey<'_> {
     }
 
     /// Repairs the most urgent stripes. If more are queued, it returns before the last ones are done.
-    pub(super) async fn repair_step(&mut self) {
+    pub(super) async fn repair_round(&mut self) {
         // An assessment may have queued a stripe again while it is being repaired.
         for stripe in &self.running.stripes {
             self.ledger.queue.remove(stripe);
@@ -81,7 +81,7 @@ impl Survey<'_> {
         if !due_stripes.is_empty() || self.has_repairs() {
             self.record_results(self.max_overlapping_repairs(due_stripes.len())).await;
         }
-        self.last_repair_step = Instant::now();
+        self.last_repair_round_at = Instant::now();
     }
 
     /// Returns how many repairs may go on running while the next round is assessed, after one of `round_size` stripes.
@@ -166,9 +166,9 @@ impl Survey<'_> {
 
     /// Runs a round of repairs now and then. Rebalancing calls this between its moves, which can take hours in total.
     /// Returns whether it should stop, because a shard was lost or a node has gone down.
-    pub(super) async fn yield_to_repair(&mut self) -> bool {
-        if self.last_repair_step.elapsed() >= ROUND_DURATION {
-            self.repair_step().await;
+    pub(super) async fn repair_and_check_for_urgent_work(&mut self) -> bool {
+        if self.last_repair_round_at.elapsed() >= ROUND_DURATION {
+            self.repair_round().await;
         }
         self.publish_progress_if_due();
         self.repair.alerts.has_losses() || self.ledger.has_node_gone_down(&self.repair.membership.view())

@@ -18,7 +18,10 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code, reply};
 
-use super::{Visibility, check_gift_recipient, condemned_error, is_hidden, run_blocking, store_error, visible_damaged};
+use super::{
+    Visibility, belongs_to_other_vault, check_gift_recipient, condemned_error, run_blocking, store_error,
+    visible_damaged,
+};
 use crate::metrics::label::FoundBy;
 use crate::rpc::Rpc;
 use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VerifyBy};
@@ -50,7 +53,7 @@ fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
 }
 
 /// Like `get`, for the recipient of a gift.
-pub(in crate::rpc) async fn get_given(
+pub(in crate::rpc) async fn get_gift(
     rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::GetShard,
@@ -88,7 +91,7 @@ fn read_intact(
 ) -> Result<ServiceResponse, wire::Error> {
     let local_shards = rpc.store.shards_of(&stripe);
     let wanted = wanted_shard(&local_shards, call).ok_or_else(|| store_error(StoreError::NotFound))?;
-    if is_hidden(rpc, &stripe, visibility)? {
+    if belongs_to_other_vault(rpc, &stripe, visibility)? {
         return Err(store_error(StoreError::NotFound));
     }
     // Only the owner may read garbage, to undo a deletion. Repair must not spread it again.

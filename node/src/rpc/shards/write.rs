@@ -140,7 +140,7 @@ fn verify_and_store(
 ) -> Result<bool, wire::Error> {
     let index = call.index as usize;
     let is_repair = matches!(sender, Sender::Repair);
-    let admission_reason = quota::check(rpc, header, index, is_repair)?;
+    let admission_reason = quota::admit(rpc, header, index, is_repair)?;
     let tree = verify_shard(header, index, payload)?;
     // Refuse a condemned stripe only from a node. A device may be about to commit, and will first ask the nodes to keep
     // the stripes that it needs.
@@ -161,7 +161,7 @@ fn verify_and_store(
     }
     // If the put has named a newer live set, the stripe is no longer condemned.
     if !rpc.vaults.live_sets.condemns_local_shards(header) {
-        rpc.vaults.live_sets.clear_condemned(&header.id());
+        rpc.vaults.live_sets.clear_trashed_as_garbage(&header.id());
     }
     Ok(is_new)
 }

@@ -23,12 +23,12 @@ impl World<'_> {
         let node_index = self.nodes.len();
         let mut id =
             *blake3::hash(&[self.model.seed.to_le_bytes(), (node_index as u64).to_le_bytes()].concat()).as_bytes();
-        // Embed the node's index in its id, for `number_of`.
+        // Embed the node's index in its id, for `node_index_of`.
         id[24..].copy_from_slice(&(node_index as u64).to_le_bytes());
         let mut node = SimNode {
             id: NodeId(id),
             is_up: true,
-            since: self.now,
+            state_since: self.now,
             unsteady_until: 0,
             joined_at: self.now,
             died_at: None,
@@ -95,16 +95,16 @@ impl World<'_> {
         // A node that was away for so long that its shards were rebuilt may well do that again. It is "unsteady" for as
         // long as real nodes remember an absence, and meanwhile other nodes keep their copies of its shards.
         let is_returning = !node.is_up && node.finished_session_count > 0;
-        if is_returning && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
+        if is_returning && self.now - node.state_since >= self.model.repair_lazy_after.as_secs() {
             node.unsteady_until = self.now + HISTORY_LEN.as_secs();
         }
-        node.since = self.now;
+        node.state_since = self.now;
         if node.is_up {
             node.finished_session_count += 1;
             self.go_down(node_index);
         } else {
             node.is_up = true;
-            self.ring.set_present(&mut self.present, &node.id, true);
+            self.ring.set_present(&mut self.up_nodes_on_ring, &node.id, true);
         }
         for stripe in self.nodes[node_index].held_stripes.clone() {
             self.update_stripe(stripe);
@@ -116,7 +116,7 @@ impl World<'_> {
     fn go_down(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         node.is_up = false;
-        self.ring.set_present(&mut self.present, &node.id, false);
+        self.ring.set_present(&mut self.up_nodes_on_ring, &node.id, false);
         let mut orphaned_stripes: Vec<usize> =
             std::mem::take(&mut node.queue).into_iter().map(|(_, stripe)| stripe).collect();
         let job = node.job.take();
@@ -139,9 +139,9 @@ impl World<'_> {
         node.died_at = Some(self.now);
         if is_known_to_peers {
             // Backdate its absence, so that the wait is already over.
-            node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
+            node.state_since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
         } else if node.is_up {
-            node.since = self.now;
+            node.state_since = self.now;
         }
         self.report.deaths += 1;
         self.go_down(node_index);

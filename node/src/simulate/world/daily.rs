@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use potluck_proto::placement::ring::{BYTES_PER_POINT, POINTS_MIN, Ring, RingEntry};
 
-use super::{DAY, Event, SimNode, World, number_of};
-use crate::repair::policy::plan::{Surplus, assignment, surplus_by};
+use super::{DAY, Event, SimNode, World, node_index_of};
+use crate::repair::policy::plan::{ShardMove, assignment, moves_to_homes_with};
 use crate::simulate::report::DayStats;
 
 /// Total virtual points: enough for an even ring, and few enough to rebuild it often.
@@ -22,13 +22,13 @@ const RING_DAYS: u64 = 7;
 struct PlannedMove {
     holder: usize,
     shard_index: usize,
-    shard_move: Surplus,
+    shard_move: ShardMove,
 }
 impl World<'_> {
     /// Does the daily work: updates the ring, rebalances, and records the day's statistics.
     pub(super) fn end_day(&mut self) {
         let has_ring_changed = self.renew_ring();
-        let is_repair_on = self.model.budget > 0;
+        let is_repair_on = self.model.repair_bytes_per_second > 0;
         for stripe_index in 0..self.stripes.len() {
             let stripe = &self.stripes[stripe_index];
             let has_extra_copies = stripe.shards.len() > self.model.scheme.n();
@@ -37,7 +37,7 @@ impl World<'_> {
             }
         }
         let members = self.member_count().max(1);
-        let up_count = self.on_ring.iter().filter(|node| self.nodes[**node].is_up).count();
+        let up_count = self.ring_members.iter().filter(|node| self.nodes[**node].is_up).count();
         let (member_days, up_days) = &mut self.node_days;
         *member_days += members as u64;
         *up_days += up_count as u64;
@@ -57,8 +57,8 @@ impl World<'_> {
         };
         let on_ring: Vec<usize> = (0..self.nodes.len()).filter(|node| is_member(&self.nodes[*node])).collect();
         // Both lists are sorted.
-        let common_count = self.on_ring.iter().filter(|node| on_ring.binary_search(node).is_ok()).count();
-        let changed_count = self.on_ring.len() + on_ring.len() - 2 * common_count;
+        let common_count = self.ring_members.iter().filter(|node| on_ring.binary_search(node).is_ok()).count();
+        let changed_count = self.ring_members.len() + on_ring.len() - 2 * common_count;
         let is_ring_recent = self.now < self.ring_built_at + RING_DAYS * DAY;
         let is_change_small = changed_count * RING_CHANGE_RATIO < on_ring.len();
         if changed_count == 0 || (is_ring_recent && is_change_small) {
@@ -66,8 +66,8 @@ impl World<'_> {
         }
         self.ring_built_at = self.now;
         // Without repair the ring is never used again.
-        if self.model.budget == 0 && !self.on_ring.is_empty() {
-            self.on_ring = on_ring;
+        if self.model.repair_bytes_per_second == 0 && !self.ring_members.is_empty() {
+            self.ring_members = on_ring;
             return true;
         }
         // This made-up capacity gives each node its share of `RING_POINTS`. It goes by the model's number of nodes,
@@ -82,9 +82,9 @@ impl World<'_> {
                 capacity,
             }),
         );
-        self.present = ring.present(|node| self.nodes[number_of(node)].is_up);
+        self.up_nodes_on_ring = ring.present(|node| self.nodes[node_index_of(node)].is_up);
         self.ring = ring;
-        self.on_ring = on_ring;
+        self.ring_members = on_ring;
         true
     }
 
@@ -97,16 +97,16 @@ impl World<'_> {
         let mut released_indices = BTreeSet::new();
         for PlannedMove { holder: node, shard_index, shard_move } in self.plan_moves(stripe_index) {
             match shard_move {
-                Surplus::Send { home } => {
+                ShardMove::Send { home } => {
                     let bytes = self.shard_bytes();
                     self.bytes_moved_today += bytes;
                     self.report.rebalanced += bytes;
-                    self.add(stripe_index, number_of(&home), shard_index);
+                    self.add_shard(stripe_index, node_index_of(&home), shard_index);
                 }
-                Surplus::Release { home } => {
+                ShardMove::Release { home } => {
                     // Release only one copy of a shard, since each of two is redundant only while the other exists.
                     let is_first_release = released_indices.insert(shard_index);
-                    if is_first_release && self.is_reliable_home(number_of(&home)) {
+                    if is_first_release && self.is_reliable_home(node_index_of(&home)) {
                         self.trash_copy(stripe_index, node, shard_index);
                     }
                 }
@@ -131,7 +131,7 @@ impl World<'_> {
             let assignment = assignment(facts);
             let mut moves = Vec::new();
             for node in holders {
-                for (shard_index, shard_move) in surplus_by(&assignment, facts, self.nodes[node].id) {
+                for (shard_index, shard_move) in moves_to_homes_with(&assignment, facts, self.nodes[node].id) {
                     moves.push(PlannedMove { holder: node, shard_index, shard_move });
                 }
             }
@@ -143,7 +143,7 @@ impl World<'_> {
     /// for long enough, and has not recently had a long absence.
     fn is_reliable_home(&self, node_index: usize) -> bool {
         let home = &self.nodes[node_index];
-        let steady_from = home.unsteady_until.max(home.since + self.model.steady_after.as_secs());
+        let steady_from = home.unsteady_until.max(home.state_since + self.model.steady_after.as_secs());
         home.silently_lost_at.is_none() && steady_from <= self.now
     }
 
@@ -152,7 +152,7 @@ impl World<'_> {
         let deleted_at = self.now + self.model.trash_time.as_secs();
         for shard in &mut self.stripes[stripe_index].shards {
             if shard.node == node && shard.index == shard_index {
-                shard.deleted_at = Some(deleted_at);
+                shard.trash_expires_at = Some(deleted_at);
             }
         }
     }

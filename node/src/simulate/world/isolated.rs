@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, BinaryHeap};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use super::{Churn, DAY, Event, File, Reverse, SimNode, SimulationReport, Stripe, World, number_of};
+use super::{Churn, DAY, Event, File, Reverse, SimNode, SimulationReport, Stripe, World, node_index_of};
 
 /// The smallest fraction of the nodes' repair bandwidth (*budget*) that is left for an isolated stripe.
 const MIN_BUDGET_FRACTION: f64 = 0.01;
@@ -22,7 +22,7 @@ impl World<'_> {
     /// they have used so far. Only a small ring continues to change, because there a repair may need the new nodes.
     pub(crate) fn isolate(&self, stripe_index: usize) -> Self {
         let SimulationReport { repaired, .. } = self.report;
-        let total_budget = self.model.budget as f64 * self.now as f64 * self.member_count() as f64;
+        let total_budget = self.model.repair_bytes_per_second as f64 * self.now as f64 * self.member_count() as f64;
         let budget_used_fraction = repaired / total_budget.max(1.0);
         let stripe = Stripe {
             unreadable_since: None,
@@ -45,14 +45,15 @@ impl World<'_> {
             events: BinaryHeap::from_iter(replacements.cloned()),
             nodes: nodes.collect(),
             ring: self.ring.clone(),
-            present: self.present.clone(),
+            up_nodes_on_ring: self.up_nodes_on_ring.clone(),
             // Only the daily update of the ring needs the list of its nodes.
-            on_ring: if is_small { self.on_ring.clone() } else { Vec::new() },
+            ring_members: if is_small { self.ring_members.clone() } else { Vec::new() },
             stripes: Vec::new(),
             files: vec![File::default()],
             // Each simulated stripe stands for this many real ones. Raising that slows its repair as a smaller budget
             // would.
-            scale: self.scale / (1.0 - budget_used_fraction).max(MIN_BUDGET_FRACTION),
+            real_stripes_per_sample: self.real_stripes_per_sample
+                / (1.0 - budget_used_fraction).max(MIN_BUDGET_FRACTION),
             report: SimulationReport::default(),
             first_losses: Vec::new(),
             ..*self
@@ -82,7 +83,7 @@ impl World<'_> {
         let Churn::Random { lifetime, .. } = &self.model.churn else { return world };
         // Only nearby nodes matter to the stripe.
         let mut nearby_nodes: BTreeSet<usize> =
-            self.preference_lists(ISOLATED_STRIPE).iter().flatten().map(number_of).collect();
+            self.preference_lists(ISOLATED_STRIPE).iter().flatten().map(node_index_of).collect();
         nearby_nodes.extend(holders);
         for node_index in nearby_nodes.into_iter().filter(|node_index| self.nodes[*node_index].died_at.is_none()) {
             world.schedule_toggle(node_index);

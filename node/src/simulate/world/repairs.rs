@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::NodeId;
 
-use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, World, number_of};
+use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, World, node_index_of};
 use crate::repair::policy::grace;
 use crate::repair::policy::plan::{RepairPlan, RepairStep, StripeFacts, plan};
 
@@ -29,7 +29,7 @@ impl World<'_> {
             return;
         }
         let plan = self.plan(stripe_index);
-        let Some(leader) = plan.leaders.first().map(number_of).filter(|_| !plan.steps.is_empty()) else {
+        let Some(leader) = plan.leaders.first().map(node_index_of).filter(|_| !plan.steps.is_empty()) else {
             // Nothing can be done until a node comes or goes, so assess the stripe again only much later.
             self.stripes[stripe_index].next_assessment = None;
             self.schedule_assessment(stripe_index, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
@@ -68,8 +68,10 @@ impl World<'_> {
             // A sampled stripe represents many, whose repairs are shared among the nodes. With 100 nodes and 4 jobs,
             // each job has the bandwidth of 25 nodes.
             self.busy_nodes += 1;
-            let working_nodes = (self.on_ring.len() as f64 / self.busy_nodes as f64).min(self.scale).max(1.0);
-            let until = self.now + (bytes / working_nodes / self.model.budget as f64).ceil().max(1.0) as u64;
+            let working_nodes =
+                (self.ring_members.len() as f64 / self.busy_nodes as f64).min(self.real_stripes_per_sample).max(1.0);
+            let until =
+                self.now + (bytes / working_nodes / self.model.repair_bytes_per_second as f64).ceil().max(1.0) as u64;
             self.nodes[leader].job = Some(RunningRepair { stripe, steps, until });
             self.schedule(until, Event::Done(leader));
         }
@@ -77,7 +79,7 @@ impl World<'_> {
 
     /// Returns the bytes that one sampled shard represents.
     pub(super) fn shard_bytes(&self) -> f64 {
-        self.model.shard_len() as f64 * self.scale
+        self.model.shard_len() as f64 * self.real_stripes_per_sample
     }
 
     /// Places the shards of a node's finished repair, and starts its next one.
@@ -88,11 +90,11 @@ impl World<'_> {
         let since = self.stripes[job.stripe].lacking_since;
         for step in job.steps {
             match step {
-                RepairStep::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
+                RepairStep::Revive { node, index } => self.add_shard(job.stripe, node_index_of(&node), index),
                 RepairStep::Rebuild { index, targets } => {
-                    let target = targets.iter().map(number_of).find(|node| self.nodes[*node].is_up);
+                    let target = targets.iter().map(node_index_of).find(|node| self.nodes[*node].is_up);
                     if let Some(node) = target {
-                        self.add(job.stripe, node, index);
+                        self.add_shard(job.stripe, node, index);
                     }
                 }
             }
@@ -106,16 +108,16 @@ impl World<'_> {
     }
 
     /// Gives a node a shard, or revives it from the node's trash.
-    pub(super) fn add(&mut self, stripe: usize, node: usize, index: usize) {
+    pub(super) fn add_shard(&mut self, stripe: usize, node: usize, index: usize) {
         let shards = &mut self.stripes[stripe].shards;
         if let Some(existing) = shards.iter_mut().find(|shard| (shard.node, shard.index) == (node, index)) {
-            existing.deleted_at = None;
+            existing.trash_expires_at = None;
             return;
         }
         if !shards.iter().any(|other| other.node == node) {
             self.nodes[node].held_stripes.push(stripe);
         }
-        shards.push(Shard { node, index, deleted_at: None });
+        shards.push(Shard { node, index, trash_expires_at: None });
     }
 
     /// Deletes a stripe's expired trash, and its shards on dead nodes that repair can no longer be waiting for.
@@ -125,7 +127,7 @@ impl World<'_> {
         let previous_holders: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
         let longest_wait = self.model.repair_lazy_after.as_secs();
         let is_given_up = |node: usize| self.nodes[node].died_at.is_some_and(|died_at| died_at + longest_wait <= now);
-        shards.retain(|shard| shard.deleted_at.is_none_or(|until| until > now) && !is_given_up(shard.node));
+        shards.retain(|shard| shard.trash_expires_at.is_none_or(|until| until > now) && !is_given_up(shard.node));
         for node in previous_holders {
             if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
                 self.nodes[node].held_stripes.retain(|held| *held != stripe);
@@ -141,7 +143,7 @@ impl World<'_> {
     pub(super) fn preference_lists(&self, stripe_index: usize) -> [Vec<NodeId>; 2] {
         let scheme = self.model.scheme;
         let preference_list = self.ring.stripe_preference_list(&self.stripes[stripe_index].id, scheme);
-        [preference_list, preference_list.among(&self.present)]
+        [preference_list, preference_list.among(&self.up_nodes_on_ring)]
             .map(|preference_list| preference_list.take(3 * scheme.n() + EXTRA_CANDIDATES))
     }
 
@@ -150,7 +152,7 @@ impl World<'_> {
         let stripe = &self.stripes[stripe_index];
         let scheme = self.model.scheme;
         let [preference_list, fallbacks] = self.preference_lists(stripe_index);
-        let preferred_up = preference_list.iter().filter(|node| self.nodes[number_of(node)].is_up);
+        let preferred_up = preference_list.iter().filter(|node| self.nodes[node_index_of(node)].is_up);
         let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         let mut trash: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
@@ -158,8 +160,8 @@ impl World<'_> {
         for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].is_up) {
             let node = self.nodes[shard.node].id;
             up.insert(node);
-            reachable_indices |= u128::from(shard.deleted_at.is_none()) << shard.index;
-            let held = if shard.deleted_at.is_none() { &mut live } else { &mut trash };
+            reachable_indices |= u128::from(shard.trash_expires_at.is_none()) << shard.index;
+            let held = if shard.trash_expires_at.is_none() { &mut live } else { &mut trash };
             held.entry(node).or_default().insert(shard.index);
         }
         let absent = self.shards_on_absent_nodes(stripe_index, reachable_indices);
@@ -168,13 +170,13 @@ impl World<'_> {
         use_facts(&StripeFacts {
             scheme,
             preference_list: &preference_list,
-            fallbacks: &fallbacks,
+            rebuild_targets: &fallbacks,
             up: &up,
             live: &live,
             absent: &absent,
             trash: &trash,
             uncounted: &evicted,
-            complete: true,
+            was_ever_readable: true,
         })
     }
 
@@ -189,7 +191,7 @@ impl World<'_> {
         let mut absent: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         for shard in &self.stripes[stripe_index].shards {
             let node = &self.nodes[shard.node];
-            let is_awaited = !node.is_up && self.now < node.since + wait_seconds;
+            let is_awaited = !node.is_up && self.now < node.state_since + wait_seconds;
             let is_reachable_elsewhere = reachable_indices >> shard.index & 1 == 1;
             if !shard.is_in_trash() && is_awaited && !is_reachable_elsewhere {
                 absent.entry(node.id).or_default().insert(shard.index);

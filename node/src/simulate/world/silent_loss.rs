@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::{Churn, Event, World};
 use crate::membership::scores::{PeerScores, Trust};
-use crate::repair::policy::audit_schedule::{AUDITS_PER_CYCLE, CYCLE, INTERVAL, SUSPECT_AUDITS_PER_ROUND};
+use crate::repair::policy::audit_schedule::{
+    AUDIT_CYCLE, AUDITS_PER_CYCLE, FAILING_PEER_AUDITS_PER_ROUND, ROUND_INTERVAL,
+};
 
 /// How many audits a node has passed before its loss. This is more than its peers remember.
 const PRIOR_AUDITS: usize = 60;
@@ -49,8 +51,8 @@ impl World<'_> {
         loop {
             // The mean seconds between two audits by one peer. A suspect node is audited far more often.
             let pause = match scores.trust(&node) {
-                Trust::Full => CYCLE.as_secs_f64() * peers as f64 / shards as f64,
-                Trust::Suspect => INTERVAL.as_secs_f64() / SUSPECT_AUDITS_PER_ROUND as f64,
+                Trust::Full => AUDIT_CYCLE.as_secs_f64() * peers as f64 / shards as f64,
+                Trust::Suspect => ROUND_INTERVAL.as_secs_f64() / FAILING_PEER_AUDITS_PER_ROUND as f64,
                 Trust::Excluded => return Duration::from_secs(time),
             };
             time += self.draw_time(pause / uptime_fraction);

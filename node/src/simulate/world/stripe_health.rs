@@ -13,7 +13,7 @@ use crate::repair::policy::plan::StripeCondition;
 impl super::Shard {
     /// Returns whether the shard is in its node's trash. It still exists then, but repair does not count it.
     pub(super) fn is_in_trash(&self) -> bool {
-        self.deleted_at.is_some()
+        self.trash_expires_at.is_some()
     }
 }
 /// The state of one stripe's shards, as numbers of distinct shards.
@@ -71,9 +71,9 @@ impl World<'_> {
             surviving |= u128::from(node.died_at.is_none() && is_intact) << shard.index;
             claimed |= u128::from(is_claimed) << shard.index;
             readable |= u128::from(is_claimed && is_intact) << shard.index;
-            if !node.is_up && !shard.is_in_trash() && self.now < node.since + grace_period {
+            if !node.is_up && !shard.is_in_trash() && self.now < node.state_since + grace_period {
                 within_grace |= 1 << shard.index;
-                grace_end = Some(grace_end.unwrap_or(u64::MAX).min(node.since + grace_period));
+                grace_end = Some(grace_end.unwrap_or(u64::MAX).min(node.state_since + grace_period));
             }
         }
         ShardCounts {
@@ -90,7 +90,7 @@ impl World<'_> {
         let now = self.now;
         let is_readable = counts.readable >= self.model.scheme.k();
         let stripe = &mut self.stripes[stripe_index];
-        let stripes_per_file = self.model.stripes;
+        let stripes_per_file = self.model.stripes_per_file;
         let file = &mut self.files[stripe_index / stripes_per_file];
         if !is_readable && stripe.unreadable_since.is_none() {
             stripe.unreadable_since = Some(now);
@@ -115,7 +115,7 @@ impl World<'_> {
         self.report.lost_stripes += 1;
         // The sum of all stripes' lifetimes, to which the losses are related.
         self.report.stripe_seconds += now as f64;
-        let file = &mut self.files[stripe_index / self.model.stripes];
+        let file = &mut self.files[stripe_index / self.model.stripes_per_file];
         if !file.is_lost {
             file.is_lost = true;
             self.report.lost_files += 1;
@@ -151,7 +151,7 @@ impl World<'_> {
             if counts.readable >= scheme.k() {
                 // The absent holders' grace period is over. This further wait is short, and avoids a rebuild after a
                 // restart.
-                let inputs = GraceInputs::new(scheme, condition, counts.claimed, counts.within_grace);
+                let inputs = GraceInputs::with_known_holders(scheme, condition, counts.claimed, counts.within_grace);
                 let wait = grace::grace_period(inputs, self.model.repair_lazy_after).as_secs();
                 self.schedule_assessment(stripe_index, (lacking_since + wait).max(now + SURVEY_INTERVAL));
             }
@@ -162,7 +162,7 @@ impl World<'_> {
     pub(super) fn absence_grace(&self, stripe_index: usize) -> u64 {
         // The wait depends on how many shards remain if holders are given up after a certain time.
         let count_shards = |grace_period: Duration| {
-            let is_counted = |node: &SimNode| node.is_up || self.now < node.since + grace_period.as_secs();
+            let is_counted = |node: &SimNode| node.is_up || self.now < node.state_since + grace_period.as_secs();
             let shards = self.stripes[stripe_index]
                 .shards
                 .iter()
@@ -175,7 +175,7 @@ impl World<'_> {
     /// Schedules an assessment of a stripe, unless an earlier one is scheduled.
     pub(super) fn schedule_assessment(&mut self, stripe_index: usize, time: u64) {
         let stripe = &mut self.stripes[stripe_index];
-        let is_repair_on = self.model.budget > 0;
+        let is_repair_on = self.model.repair_bytes_per_second > 0;
         if is_repair_on && !stripe.is_repair_queued && stripe.next_assessment.is_none_or(|scheduled| scheduled > time) {
             stripe.next_assessment = Some(time);
             self.schedule(time, Event::Assess(stripe_index));

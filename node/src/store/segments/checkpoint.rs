@@ -28,10 +28,10 @@ const SUFFIX: &str = ".checkpoint";
 const SEGMENTS_PER_FILE: u64 = 1024;
 
 /// The most bytes of rows in a file. Further segments stay in the index, the other cache of record lists.
-pub(super) const ROWS_LIMIT: usize = 32 << 20;
+pub(super) const MAX_ROW_BYTES_PER_FILE: usize = 32 << 20;
 
 /// The longest valid file, in bytes. Each list has less than 64 bytes before its rows.
-const FILE_LIMIT: u64 = ROWS_LIMIT as u64 + 64 * SEGMENTS_PER_FILE + BLOCK as u64;
+const FILE_LIMIT: u64 = MAX_ROW_BYTES_PER_FILE as u64 + 64 * SEGMENTS_PER_FILE + BLOCK as u64;
 
 /// The contents of a file: the fingerprint and the encoded rows of each segment, by segment number.
 pub(super) type RecordLists = BTreeMap<u64, (SegmentFingerprint, Bytes)>;

@@ -5,22 +5,22 @@
 //! segment's length, record count and hash), by which a later check detects that the list is wrong. Each checkpoint
 //! file covers a fixed range of segment numbers.
 //!
-//! One background task calls `verify_lists` and `write_step`; they must not run concurrently. Both return how many
-//! files they have accessed, so that the task can pace itself. `checkpoint` has the file format.
+//! One background task calls `verify_some_segments` and `write_step`; they must not run concurrently. Both return how
+//! many files they have accessed, so that the task can pace itself. `checkpoint` has the file format.
 
 use std::collections::BTreeSet;
 use std::io;
 
-use super::checkpoint::{Checkpoint, CheckpointFile, ROWS_LIMIT, RecordLists};
-use super::rows::{SegmentFingerprint, encode_rows};
+use super::checkpoint::{Checkpoint, CheckpointFile, MAX_ROW_BYTES_PER_FILE, RecordLists};
 use super::log::{lock, segment_name};
 use super::reading::is_transient;
+use super::rows::{SegmentFingerprint, encode_rows};
 use super::table::RecordKey;
 use super::{SegmentStore, recovery};
 
 /// How many of the newest segments stay out of the checkpoint, so that recovery opens them. They hold the newest
 /// heads. A store of up to 16 GB therefore needs no checkpoint.
-const UNLISTED_SEGMENTS: usize = 64;
+const NEWEST_SEGMENTS_SKIPPED: usize = 64;
 
 /// How many segments are added to a file at a time.
 const SEGMENTS_PER_STEP: usize = 64;
@@ -97,20 +97,20 @@ impl<'a> Checkpointer<'a> {
 
     /// Returns whether the store is large enough for a checkpoint, or has one.
     pub(crate) fn is_needed(&self) -> bool {
-        let is_large = lock(&self.store.table).segments().len() > UNLISTED_SEGMENTS;
+        let is_large = lock(&self.store.table).segments().len() > NEWEST_SEGMENTS_SKIPPED;
         is_large || !lock(&self.store.checkpoint).list_counts.is_empty()
     }
 
     /// Writes one file of the checkpoint, if one is due. Returns the number of files that it has read or written.
     pub(crate) fn write_step(&self) -> io::Result<usize> {
-        self.write_step_with(UNLISTED_SEGMENTS, SEGMENTS_PER_STEP)
+        self.write_step_with(NEWEST_SEGMENTS_SKIPPED, SEGMENTS_PER_STEP)
     }
 
     /// Like `write_step`, but leaves out the `skip_newest` newest segments, and adds up to `batch_size` others.
     pub(super) fn write_step_with(&self, skip_newest: usize, batch_size: usize) -> io::Result<usize> {
         let Some(update) = self.plan_update(skip_newest, batch_size) else { return Ok(0) };
         // Do not grow the checkpoint on a nearly full disk, where deletions and compaction need two segments of space.
-        let min_free = 2 * self.store.segment_bytes + ROWS_LIMIT as u64;
+        let min_free = 2 * self.store.segment_bytes + MAX_ROW_BYTES_PER_FILE as u64;
         if !update.new_segments.is_empty() && self.store.disk.space()?.free < min_free {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -139,7 +139,7 @@ impl<'a> Checkpointer<'a> {
             if update.exists { update.file.read(&*self.store.disk, self.store.id) } else { RecordLists::new() };
         lists.retain(|segment, _| update.retained_segments.contains(segment));
         let mut bytes_left =
-            ROWS_LIMIT.saturating_sub(lists.values().map(|(_, encoded_list)| encoded_list.len()).sum());
+            MAX_ROW_BYTES_PER_FILE.saturating_sub(lists.values().map(|(_, encoded_list)| encoded_list.len()).sum());
         for segment in &update.new_segments {
             if let Some((fingerprint, encoded_list)) = self.read_list(*segment)?
                 && encoded_list.len() <= bytes_left
@@ -192,12 +192,12 @@ impl<'a> Checkpointer<'a> {
 
     /// Compares up to `limit` of the lists that recovery has trusted with their segments. Returns how many it has
     /// compared. Fails if some remain, and none of them can be opened at the moment.
-    pub(crate) fn verify_lists(&self, limit: usize) -> io::Result<usize> {
+    pub(crate) fn verify_some_segments(&self, limit: usize) -> io::Result<usize> {
         let segments = Vec::from_iter(lock(&self.store.checkpoint).unverified.keys().take(limit).copied());
         let mut compared_count = 0;
         let mut failure = None;
         for segment in segments {
-            match self.verify_list(segment) {
+            match self.matches_checkpoint(segment) {
                 Ok(true) => {}
                 Ok(false) => self.verify_shards_in(segment),
                 Err(error) => {
@@ -218,8 +218,8 @@ impl<'a> Checkpointer<'a> {
     /// segment without an unverified list, or without a file, passes.
     ///
     /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards call this
-    /// first. Only `verify_lists` marks a list as verified, because it also checks the shards after a mismatch.
-    pub(super) fn verify_list(&self, segment: u64) -> io::Result<bool> {
+    /// first. Only `verify_some_segments` marks a list as verified, because it also checks the shards after a mismatch.
+    pub(super) fn matches_checkpoint(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.store.checkpoint) {
             checkpoint if checkpoint.mismatched_segments.contains(&segment) => return Ok(false),
             checkpoint => checkpoint.unverified.get(&segment).copied(),

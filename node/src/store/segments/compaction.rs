@@ -51,7 +51,7 @@ pub struct Compacted {
 }
 
 /// The progress of compacting one segment.
-pub(super) struct Compaction {
+pub(super) struct CompactionProgress {
     pub(super) segment: u64,
     /// The keys whose records may still have to be copied.
     pending_keys: VecDeque<RecordKey>,
@@ -139,7 +139,7 @@ impl<'a> Compactor<'a> {
         // At startup the table may have taken this segment's records from a cache, the checkpoint. If that was wrong,
         // the table does not know what is in the segment. The check then excludes it, and the next step chooses
         // another.
-        let does_table_know_contents = Checkpointer::new(store).verify_list(segment)?;
+        let does_table_know_contents = Checkpointer::new(store).matches_checkpoint(segment)?;
         Ok(does_table_know_contents.then_some(segment))
     }
 
@@ -180,7 +180,7 @@ impl<'a> Compactor<'a> {
     }
 
     /// Lists what has to be copied out of a segment.
-    pub(super) fn begin(&self, segment: u64) -> Compaction {
+    pub(super) fn begin(&self, segment: u64) -> CompactionProgress {
         let file = self.store.reader.open_segment(segment);
         let contents = file.ok().and_then(|file| recovery::read_segment(&*file, self.store.id, segment).ok());
         let mut record_keys = BTreeSet::new();
@@ -200,12 +200,12 @@ impl<'a> Compactor<'a> {
             shards_to_forget.extend(lock(&self.store.table).tombstones.shards_with_records_in(segment));
         }
         let pending_keys = record_keys.into_iter().collect();
-        Compaction { segment, pending_keys, shards_to_forget, copied_bytes: 0, has_searched_table: false }
+        CompactionProgress { segment, pending_keys, shards_to_forget, copied_bytes: 0, has_searched_table: false }
     }
 
     /// Queues the live records that the table still has in the segment. If the segment is damaged, its own list may
     /// have lacked them.
-    fn add_unlisted_keys(&self, compaction: &mut Compaction) {
+    fn add_unlisted_keys(&self, compaction: &mut CompactionProgress) {
         compaction.has_searched_table = true;
         if lock(&self.store.table).sizes.of_segment(compaction.segment).live > 0 {
             compaction.pending_keys = lock(&self.store.table).keys_in(compaction.segment).into();
@@ -213,7 +213,7 @@ impl<'a> Compactor<'a> {
     }
 
     /// Removes a segment that has no live records left.
-    fn finish(&self, compaction: Compaction) -> Result<Compacted, CompactError> {
+    fn finish(&self, compaction: CompactionProgress) -> Result<Compacted, CompactError> {
         let segment = compaction.segment;
         let stats = lock(&self.store.table).sizes.of_segment(segment);
         if stats.live > 0 && !lock(&self.store.table).keys_in(segment).is_empty() {
@@ -230,7 +230,7 @@ impl<'a> Compactor<'a> {
     }
 
     /// Removes an emptied segment, whose file is gone, from the caches and from the table.
-    pub(super) fn forget_segment(&self, compaction: &Compaction) -> io::Result<()> {
+    pub(super) fn forget_segment(&self, compaction: &CompactionProgress) -> io::Result<()> {
         let segment = compaction.segment;
         self.store.reader.files.forget(segment);
         // The index is a second cache of segments' record lists, for those that are not in the checkpoint.

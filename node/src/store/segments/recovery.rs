@@ -80,7 +80,7 @@ pub struct SegmentContents {
 impl SegmentContents {
     /// Returns whether the record list is complete, so that it may be indexed.
     #[must_use]
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(crate) fn may_be_indexed(&self) -> bool {
         self.gaps.is_empty() && !self.unreadable
     }
 
@@ -129,7 +129,7 @@ impl ReplayProgress {
 
     /// Returns the segments read so far, and their total. The total is 0 until it is known.
     #[must_use]
-    pub(crate) fn now(&self) -> (u64, u64) {
+    pub(crate) fn read_and_total(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.segments.load(Ordering::Relaxed))
     }
 }
@@ -142,7 +142,7 @@ pub struct RecoveryReport {
     /// Sealed segments.
     pub(crate) sealed: u64,
     /// Segments loaded from the checkpoint or the index.
-    pub(crate) indexed: u64,
+    pub(crate) cached_segments: u64,
     /// The number of records.
     pub(crate) records: u64,
     /// Regions where records are missing. Some of those may never have been acknowledged.
@@ -150,7 +150,7 @@ pub struct RecoveryReport {
     /// Unusable files, each with the reason. They are left in place.
     pub(crate) unusable: Vec<(String, String)>,
     /// Segments that may lack acknowledged records.
-    pub(crate) incomplete_segments: BTreeSet<u64>,
+    pub(crate) segments_with_possible_loss: BTreeSet<u64>,
 }
 
 impl RecoveryReport {
@@ -164,14 +164,14 @@ impl RecoveryReport {
     /// Returns a fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
     #[must_use]
     pub(crate) fn loss_fingerprint(&self) -> u64 {
-        if self.incomplete_segments.is_empty() {
+        if self.segments_with_possible_loss.is_empty() {
             return 0;
         }
         let mut hasher = blake3::Hasher::new();
-        for segment in &self.incomplete_segments {
+        for segment in &self.segments_with_possible_loss {
             hasher.update(&segment.to_le_bytes());
         }
-        for gap in self.gaps.iter().filter(|gap| self.incomplete_segments.contains(&gap.segment)) {
+        for gap in self.gaps.iter().filter(|gap| self.segments_with_possible_loss.contains(&gap.segment)) {
             hasher.update(&gap.offset.to_le_bytes()).update(&gap.len.to_le_bytes());
         }
         // Set the lowest bit, so that the result is never 0.
@@ -247,7 +247,7 @@ pub(super) fn open_with_checkpoint(
     progress.begin(segment_numbers.len() as u64);
     let mut replay = Replay {
         table,
-        report: RecoveryReport { incomplete_segments: dropped_disks, ..RecoveryReport::default() },
+        report: RecoveryReport { segments_with_possible_loss: dropped_disks, ..RecoveryReport::default() },
         progress,
         segment_count: segment_numbers.len(),
         empty_segments: Vec::new(),
@@ -333,7 +333,7 @@ impl Replay<'_> {
             tracing::info!(
                 segments = done_count,
                 of = self.segment_count,
-                indexed = self.report.indexed,
+                indexed = self.report.cached_segments,
                 "reading the log"
             );
         }
@@ -350,7 +350,7 @@ impl Replay<'_> {
             Err(why) => {
                 tracing::error!(name, %why, "a segment cannot be used: it stays as it is, its shards count as missing");
                 self.table.tombstones.add_unread_segment(segment);
-                self.report.incomplete_segments.insert(segment);
+                self.report.segments_with_possible_loss.insert(segment);
                 self.report.unusable.push((name, why.to_string()));
             }
         }
@@ -364,13 +364,13 @@ impl Replay<'_> {
         let cached_records = contents.cached_records.iter().flat_map(Rows::headers);
         for header in contents.records.iter().copied().chain(cached_records) {
             while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
-                table.apply_unverified(earlier);
+                table.apply_corrupt_record(earlier);
             }
             table.apply(&header);
             report.records += 1;
         }
         for header in damaged {
-            table.apply_unverified(header);
+            table.apply_corrupt_record(header);
         }
     }
 
@@ -385,14 +385,14 @@ impl Replay<'_> {
             }
         }
         if contents.may_lack_records() {
-            report.incomplete_segments.insert(segment);
+            report.segments_with_possible_loss.insert(segment);
         }
         for gap in &contents.gaps {
             tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
         }
         report.segments += 1;
         report.sealed += u64::from(contents.sealed);
-        report.indexed += u64::from(contents.cached_records.is_some());
+        report.cached_segments += u64::from(contents.cached_records.is_some());
         report.gaps.extend(contents.gaps);
     }
 
@@ -408,7 +408,7 @@ impl Replay<'_> {
         if !self.empty_segments.is_empty() {
             disk.sync_folder()?;
         }
-        if let Some(segment) = self.report.incomplete_segments.last() {
+        if let Some(segment) = self.report.segments_with_possible_loss.last() {
             self.table.revive_trash_up_to(*segment);
         }
         self.table.drop_unneeded_tombstones();

@@ -65,7 +65,8 @@ impl SegmentStore {
             ..RecordHeader::about_shard(RecordKind::Shard, key)
         };
         self.space.check_put(record_header.record_len())?;
-        let record = PendingRecord::sharing(&*self.disk, record_header, header.bytes(), tree.as_bytes(), shard);
+        let record =
+            PendingRecord::without_copying_payload(&*self.disk, record_header, header.bytes(), tree.as_bytes(), shard);
         match self.log.append(record) {
             Ok(_) => Ok(true),
             // Nothing was written and nothing is damaged. The sender should try another node.
@@ -80,7 +81,10 @@ impl SegmentStore {
         let read = self.peek(key, range, verify_by)?;
         let (is_trashed, needs_rewrite) = {
             let table = lock(&self.table);
-            (table.entry(&key).is_some_and(|entry| entry.info.state != ShardState::Live), table.needs_rewrite(&key))
+            (
+                table.entry(&key).is_some_and(|entry| entry.info.state != ShardState::Live),
+                table.may_differ_from_log(&key),
+            )
         };
         if is_trashed {
             self.revive(key)?;

@@ -67,8 +67,8 @@ impl SegmentStore {
 
     /// Returns up to `limit` shards trashed at or before `cutoff_ms`, in order and starting after `after`.
     #[must_use]
-    pub fn trashed_by(&self, cutoff_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
-        lock(&self.table).trashed_by(cutoff_ms, after, limit)
+    pub fn trashed_until(&self, cutoff_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+        lock(&self.table).trashed_until(cutoff_ms, after, limit)
     }
 
     /// Deletes a shard if it was trashed at or before `cutoff_ms`, and returns whether it did. The store does not check
@@ -117,11 +117,11 @@ impl<'a> StateWriter<'a> {
     ) -> Result<(), StoreError> {
         let Self { store, key } = *self;
         // The log may differ from the table after a failed write, or if recovery has found records missing.
-        if new_info == entry.info && !lock(&store.table).needs_rewrite(&key) {
+        if new_info == entry.info && !lock(&store.table).may_differ_from_log(&key) {
             return Ok(());
         }
         // A state record could not override what a failed write may have left.
-        if lock(&store.table).is_uncertain(&key) {
+        if lock(&store.table).has_failed_write(&key) {
             return self.rewrite_shard(new_info);
         }
         store.space.check_small_record(kind)?;

@@ -108,7 +108,7 @@ impl LogTable {
         if entry.generation != header.generation {
             return;
         }
-        self.uncount(&key, &entry);
+        self.subtract_from_counters(&key, &entry);
         self.presumed_live.remove(&key);
         entry.set_state(header, self.trash_retention_ms);
         entry.state_record = Some(RecordLocation::of(header));
@@ -168,7 +168,7 @@ impl LogTable {
     fn insert(&mut self, key: ShardKey, entry: ShardEntry) {
         self.damaged.remove(&key, &mut self.sizes);
         if let Some(older) = self.entry(&key) {
-            self.uncount(&key, &older);
+            self.subtract_from_counters(&key, &older);
             self.tombstones.add_dead_record(key, older.generation, older.location.segment);
             if older.generation != entry.generation {
                 self.uncertain.remove(&key);
@@ -180,7 +180,7 @@ impl LogTable {
 
     /// Removes a shard, whose current entry is `entry`. Its record becomes dead.
     fn remove(&mut self, key: ShardKey, entry: &ShardEntry) {
-        self.uncount(&key, entry);
+        self.subtract_from_counters(&key, entry);
         if let Some(shard) = self.shards.remove(&key)
             && shard.protection_if_live().is_some()
         {
@@ -190,7 +190,7 @@ impl LogTable {
     }
 
     /// Stores an entry, adds it to all counters, and reports any change to the change feed. To update an entry, call
-    /// `uncount` on the old one first.
+    /// `subtract_from_counters` on the old one first.
     fn store_and_count(&mut self, key: ShardKey, entry: ShardEntry) {
         self.sizes.add_live_bytes(entry.location.segment, entry.record_len());
         if let Some(state_record) = entry.state_record {
@@ -211,7 +211,7 @@ impl LogTable {
     }
 
     /// Subtracts an entry from all counters. The entry itself stays.
-    fn uncount(&mut self, key: &ShardKey, entry: &ShardEntry) {
+    fn subtract_from_counters(&mut self, key: &ShardKey, entry: &ShardEntry) {
         self.sizes.sub_live_bytes(entry.location.segment, entry.record_len());
         if let Some(state_record) = entry.state_record {
             self.sizes.sub_live_bytes(state_record.segment, RECORD_HEADER_LEN as u64);
@@ -227,7 +227,7 @@ impl LogTable {
         for key in trashed {
             let Some(mut entry) = self.entry(&key) else { continue };
             if entry.state_record.unwrap_or(entry.location).segment <= segment {
-                self.uncount(&key, &entry);
+                self.subtract_from_counters(&key, &entry);
                 entry.info.state = ShardState::Live;
                 self.store_and_count(key, entry);
                 self.presumed_live.insert(key);
@@ -243,14 +243,14 @@ impl LogTable {
         readability: Readability,
     ) -> bool {
         let Some(mut entry) = self.entry(&key).filter(|entry| entry.location == location) else { return false };
-        self.uncount(&key, &entry);
+        self.subtract_from_counters(&key, &entry);
         entry.unreadable = readability == Readability::Unreadable;
         self.store_and_count(key, entry);
         true
     }
 
     /// Drops the shard at `location` without a tombstone. It reappears at the next startup.
-    pub(crate) fn forget(&mut self, key: ShardKey, location: RecordLocation) {
+    pub(crate) fn remove_until_restart(&mut self, key: ShardKey, location: RecordLocation) {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.location == location) {
             self.remove(key, &entry);
         }

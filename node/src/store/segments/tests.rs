@@ -143,9 +143,9 @@ fn trash_revival_and_emptying_survive_restarts() {
     store.read(key(1), 0..0, VerifyBy::Store).unwrap();
     // Putting again revives.
     assert!(!put(&store, &stripe, 2).unwrap());
-    assert_eq!(store.trashed_by(99, None, 10), []);
-    assert_eq!(store.trashed_by(1_000, None, 10), [key(0)]);
-    assert_eq!(store.trashed_by(1_000, Some(key(0)), 10), []);
+    assert_eq!(store.trashed_until(99, None, 10), []);
+    assert_eq!(store.trashed_until(1_000, None, 10), [key(0)]);
+    assert_eq!(store.trashed_until(1_000, Some(key(0)), 10), []);
     assert!(!store.delete(key(0), 99).unwrap() && !store.delete(key(1), 1_000).unwrap());
     assert!(store.delete(key(0), 1_000).unwrap() && !store.delete(key(0), 1_000).unwrap());
     drop(store);
@@ -310,10 +310,10 @@ fn trashed_shards_count_as_live_after_a_gap() {
     assert!(!store.delete(key(&first, 0), 100).unwrap());
     // The next state change is written, so it holds even after the gap is gone.
     store.revive(key(&first, 0)).unwrap();
-    assert!(!store.with_table(|table| table.needs_rewrite(&key(&first, 0))));
+    assert!(!store.with_table(|table| table.may_differ_from_log(&key(&first, 0))));
     drop(store);
     let store = open(&disk);
-    assert!(!store.with_table(|table| table.needs_rewrite(&key(&first, 0))));
+    assert!(!store.with_table(|table| table.may_differ_from_log(&key(&first, 0))));
     assert_eq!(store.shards_of(&first.0.id())[0].state, ShardState::Live);
 }
 

@@ -200,7 +200,7 @@ impl Salvager<'_> {
                 self.result.lost_metadata.insert((record_key.kind, record_key.id));
             } else if let Some(location) = location.filter(|location| location.segment == segment) {
                 let _key_lock = store.locks.lock(record_key);
-                lock(&store.table).forget(shard, location);
+                lock(&store.table).remove_until_restart(shard, location);
                 store.losses.add(shard);
                 self.result.lost_shards += 1;
             } else {

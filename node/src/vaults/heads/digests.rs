@@ -67,7 +67,8 @@ impl HeadReplicas {
             .lock()
             .entry(caller)
             .and_modify(|last| last.matching_peer_digest = is_same.then(|| digest(&fingerprints)));
-        let remembered_step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
+        let remembered_step =
+            call.steps.as_ref().map_or(0, |steps| self.steps.lock().exchange_peer_step(caller, steps));
         let fingerprints_to_send = if is_same { Vec::new() } else { fingerprints.into_values().collect() };
         wire::HeadsReply {
             is_same,
@@ -106,7 +107,7 @@ impl HeadReplicas {
             return None;
         };
         let step_remembered_by_peer = reply.memory.map_or(0, |memory| memory.step);
-        self.steps.lock().record_peer_report(node, step_remembered_by_peer);
+        self.steps.lock().check_own_step_report(node, step_remembered_by_peer);
         self.last_comparisons.lock().insert(node, LastComparison { sent_steps, matching_peer_digest: None });
         let peer_fingerprints = BTreeSet::from_iter(reply.marks);
         let agreed = fingerprints

@@ -31,7 +31,7 @@ pub(super) fn load_replicas(store: &SegmentStore, view: &View) -> io::Result<BTr
             replicas.insert(vault, load_replica(store, vault, me)?);
         }
     }
-    let has_lost_records = !store.recovery_report().incomplete_segments.is_empty();
+    let has_lost_records = !store.recovery_report().segments_with_possible_loss.is_empty();
     if has_lost_records {
         // A vault's only record may be among the lost ones.
         for vault in view.table.vaults().map(|cert| cert.vault()) {
@@ -71,11 +71,11 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let report = store.recovery_report();
     let fact = store.with_table(|table| table.fact(RecordKind::Head, vault.0));
     let Some(location) = fact.map(|fact| fact.location) else { return true };
-    // `incomplete_segments` has the log's files that have lost records, in order. `gaps` has the positions of all
-    // damage. Damage in any other file has cost no record, and so does not count.
+    // `segments_with_possible_loss` has the log's files that have lost records, in order. `gaps` has the positions of
+    // all damage. Damage in any other file has cost no record, and so does not count.
     let has_loss_in_later_segment =
-        report.incomplete_segments.last().is_some_and(|segment| *segment > location.segment);
-    let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.incomplete_segments.contains(&gap.segment));
+        report.segments_with_possible_loss.last().is_some_and(|segment| *segment > location.segment);
+    let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.segments_with_possible_loss.contains(&gap.segment));
     has_loss_in_later_segment
         || gaps_with_loss.any(|gap| (gap.segment, gap.offset) > (location.segment, location.offset))
 }

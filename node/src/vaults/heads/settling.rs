@@ -120,7 +120,7 @@ impl HeadReplicas {
 
     /// If a peer has revealed a rollback of the data directory, makes all replicas fetch their heads again.
     async fn handle_rollback(&self) {
-        let Some((new_steps, encoded_counters)) = self.steps.lock().next_after_forgotten() else { return };
+        let Some((new_steps, encoded_counters)) = self.steps.lock().steps_after_rollback() else { return };
         tracing::warn!(
             "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
         );
@@ -161,7 +161,7 @@ impl HeadReplicas {
             VaultExchange { replicas: self, endpoint, view, vault, slot: &slot, before }.run(agreed).await;
         }
         let replica = slot.lock().await;
-        Some(ReplicaStatus { is_settled: replica.settled(), is_behind: replica.behind() })
+        Some(ReplicaStatus { is_settled: replica.settled(), is_behind: replica.has_lost_heads() })
     }
     /// Returns whether a node of the list is up and was not asked since the start. Each must be asked once, because the
     /// quorum that has settled a replica may lack the only node that knows of a rollback.
@@ -306,14 +306,14 @@ impl VaultExchange<'_> {
         let Self { replicas, view, vault, .. } = *self;
         let mut replica = self.slot.lock().await;
         let requirements = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
-        let has_pending_rollback = || replicas.steps.lock().has_forgotten();
+        let has_pending_rollback = || replicas.steps.lock().is_rollback_pending();
         if requirements(&replica) != requirements(&self.before) || has_pending_rollback() {
             // The replica has changed meanwhile, and needs answers from more nodes.
             return;
         }
         let is_behind = match replica.settle_progress(view.me, answers, |node| view.is_gone(node), unanswered_count) {
             SettleProgress::Done => false,
-            SettleProgress::Behind => {
+            SettleProgress::HeadsLost => {
                 tracing::warn!(%vault, "too many of its replicas were lost at once: acknowledged heads may be missing");
                 true
             }
@@ -380,7 +380,7 @@ impl VaultExchange<'_> {
         while let Some(result) = calls.next().await {
             let Some((node, reply)) = result else { continue };
             let step_remembered_by_peer = reply.memory.map_or(0, |memory| memory.step);
-            replicas.steps.lock().record_peer_report(node, step_remembered_by_peer);
+            replicas.steps.lock().check_own_step_report(node, step_remembered_by_peer);
             let Some(answer) = ReplicaAnswer::read(&reply) else { continue };
             replies.push(PeerReply { node, answer, heads: replicas.valid_heads(view, &vault, &reply.heads) });
         }

@@ -105,7 +105,7 @@ impl StepCounters {
 
     /// Records a peer's steps, and returns the step that is remembered for it. If the peer does not know the step that
     /// was remembered so far, that step stays, so that the peer learns of its rollback.
-    pub(super) fn record_peer(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
+    pub(super) fn exchange_peer_step(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let remembered = self.peer_steps.get(&node).copied().unwrap_or(0);
         if steps.now == remembered || !Steps::from_wire(steps).knows(remembered) {
             return remembered;
@@ -128,7 +128,7 @@ impl StepCounters {
     }
 
     /// Records the last step of this node that `peer` remembers.
-    pub(super) fn record_peer_report(&mut self, peer: NodeId, step: u64) {
+    pub(super) fn check_own_step_report(&mut self, peer: NodeId, step: u64) {
         let is_forged = step >= self.own.current.saturating_add(MAX_STEPS_AHEAD);
         if !self.own.knows(step) && !is_forged && self.reporters.insert(peer) {
             self.forgotten_step = self.forgotten_step.max(Some(step));
@@ -136,13 +136,13 @@ impl StepCounters {
     }
 
     /// Returns whether a peer has reported a forgotten step that is not yet handled.
-    pub(super) fn has_forgotten(&self) -> bool {
+    pub(super) fn is_rollback_pending(&self) -> bool {
         self.forgotten_step.is_some()
     }
 
     /// If a forgotten step was reported, returns steps that leap past it, with the bytes to persist. Persist them only
     /// after marking all head replicas as possibly lacking heads, or a crash could hide the rollback.
-    pub(super) fn next_after_forgotten(&self) -> Option<(Steps, Vec<u8>)> {
+    pub(super) fn steps_after_rollback(&self) -> Option<(Steps, Vec<u8>)> {
         let next = Steps::after(self.forgotten_step?.max(self.own.current), self.leap);
         Some((next, self.encode(next)))
     }
@@ -192,8 +192,8 @@ mod tests {
 
     /// Returns whether the other names a step that this one has forgotten.
     fn is_set_back(counters: &mut StepCounters, other: &mut StepCounters) -> bool {
-        let step = other.record_peer(ME, &counters.own().to_wire());
-        counters.record_peer_report(NodeId([2; 32]), step);
+        let step = other.exchange_peer_step(ME, &counters.own().to_wire());
+        counters.check_own_step_report(NodeId([2; 32]), step);
         !counters.own().knows(step)
     }
 
@@ -236,10 +236,10 @@ mod tests {
             assert!(is_set_back(&mut counters, &mut other));
             take(&mut counters, &mut disk);
             assert!(is_set_back(&mut counters, &mut other), "the first answer may get lost");
-            assert!(counters.has_forgotten());
-            let (steps, bytes) = counters.next_after_forgotten().unwrap();
+            assert!(counters.is_rollback_pending());
+            let (steps, bytes) = counters.steps_after_rollback().unwrap();
             (disk, _) = (bytes, counters.mark_saved(steps));
-            assert!(!is_set_back(&mut counters, &mut other) && !counters.has_forgotten());
+            assert!(!is_set_back(&mut counters, &mut other) && !counters.is_rollback_pending());
             let mut counters = start(&mut disk, 2);
             assert!(!is_set_back(&mut counters, &mut other) && !is_set_back(&mut counters, &mut away));
         }
@@ -248,12 +248,12 @@ mod tests {
     #[test]
     fn a_lying_peer_is_believed_only_once() {
         let mut counters = start(&mut Vec::new(), 0);
-        counters.record_peer_report(ME, u64::MAX);
-        assert!(!counters.has_forgotten());
+        counters.check_own_step_report(ME, u64::MAX);
+        assert!(!counters.is_rollback_pending());
         for step in [1000, 1 << 40, 1 << 41] {
-            counters.record_peer_report(ME, step);
-            assert_eq!(counters.has_forgotten(), step == 1000);
-            if let Some((steps, _)) = counters.next_after_forgotten() {
+            counters.check_own_step_report(ME, step);
+            assert_eq!(counters.is_rollback_pending(), step == 1000);
+            if let Some((steps, _)) = counters.steps_after_rollback() {
                 counters.mark_saved(steps);
             }
         }
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn the_stored_format_is_as_documented() {
         let mut counters = StepCounters::begin(None, 0).unwrap();
-        counters.record_peer(ME, &wire::Steps { found: 0, first: 3, now: 9 });
+        counters.exchange_peer_step(ME, &wire::Steps { found: 0, first: 3, now: 9 });
         let expected = [&[1, 0][..], &1u64.to_le_bytes(), &[1], &ME.0, &9u64.to_le_bytes()].concat();
         assert_eq!(counters.take_pending_save().unwrap().1, expected);
         assert!((0..expected.len()).all(|cut| StepCounters::begin(Some(&expected[..cut]), 0).is_err()));

@@ -51,7 +51,7 @@ pub(crate) async fn check_claimed_live_set(
     vault: VaultId,
     number: u64,
 ) -> Result<(), wire::Error> {
-    if !is_far_ahead(number, vaults.live_sets.number(&vault)) {
+    if !is_far_ahead(number, vaults.live_sets.followed_number(&vault)) {
         return Ok(());
     }
     // If the cache is full, the claim is accepted unchecked.

@@ -69,7 +69,7 @@ impl LiveSets {
             let shards = self.store.shards_of(stripe);
             match list_status(&live_sets, stripe, shards.iter().map(|shard| shard.vault)) {
                 ListStatus::Foreign => {}
-                ListStatus::Needed => self.clear_condemned(stripe),
+                ListStatus::Needed => self.clear_trashed_as_garbage(stripe),
                 ListStatus::Unlisted => {
                     result.headers_read += 1;
                     match self.store.header(stripe) {
@@ -81,7 +81,7 @@ impl LiveSets {
                         }
                         // A stripe with a damaged header is left to repair.
                         Err(error) if error.is_shard_lost() || matches!(error, StoreError::NotFound) => {
-                            self.clear_condemned(stripe)
+                            self.clear_trashed_as_garbage(stripe)
                         }
                         Err(error) => return Err(error),
                     }
@@ -100,10 +100,10 @@ impl LiveSets {
         running_ms: u64,
     ) -> Result<u64, StoreError> {
         if !self.condemns_local_shards(header) {
-            self.clear_condemned(stripe);
+            self.clear_trashed_as_garbage(stripe);
             return Ok(0);
         }
-        let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
+        let number = if self.has_ended(&header.vault) { ENDED } else { self.followed_number(&header.vault) };
         let mut trashed_count = 0;
         for shard in shards.iter().filter(|shard| shard.state == ShardState::Live) {
             let key = ShardKey { stripe: *stripe, index: shard.index };
@@ -111,7 +111,7 @@ impl LiveSets {
         }
         // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
         let mut state = self.state.lock();
-        if state.condemns(header, self.max_touched(stripe)) {
+        if state.condemns(header, self.max_protected_through(stripe)) {
             state.trashed_as_garbage.insert(*stripe, header.vault);
         }
         Ok(trashed_count)
@@ -120,7 +120,7 @@ impl LiveSets {
     /// If a stripe is in its grace period, protects its live shards through the last live set that needed it, so that
     /// the period survives a restart or a move. Returns the bytes of those shards. Blocks on the disk.
     fn protect_for_grace_period(&self, header: &SignedHeader, shards: &[ShardInfo]) -> Result<u64, StoreError> {
-        let protected_through = self.max_touched(&header.id());
+        let protected_through = self.max_protected_through(&header.id());
         let mut bytes = 0;
         let Liveness::InGracePeriod(last_needed) = self.state.lock().liveness(header, protected_through) else {
             return Ok(0);

@@ -153,7 +153,7 @@ async fn reclassify_trash(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     while !vault_ids.is_empty() {
         let vault_ids = Arc::clone(&vault_ids);
         let batch = vaults.blocking(move |vaults| {
-            let trashed = vaults.store.trashed_by(u64::MAX, after, BATCH_SIZE);
+            let trashed = vaults.store.trashed_until(u64::MAX, after, BATCH_SIZE);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
             vaults.live_sets.collect_garbage(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
@@ -196,7 +196,7 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     tracing::info!(shards = trashed_count, "moved condemned shards to the trash");
     for (vault, version) in pending {
         if vaults.live_sets.mark_applied(&vault, version, bytes_in_grace_period.remove(&vault).unwrap_or(0)) {
-            vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await??;
+            vaults.blocking(move |vaults| vaults.live_sets.save(vault)).await??;
         }
     }
     Ok(())
@@ -258,7 +258,7 @@ async fn advance_grace_period(vaults: &Arc<Vaults>, vault: VaultId, ended_elsewh
         followed.grace_ended_elsewhere_through = ended_elsewhere;
         followed.advance_grace_period(grace_period, waived_through, now)
     });
-    if must_save && let Ok(Err(error)) = vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await {
+    if must_save && let Ok(Err(error)) = vaults.blocking(move |vaults| vaults.live_sets.save(vault)).await {
         tracing::warn!(%vault, %error, "the date of a sweep cannot be saved: its delay may last longer");
     }
 }

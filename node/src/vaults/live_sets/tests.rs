@@ -60,7 +60,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let reads = disk.reads() - before;
     assert_eq!((sorted.trashed, sorted.headers_read), (3, 3));
     assert!((3..=6).contains(&reads), "{reads} reads for 3 of {} stripes", 2 * STRIPES);
-    let trashed = store.trashed_by(5, None, usize::MAX);
+    let trashed = store.trashed_until(5, None, usize::MAX);
     assert!(trashed.iter().map(|key| key.stripe).eq(stripes[0][..3].iter().copied().collect::<BTreeSet<_>>()));
     assert!(trashed.iter().all(|key| live_sets.was_trashed_as_garbage(&key.stripe)));
 }

@@ -57,7 +57,7 @@ async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Sha
     let reports = collect_reports(vaults, view).await;
     let reports = reports.iter().map(|(node, report)| (*node, report));
     let mut balances = BTreeMap::new();
-    for account in Shares::of(&view.table, &view.capacity_model().disks(), reports).accounts() {
+    for account in Shares::of(&view.table, &view.capacity_model().usable_space(), reports).accounts() {
         let Some(member_limit) = account.allowed_bytes else { continue };
         for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
             balances.insert(

@@ -60,7 +60,7 @@ impl Vaults {
         if !view.table.admin_records().are_shares_enforced() {
             return None;
         }
-        let disks = view.capacity_model().disks();
+        let disks = view.capacity_model().usable_space();
         let local_stripes_per_cluster_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
         let own_uptime = self.own_record.uptime_percent().map(|percent| f64::from(percent) / 100.0);
         let mean_uptime = self.scores.mean_uptime(own_uptime);

@@ -32,8 +32,8 @@ const OUTDATED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Combines a connection with what the peer's Hello has established.
 fn greeted(connection: &Connection, key: PublicKey, role: PeerRole, hello: &wire::Hello) -> AdmittedConnection {
-    let caller = Caller { key, role, address: address_of(connection) };
-    AdmittedConnection { connection: connection.clone(), caller, reads_timestamps: hello.reads_stamps }
+    let peer = Caller { key, role, address: address_of(connection) };
+    AdmittedConnection { connection: connection.clone(), peer, peer_reads_timestamps: hello.reads_stamps }
 }
 
 /// Returns this process's Hello: the gate's credentials, plus the versions and capabilities of the transport.

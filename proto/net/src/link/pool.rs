@@ -122,15 +122,15 @@ impl Pool {
 
     /// Returns the link that calls to `key` use, unless it is relayed.
     pub(crate) fn direct_link(&self, key: PublicKey) -> Option<Arc<Link>> {
-        self.active_link(key).filter(|link| !link.caller.is_relayed())
+        self.active_link(key).filter(|link| !link.peer.is_relayed())
     }
 
     /// Returns the nodes with a direct link, by ascending round-trip time.
     pub(crate) fn direct_nodes(&self) -> Vec<PublicKey> {
         let mut links: Vec<_> = self.peers.keys().filter_map(|key| self.direct_link(*key)).collect();
-        links.retain(|link| matches!(link.caller.role, PeerRole::Node(_)));
+        links.retain(|link| matches!(link.peer.role, PeerRole::Node(_)));
         links.sort_by_cached_key(|link| link.connection.rtt());
-        links.iter().map(|link| link.caller.key).collect()
+        links.iter().map(|link| link.peer.key).collect()
     }
 
     /// Records that the dial to `key` needs a rendezvous node and will take longer.
@@ -143,14 +143,14 @@ impl Pool {
     /// Returns the relayed peers that are due for an attempt at a direct connection, and records that attempt.
     pub(crate) fn due_for_direct_attempt(&self, now: Instant) -> Vec<PublicKey> {
         let active_links = self.peers.values().filter_map(|entry| preferred_link(self.own_key, &entry.links));
-        active_links.filter(|link| link.start_direct_attempt(now)).map(|link| link.caller.key).collect()
+        active_links.filter(|link| link.claim_direct_attempt_if_due(now)).map(|link| link.peer.key).collect()
     }
 
     /// How long `key` has left a dial or call unanswered, beyond normal round trips. It is zero while no peer is
     /// connected: the fault may be local, and there is no round-trip time to compare with.
     pub(crate) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
         if let Some(link) = self.active_link(key) {
-            return link.silence();
+            return link.ping_and_measure_silence();
         }
         let Some(dial) = self.peers.get(&key).and_then(|entry| entry.dial.as_ref()) else { return Duration::ZERO };
         let Some(longest_rtt) = self.open_links().map(|link| link.connection.rtt()).max() else {
@@ -191,7 +191,7 @@ impl Pool {
     /// Adds a new link and hands it to the callers that wait for one.
     pub(crate) fn add(&mut self, link: &Arc<Link>) {
         let own_key = self.own_key;
-        let entry = self.peers.entry(link.caller.key).or_default();
+        let entry = self.peers.entry(link.peer.key).or_default();
         entry.backoff = None;
         entry.links.retain(|link| link.is_open());
         entry.links.push(link.clone());
@@ -212,7 +212,7 @@ impl Pool {
 
     /// Removes a link that has closed.
     pub(crate) fn remove(&mut self, link: &Arc<Link>) {
-        if let Some(entry) = self.peers.get_mut(&link.caller.key) {
+        if let Some(entry) = self.peers.get_mut(&link.peer.key) {
             entry.links.retain(|other| !Arc::ptr_eq(other, link));
         }
     }
@@ -266,7 +266,7 @@ impl Pool {
 fn preferred_link(own_key: PublicKey, links: &[Arc<Link>]) -> Option<&Arc<Link>> {
     links.iter().filter(|link| link.is_open()).reduce(|old, new| {
         let simultaneous = new.established_at.saturating_duration_since(old.established_at) < SIMULTANEOUS_DIAL_WINDOW;
-        let rank = |link: &Link| (link.caller.is_relayed(), link.dialler(own_key));
+        let rank = |link: &Link| (link.peer.is_relayed(), link.dialler(own_key));
         if simultaneous && rank(old) < rank(new) { old } else { new }
     })
 }

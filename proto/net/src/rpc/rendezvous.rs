@@ -64,7 +64,7 @@ enum AllowedCallers {
 /// Charges `cost` to the caller's rate limit. Refuses callers that are not `allowed`, are relayed, or are over the
 /// limit.
 fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: AllowedCallers) -> Result<(), wire::Error> {
-    let is_allowed = match link.caller.role {
+    let is_allowed = match link.peer.role {
         PeerRole::Node(_) => true,
         PeerRole::Device(_) => allowed == AllowedCallers::NodesAndDevices,
         PeerRole::Stranger => false,
@@ -75,7 +75,7 @@ fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: Allow
 
     let mut buckets = context.rendezvous_limits.lock();
     let now = Instant::now();
-    let bucket = buckets.entry(billed_party(&link.caller)).or_insert_with(|| TokenBucket::new(RATE_LIMIT, now));
+    let bucket = buckets.entry(billed_party(&link.peer)).or_insert_with(|| TokenBucket::new(RATE_LIMIT, now));
     if bucket.take(cost, now) {
         Ok(())
     } else {
@@ -94,7 +94,7 @@ pub(crate) async fn introduce(
     let target = context
         .pool()
         .direct_link(wire::id("node", &request.to)?)
-        .filter(|target| matches!(target.caller.role, PeerRole::Node(_)));
+        .filter(|target| matches!(target.peer.role, PeerRole::Node(_)));
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
     let ends = [link, &target].map(|end| (end.current_peer(), end.hop()));

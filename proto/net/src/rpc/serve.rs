@@ -44,7 +44,7 @@ async fn requests(context: Arc<EndpointContext>, link: Arc<Link>) {
         let slot = context.acquire_request_slot(&link).await;
         tokio::spawn(answer(context.clone(), link.clone(), send, recv, slot, context.count_as_running()));
     };
-    tracing::debug!(peer = ?link.caller.key, %reason, "connection ended");
+    tracing::debug!(peer = ?link.peer.key, %reason, "connection ended");
     context.pool().remove(&link);
     if matches!(reason, quinn::ConnectionError::ApplicationClosed(close) if close.error_code == close_code::STOPPING) {
         context.close_relayed_by(link.hop().address);
@@ -62,7 +62,7 @@ async fn datagrams(context: Arc<EndpointContext>, link: Arc<Link>) {
         if data.is_empty() {
             continue;
         }
-        if context.gate.still_admitted(&link.caller).is_err() {
+        if context.gate.still_admitted(&link.peer).is_err() {
             context.stats.lock().datagrams_dropped += 1;
             continue;
         }
@@ -160,7 +160,7 @@ async fn answer(
 /// Returns once this endpoint is stopping and the peer is silent. A vanished caller must not delay the shutdown.
 async fn peer_vanished_during_shutdown(context: &EndpointContext, link: &Link) {
     let _ = context.state.subscribe().wait_for(|state| *state != Lifecycle::Open).await;
-    while link.silence() < UNREACHABLE_AFTER {
+    while link.ping_and_measure_silence() < UNREACHABLE_AFTER {
         sleep(LIVENESS_CHECK_INTERVAL).await;
     }
 }
@@ -187,21 +187,21 @@ async fn serve(
     // Held until the service has answered.
     let _budget = if head.message + head.payload > SMALL_REQUEST {
         // Check before the request takes budget, and again once it has arrived, which may take minutes.
-        context.gate.still_admitted(&link.caller)?;
+        context.gate.still_admitted(&link.peer)?;
         let bytes = head.payload.saturating_add(head.message.saturating_mul(DECODED_FACTOR));
         let taken = context.request_budget.take(&link.peer_limits.request_bytes, bytes).await;
         Some(taken.ok_or_else(|| overloaded("bytes of requests"))?)
     } else {
         None
     };
-    let body = link.receive(head.frame_len(), frame::read_body::<wire::Request>(recv, head));
+    let body = link.read_with_timestamps(head.frame_len(), frame::read_body::<wire::Request>(recv, head));
     let (message, payload) = timeout(frame_timeout(head.frame_len()), body).await.map_err(|_| too_slow())??;
     context.stats.lock().bytes_in += (HEADER_LEN + head.message + head.payload) as u64;
 
     if !matches!(*context.state.borrow(), Lifecycle::Open) {
         return Err(wire::Error::new(Code::Stopping, "this process is stopping").into());
     }
-    context.gate.still_admitted(&link.caller)?;
+    context.gate.still_admitted(&link.peer)?;
     let Some(service) = context.service.get() else {
         return Err(wire::Error::new(Code::NotAdmitted, "this process serves nobody").into());
     };
@@ -226,7 +226,7 @@ async fn serve(
         bytes => {
             // A person is waiting for what a device reads, so it may compete with other traffic. That does not apply
             // through a relay, whose owner's uplink would suffer.
-            if matches!(link.caller.role, PeerRole::Device(_)) && !link.caller.is_relayed() {
+            if matches!(link.peer.role, PeerRole::Device(_)) && !link.peer.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
             let taken = context.response_budget.take(&link.peer_limits.response_bytes, bytes).await;

@@ -86,7 +86,7 @@ pub(crate) fn set_foreground(connection: &quinn::Connection) {
 /// Records a timestamp from the peer. The `timestamp` is the age of the connection by the peer's clock.
 pub(crate) fn record_timestamp(connection: &quinn::Connection, now: Instant, timestamp: Duration) {
     if let Some(controller) = controller_of(connection) {
-        controller.shared.stamps.lock().add(now, timestamp);
+        controller.shared.peer_timestamps.lock().add(now, timestamp);
     }
 }
 
@@ -114,7 +114,7 @@ struct SharedState {
     is_foreground: AtomicBool,
     /// A timestamp is about to be sent, so the window is one packet larger.
     is_sending_timestamp: AtomicBool,
-    stamps: Mutex<Timestamps>,
+    peer_timestamps: Mutex<Timestamps>,
 }
 
 /// The congestion controller of one connection.
@@ -169,7 +169,7 @@ impl Controller for CompoundController {
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_packet_num_acked: Option<u64>) {
         let mut ack = std::mem::take(&mut self.ack);
         if let Some(newest_sent_at) = ack.newest_sent_at {
-            ack.return_delay = self.shared.stamps.lock().on_ack(now);
+            ack.return_delay = self.shared.peer_timestamps.lock().on_ack(now);
             let was_in_slow_start = self.delay_window.in_slow_start();
             let queueing_delay = self.update_delay_window(now, newest_sent_at, ack, app_limited);
 

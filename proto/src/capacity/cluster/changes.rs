@@ -22,11 +22,11 @@ pub enum ClusterChange {
     /// A node hands its shards over, and leaves.
     Leave(NodeId),
     /// A node is declared lost, or is evicted.
-    Retire(NodeId),
+    DeclareLostOrEvict(NodeId),
     /// A vault is ended for good.
-    End(VaultId),
+    EndVault(VaultId),
     /// A person chooses the scheme.
-    Choose(Scheme),
+    ChooseScheme(Scheme),
 }
 
 impl CapacityModel {
@@ -68,21 +68,21 @@ impl ModelEditor<'_> {
                 model.member_disks.retain(|disk| disk.node != *node);
                 self.remove_node(node)
             }
-            ClusterChange::Retire(node) => {
+            ClusterChange::DeclareLostOrEvict(node) => {
                 // The disk stays listed, because the share that a lost node has earned falls only slowly.
                 for disk in model.member_disks.iter_mut().filter(|disk| disk.node == *node) {
                     disk.is_on_ring = false;
                 }
                 self.remove_node(node)
             }
-            ClusterChange::End(vault) => {
+            ClusterChange::EndVault(vault) => {
                 // A member who has further vaults stays active.
                 for member in model.members.iter_mut().filter(|member| member.account.vaults == [*vault]) {
                     member.is_active = false;
                 }
                 0.0
             }
-            ClusterChange::Choose(scheme) => {
+            ClusterChange::ChooseScheme(scheme) => {
                 model.decision = (*scheme).into();
                 // The number orders real choices, and does not matter in a preview.
                 model.choice = Some(SchemeChoice { number: 0, scheme: *scheme, node_count: model.nodes.len() });
@@ -97,7 +97,7 @@ impl ModelEditor<'_> {
         let id = model.next_joining_id();
         // Two nodes store two copies, but their stripe headers name three. Repair gives the missing copy to the third
         // node.
-        let gets_third_copy = model.signed_scheme() != model.scheme();
+        let gets_third_copy = model.header_scheme() != model.scheme();
         let profile = NodeProfile { capacity, zone: zone.into(), uptime: model.planner().uptime() };
         let is_first_node_of_member = model.ring_nodes().all(|(disk, _)| disk.profile.zone != zone);
         model.member_disks.push(MemberDisk { node: id, profile, is_on_ring: true });
@@ -181,7 +181,7 @@ impl ModelEditor<'_> {
 
     /// Returns the fraction of all shards that belongs on a node.
     fn fraction_of_shards_on(&self, id: &NodeId) -> f64 {
-        let space = self.model.disks();
+        let space = self.model.usable_space();
         space.usable(id) as f64 / space.total().max(1) as f64
     }
 }

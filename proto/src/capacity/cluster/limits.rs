@@ -8,7 +8,7 @@
 //! higher than the limit in the long run. Space that a member could borrow beyond their share is never counted here.
 
 use super::CapacityModel;
-use crate::capacity::shares::{self, AccountUsage, INITIAL_CREDIT, UsableSpace};
+use crate::capacity::shares::{self, AccountUsage, NEWCOMER_SHARE_FRACTION, UsableSpace};
 use crate::records::advertisement::SchemeDecision;
 
 /// The time for which limits are computed.
@@ -27,10 +27,10 @@ pub(super) struct MemberLimits<'a> {
 impl MemberLimits<'_> {
     /// Returns the share of the member with this zone, assuming that their nodes serve reliably.
     pub(super) fn fully_earned_share(&self, zone: &str) -> f64 {
-        let space = self.model.disks();
+        let space = self.model.usable_space();
         let Some(&contribution) = space.contributions().get(zone) else { return 0.0 };
         // A newcomer is trusted with a whole share, so that fraction is also what reliable nodes earn.
-        space.share(contribution, INITIAL_CREDIT * contribution.usable)
+        space.share(contribution, NEWCOMER_SHARE_FRACTION * contribution.usable)
     }
 
     /// Returns the limits in the long run. `decision` has the scheme, and says how much space a very small cluster

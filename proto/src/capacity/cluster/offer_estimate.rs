@@ -6,7 +6,7 @@
 
 use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shard_space;
-use crate::capacity::shares::INITIAL_CREDIT;
+use crate::capacity::shares::NEWCOMER_SHARE_FRACTION;
 use crate::human::format_size;
 use crate::member::{AgedNodes, MemberTable};
 
@@ -34,7 +34,7 @@ impl OfferEstimate {
     pub fn of_founder(offered_bytes: u64) -> Self {
         let copies = 3.0;
         // With three equal disks, stripes can fill all the space that each has for shards.
-        let share_bytes = INITIAL_CREDIT * shard_space(offered_bytes) as f64;
+        let share_bytes = NEWCOMER_SHARE_FRACTION * shard_space(offered_bytes) as f64;
         Self { offered_bytes, file_bytes: (share_bytes / copies) as u64, tolerated_failures: 2, limiting_disk: None }
     }
 
@@ -56,7 +56,7 @@ impl OfferEstimate {
         let quota = (quota > 0).then_some(quota);
         let shard_bytes = allowed_shard_bytes(&model, zone, quota);
         // If a part of the offer cannot be used, the smallest other disk is the reason.
-        let is_partly_unusable = shard_space(offered_bytes) > model.disks().usable(&joining_node);
+        let is_partly_unusable = shard_space(offered_bytes) > model.usable_space().usable(&joining_node);
         let limiting_disk = if is_partly_unusable { smallest_disk } else { None };
         Self {
             offered_bytes,
@@ -71,7 +71,7 @@ impl OfferEstimate {
 
 /// Returns the bytes of shards that the member with this `zone` may store without borrowing from others.
 fn allowed_shard_bytes(model: &CapacityModel, zone: &str, quota: Option<u64>) -> f64 {
-    let space = model.disks();
+    let space = model.usable_space();
     // `fillable_fraction` is below 1 in a very small cluster. Two nodes, for example, keep a third of their space free
     // for the third copy that comes with a third node.
     match quota {

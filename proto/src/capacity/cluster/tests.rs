@@ -35,7 +35,7 @@ fn scheme(text: &str) -> Scheme {
 /// A vote that follows on no ring, as version 0.5 casts it.
 fn vote_for(text: &str, reserve: CapacityReserve) -> Option<SchemeVote> {
     let current = RingDecision { decision: SchemeDecision { scheme: scheme(text), reserve }, ring_hash: 0 };
-    Some(SchemeVote { current, former: None, choice_number: 0 })
+    Some(SchemeVote { current, previous: None, choice_number: 0 })
 }
 
 struct VotingCluster(MemberTable);
@@ -64,7 +64,7 @@ impl VotingCluster {
             left: false,
             leaving: false,
             full: false,
-            fill: 0,
+            used_sixteenths: 0,
             software: software.into(),
         };
         self.0.add_record(record.sign(&key(number)));
@@ -96,7 +96,7 @@ impl VotingCluster {
 
     fn lose(&mut self, number: usize) {
         let generation = self.0.record(&node(number)).unwrap().generation;
-        self.0.add_statement(RemovalStatement::issue(&key(99), node(number), RemovalReason::Lost { generation }, 0));
+        self.0.add_removal(RemovalStatement::issue(&key(99), node(number), RemovalReason::Lost { generation }, 0));
         self.all_vote();
     }
 
@@ -131,14 +131,14 @@ fn laptops_are_offered_more_parity_and_pay_only_for_that() {
     let mut model = VotingCluster::of(&[2000; 8]).model();
     model.member_disks.iter_mut().for_each(|disk| disk.profile.uptime = 0.4);
     assert_eq!(model.safer_scheme(), Some(scheme("2+6")));
-    model.apply(&[ClusterChange::Choose(scheme("2+6"))]);
+    model.apply(&[ClusterChange::ChooseScheme(scheme("2+6"))]);
     assert!(price(&model) <= 5.5);
 }
 
 #[test]
 fn two_nodes_name_a_third_copy_and_keep_their_capacity_when_a_third_joins() {
     let signed = VotingCluster::of(&[900, 900]);
-    assert_eq!(signed.model().signed_scheme(), scheme("1+2"));
+    assert_eq!(signed.model().header_scheme(), scheme("1+2"));
     for (capacity, expected) in [(900 * GB, "1+2"), (2000 * GB, "1+2"), (20 * GB, "1+1")] {
         let after = signed.model().preview(&[ClusterChange::Join { zone: "new".into(), capacity }]);
         assert_eq!(after.scheme, expected);
@@ -164,8 +164,8 @@ fn small_disks_move_nothing_until_a_person_has_chosen() {
 fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin_record() {
     for (wish, software) in [("1+0", NEW), ("1+9", NEW), ("7+7", "potluck 0.4.0")] {
         let mut signed = VotingCluster::of(&[100; 4]);
-        signed.0.merge(&signed.0.delegations().sign_delegation(&key(99), node(0)));
-        let delegation = signed.0.delegations().delegation(&node(0)).cloned();
+        signed.0.merge(&signed.0.delegations().sign_permission(&key(99), node(0)));
+        let delegation = signed.0.delegations().permission(&node(0)).cloned();
         let stolen = key(0);
         let thief = Issuer { key: &stolen, delegation: delegation.as_ref() };
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
@@ -206,8 +206,10 @@ fn the_first_vote_after_an_upgrade_decides_nothing() {
 fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
     for machines in 3..=8 {
         let model = VotingCluster::of(&vec![100; machines]).model();
-        let after = model
-            .preview(&[ClusterChange::Join { zone: "1".into(), capacity: 100 * GB }, ClusterChange::Retire(node(1))]);
+        let after = model.preview(&[
+            ClusterChange::Join { zone: "1".into(), capacity: 100 * GB },
+            ClusterChange::DeclareLostOrEvict(node(1)),
+        ]);
         assert_eq!(after.scheme, model.scheme().to_string());
     }
 }
@@ -215,7 +217,7 @@ fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
 #[test]
 fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
     let mut model = VotingCluster::of(&[120, 360, 240, 240, 160]).model();
-    model.apply(&[ClusterChange::Choose(scheme("2+3"))]);
+    model.apply(&[ClusterChange::ChooseScheme(scheme("2+3"))]);
     model.members.iter_mut().for_each(|member| member.account.stored_bytes = 110 * GB);
     assert_eq!(model.scheme_with_more_capacity(&vault(1)), Some(scheme("2+2")));
 }
@@ -223,7 +225,7 @@ fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
 #[test]
 fn no_advice_gives_up_tolerating_two_failures() {
     let mut model = VotingCluster::of(&[100, 400, 400, 400]).model();
-    model.apply(&[ClusterChange::Choose(scheme("2+2"))]);
+    model.apply(&[ClusterChange::ChooseScheme(scheme("2+2"))]);
     assert!(model.schemes_to_offer().contains(&scheme("1+1")), "a person can still choose it");
     model.members.iter_mut().for_each(|member| member.account.stored_bytes = 79 * GB);
     assert_eq!(model.scheme_with_more_capacity(&vault(1)), Some(scheme("1+2")));
@@ -444,16 +446,16 @@ fn a_preview_counts_data_that_only_one_machine_holds() {
 fn an_evicted_machine_earns_nothing_beside_its_successor() {
     let mut signed = VotingCluster::of(&[100; 4]);
     let mut record = MemberRecord::clone(signed.0.record(&node(3)).unwrap());
-    let earnable = |signed: &VotingCluster| signed.model().disks().contributions()["3"].usable_with_lost_nodes;
+    let earnable = |signed: &VotingCluster| signed.model().usable_space().contributions()["3"].usable_with_lost_nodes;
     let before = earnable(&signed);
-    signed.0.add_statement(RemovalStatement::issue(&key(99), node(3), RemovalReason::Evicted, 0));
+    signed.0.add_removal(RemovalStatement::issue(&key(99), node(3), RemovalReason::Evicted, 0));
     assert!(earnable(&signed) > 0.0, "the share of a thief's victim falls slowly");
     record.cert = MemberCert::issue(&key(99), node(4), "3", 0, 1);
     signed.0.add_record(record.clone().sign(&key(4)));
     assert_eq!(earnable(&signed), before);
     (record.left, record.generation) = (true, record.generation + 1);
     signed.0.add_record(record.sign(&key(4)));
-    assert!(!signed.model().disks().contributions().contains_key("3"), "nor once that has left");
+    assert!(!signed.model().usable_space().contributions().contains_key("3"), "nor once that has left");
 }
 
 #[test]
@@ -510,7 +512,7 @@ fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
 
 #[test]
 fn a_member_without_a_machine_is_shown_no_room() {
-    let words = VotingCluster::of(&[100; 2]).model().preview(&[ClusterChange::Retire(node(0))]).to_string();
+    let words = VotingCluster::of(&[100; 2]).model().preview(&[ClusterChange::DeclareLostOrEvict(node(0))]).to_string();
     assert!(words.contains("\"0\" gives no space") && words.contains("\"1\" has room"), "{words}");
 }
 

@@ -31,7 +31,7 @@ impl CapacityModel {
     pub(crate) fn adapt_scheme_to_ring(&mut self) {
         if !self.is_decided_by_votes {
             // The cluster is too large to vote, or too few nodes have voted yet. So the disks and uptimes alone decide.
-            self.decision = self.planner().best_scheme().into();
+            self.decision = self.planner().best_scoring_scheme().into();
             return;
         }
         self.restore_decision_of_returning_ring();
@@ -50,11 +50,11 @@ impl CapacityModel {
         // The rule is the same as for a single vote, so put the model's decisions into one. Its choice number is not
         // read.
         let current = RingDecision { decision: self.decision, ring_hash: self.ring_hash };
-        let old_vote = SchemeVote { current, former: self.previous_decision, choice_number: 0 };
+        let old_vote = SchemeVote { current, previous: self.previous_decision, choice_number: 0 };
         let vote = old_vote.adjusted_to_ring(self.hash_of_ring(), self.voters().count());
         self.decision = vote.current.decision;
         self.ring_hash = vote.current.ring_hash;
-        self.previous_decision = vote.former;
+        self.previous_decision = vote.previous;
     }
 
     /// Returns the current scheme, unless it has more shards than there are nodes, or has no parity although there is a

@@ -53,20 +53,20 @@ impl SchemeVote {
         let carried_over = RingDecision { ring_hash, ..self.current };
         let has_ring_changed = self.current.ring_hash != ring_hash;
 
-        if let Some(remembered) = self.former.filter(|previous| previous.ring_hash == ring_hash) {
+        if let Some(remembered) = self.previous.filter(|previous| previous.ring_hash == ring_hash) {
             // The hash ignores node ids, so an attacker could bring a ring back with a made-up node. Therefore the
             // remembered scheme is judged on the vetted nodes alone.
             let remembered_scheme = remembered.decision.scheme;
             let current_scheme = self.current.decision.scheme;
             if failures_tolerated(remembered_scheme, vetted_count) >= failures_tolerated(current_scheme, vetted_count) {
-                return Self { current: remembered, former: has_ring_changed.then_some(self.current), ..self };
+                return Self { current: remembered, previous: has_ring_changed.then_some(self.current), ..self };
             }
             if remembered_scheme.m() >= current_scheme.m() {
                 return Self { current: carried_over, ..self };
             }
         }
-        let previous = if has_ring_changed { Some(self.current) } else { self.former };
-        Self { current: carried_over, former: previous, ..self }
+        let previous = if has_ring_changed { Some(self.current) } else { self.previous };
+        Self { current: carried_over, previous, ..self }
     }
 }
 
@@ -123,7 +123,7 @@ impl CapacityModel {
         Some(match self.choice {
             Some(choice) if choice.number != vote.choice_number => SchemeVote {
                 current: RingDecision { decision: choice.scheme.into(), ring_hash: self.ring_hash },
-                former: None,
+                previous: None,
                 choice_number: choice.number,
             },
             _ => vote.adjusted_to_ring(self.ring_hash, self.voters().count()),
@@ -167,20 +167,20 @@ impl CapacityModel {
         let previous_vote = self.counted_vote(table, &node);
         let mut decision = self.decision;
         if self.has_only_had_one_node {
-            decision.reserve = founder_reserve(decision.reserve, previous_vote, record.fill);
+            decision.reserve = founder_reserve(decision.reserve, previous_vote, record.used_sixteenths);
         }
 
         // The decision for the previous ring comes from the node's own last vote. If it came from the median vote, one
         // stolen node could invent a history.
-        let mut former = previous_vote.and_then(|vote| vote.former);
+        let mut previous = previous_vote.and_then(|vote| vote.previous);
         let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         if has_scheme_changed {
             // The new scheme supersedes a decision that was waiting to come back on this very ring.
-            former = former.filter(|former| former.ring_hash != self.ring_hash);
+            former = previous.filter(|previous| previous.ring_hash != self.ring_hash);
         }
         Some(SchemeVote {
             current: RingDecision { decision, ring_hash: self.ring_hash },
-            former,
+            previous,
             choice_number: self.choice.map_or(0, |choice| choice.number),
         })
     }

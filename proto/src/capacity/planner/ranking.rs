@@ -95,7 +95,7 @@ impl SchemePlanner {
         // In a large cluster, a file's stripes lie on different nodes. The file depends on all of those, and needs more
         // parity.
         if self.nodes.len() >= LARGE_CLUSTER_NODES {
-            let for_large_cluster = self.best_scheme();
+            let for_large_cluster = self.best_scoring_scheme();
             if for_large_cluster.m() >= min_parity {
                 best.push(for_large_cluster);
             }

@@ -30,7 +30,7 @@ fn unequal(seed: u64) -> Vec<u64> {
 fn without_a_record_equal_machines_get_the_schemes_of_released_versions() {
     let schemes = (0..=12)
         .chain([16, 20, 30, 300])
-        .map(|count| SchemePlanner::for_identical_nodes(count, 0.8).best_scheme().to_string());
+        .map(|count| SchemePlanner::for_identical_nodes(count, 0.8).best_scoring_scheme().to_string());
     let expected = "1+0 1+0 1+1 1+2 2+2 2+3 2+4 3+4 3+5 4+5 4+6 5+6 5+7 7+8 7+10 7+11 7+11";
     assert_eq!(schemes.collect::<Vec<_>>().join(" "), expected);
 }
@@ -40,7 +40,7 @@ fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
     for seed in 0..500 {
         let sizes = unequal(seed);
         let planner = disks(&sizes);
-        let chosen = planner.best_scheme();
+        let chosen = planner.best_scoring_scheme();
         assert!(chosen.m() >= if sizes.len() > 3 { 2 } else { 1 }, "{sizes:?}: {chosen}");
         let all = (1..=sizes.len()).flat_map(|n| (1..=n).map(move |k| Scheme::new(k, n - k).unwrap()));
         let as_good = all.filter(|it| {
@@ -53,18 +53,18 @@ fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
 
 #[test]
 fn a_tiny_disk_costs_the_others_no_room() {
-    let room = |sizes: &[u64]| disks(sizes).capacity(disks(sizes).best_scheme());
+    let room = |sizes: &[u64]| disks(sizes).capacity(disks(sizes).best_scoring_scheme());
     for sizes in (0..500).map(unequal).chain((2..=12).map(|count| vec![5000; count])) {
         assert!(room(&[&sizes[..], &[40]].concat()) >= room(&sizes), "{sizes:?}");
     }
-    assert_eq!(disks(&[20, 100, 400]).best_scheme(), of("1+1"));
-    assert_eq!(disks(&[20, 100, 400, 400]).best_scheme(), of("1+2"));
+    assert_eq!(disks(&[20, 100, 400]).best_scoring_scheme(), of("1+1"));
+    assert_eq!(disks(&[20, 100, 400, 400]).best_scoring_scheme(), of("1+2"));
 }
 
 #[test]
 fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
     let with = |uptimes: &[f64]| {
-        SchemePlanner::new(uptimes.iter().map(|&uptime| NodeProfile { uptime, ..machine(1000) })).best_scheme()
+        SchemePlanner::new(uptimes.iter().map(|&uptime| NodeProfile { uptime, ..machine(1000) })).best_scoring_scheme()
     };
     assert_eq!(with(&[1.0; 8]), of("3+5"));
     assert_eq!(with(&[0.4; 8]), of("2+6"));
@@ -72,13 +72,15 @@ fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
     for odd in [0.0, f64::NAN, f64::INFINITY] {
         assert!(with(&[odd; 8]).m() >= 2);
     }
-    assert!(SchemePlanner::new(vec![NodeProfile { capacity: u64::MAX, ..machine(0) }; 6]).best_scheme().m() >= 2);
+    assert!(
+        SchemePlanner::new(vec![NodeProfile { capacity: u64::MAX, ..machine(0) }; 6]).best_scoring_scheme().m() >= 2
+    );
 }
 
 #[test]
 fn data_survives_a_zone_where_that_costs_under_half_of_the_room() {
     let zones = "aaaaaabc".chars().map(|zone| NodeProfile { zone: zone.into(), ..machine(1000) });
-    assert_eq!(SchemePlanner::new(zones).best_scheme(), of("2+5"));
+    assert_eq!(SchemePlanner::new(zones).best_scoring_scheme(), of("2+5"));
 }
 
 #[test]

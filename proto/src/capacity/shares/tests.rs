@@ -52,7 +52,7 @@ impl TestCluster {
                 left,
                 leaving,
                 full,
-                fill: 0,
+                used_sixteenths: 0,
                 software,
             };
             table.add_record(record.sign(&key(number)));
@@ -64,7 +64,7 @@ impl TestCluster {
                     .sign_decisions((&cluster).into(), [belongs, RecordedDecision::EnforceShares(true)]),
             );
         }
-        let disks = UsableSpace::of(&table, SchemePlanner::of(&table).best_scheme());
+        let disks = UsableSpace::of(&table, SchemePlanner::of(&table).best_scoring_scheme());
         Self { table, disks, books: vec![UsageReport::default(); capacities.len()] }
     }
 
@@ -173,8 +173,8 @@ fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
 fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
     let mut table = TestCluster::new(&[GB; 2]).table;
     let delegate = key(1);
-    table.merge(&table.delegations().sign_delegation(&key(99), node(1)));
-    let delegation = table.delegations().delegation(&node(1)).cloned();
+    table.merge(&table.delegations().sign_permission(&key(99), node(1)));
+    let delegation = table.delegations().permission(&node(1)).cloned();
     let issuer = Issuer { key: &delegate, delegation: delegation.as_ref() };
     let belongs = |zone: &str| RecordedDecision::AssignVault(vault(0), VaultOwner { zone: zone.into(), node: None });
     table.merge(

@@ -129,7 +129,7 @@ pub(super) struct CodingMatrix {
 
 /// The rows of the output shards that a kernel computes in one pass.
 struct Group {
-    outputs: usize,
+    output_count: usize,
     coefficients: Vec<u8>,
 }
 
@@ -149,7 +149,7 @@ impl CodingMatrix {
             let (group, behind) = rest.split_at(rest.len().div_ceil(left));
             let inputs = group.first().map_or(0, Vec::len);
             let coefficients = (0..inputs).flat_map(|input| group.iter().map(move |row| row[input])).collect();
-            groups.push(Group { outputs: group.len(), coefficients });
+            groups.push(Group { output_count: group.len(), coefficients });
             rest = behind;
         }
         CodingMatrix { level, rows, groups, terms: Vec::new() }

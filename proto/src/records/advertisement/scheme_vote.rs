@@ -43,7 +43,7 @@ pub struct SchemeVote {
     /// The decision for the ring as the node last saw it.
     pub(crate) current: RingDecision,
     /// The decision that applied before the ring last changed.
-    pub(crate) former: Option<RingDecision>,
+    pub(crate) previous: Option<RingDecision>,
     /// People can also choose a scheme by hand, and those choices are numbered. This is the newest number that the node
     /// has seen, or 0.
     pub(crate) choice_number: u64,
@@ -79,7 +79,7 @@ impl SchemeVote {
         // Two filler words follow the choice. Version 0.5 gave them a meaning, and every reader still skips them.
         encoder.u64(self.choice_number).u64(u64::MAX).u64(0);
         encoder.u64(self.current.ring_hash);
-        if let Some(former) = self.former {
+        if let Some(former) = self.previous {
             former.decision.encode(encoder);
             encoder.u64(former.ring_hash);
         }
@@ -93,9 +93,9 @@ impl SchemeVote {
         decoder.u64("promised").ok()?;
         decoder.u64("given").ok()?;
         let ring_hash = decoder.u64("ring").unwrap_or(0);
-        let former = SchemeDecision::decode(decoder)
+        let previous = SchemeDecision::decode(decoder)
             .and_then(|decision| Some(RingDecision { decision, ring_hash: decoder.u64("former ring").ok()? }));
-        Some(Self { current: RingDecision { decision, ring_hash }, former, choice_number })
+        Some(Self { current: RingDecision { decision, ring_hash }, previous, choice_number })
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
         let decision = SchemeDecision { scheme: Scheme::new(1, 1).unwrap(), reserve: CapacityReserve::ForThreeCopies };
         let former = RingDecision { decision: Scheme::new(2, 2).unwrap().into(), ring_hash: 8 };
         let vote =
-            SchemeVote { current: RingDecision { decision, ring_hash: 9 }, former: Some(former), choice_number: 7 };
+            SchemeVote { current: RingDecision { decision, ring_hash: 9 }, previous: Some(former), choice_number: 7 };
         let mut encoder = Encoder::new();
         vote.encode(&mut encoder);
         assert_eq!(SchemeVote::decode(&mut Decoder::new(encoder.as_slice())), Some(vote));
@@ -118,7 +118,7 @@ mod tests {
         let read = SchemeVote::decode(&mut Decoder::new(&released));
         assert_eq!(
             read,
-            Some(SchemeVote { current: RingDecision { decision, ring_hash: 0 }, former: None, choice_number: 7 })
+            Some(SchemeVote { current: RingDecision { decision, ring_hash: 0 }, previous: None, choice_number: 7 })
         );
     }
 }

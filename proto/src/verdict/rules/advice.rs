@@ -40,7 +40,7 @@ impl SentenceBuilder<'_> {
             (None, None) if self.stripes.queued > 0 || !self.cluster.being_rebuilt.is_empty() => {
                 VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
             }
-            (None, None) if self.stripes.members == 1 => self
+            (None, None) if self.stripes.member_count == 1 => self
                 .advise(
                     "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault \
                      recode --prune' spreads the older data.",

@@ -98,7 +98,7 @@ impl SentenceBuilder<'_> {
         let wording =
             VerdictText::new(SafetyAnswer::Yes, margin + &self.describe_critical_zones(), advice, Some(spare));
         match repair {
-            Some(repair) => wording.qualified(&repair),
+            Some(repair) => wording.with_leading_clause(&repair),
             None => wording,
         }
     }

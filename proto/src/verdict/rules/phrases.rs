@@ -42,8 +42,8 @@ impl SentenceBuilder<'_> {
     /// Says which nodes must return before every vault has a quorum of its head replicas again.
     pub(super) fn describe_missing_quorum(&self) -> String {
         let quorums = &self.findings.without_quorum;
-        let must_return_count = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
-        let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
+        let must_return_count = quorums.values().map(|quorum| quorum.quorum_size - quorum.up).max().unwrap_or(0);
+        let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.awaited_nodes.iter().copied()).collect();
         // In a small cluster, all vaults have the same replicas.
         let of_which_vaults = if self.audience.is_vault_owner || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
             String::new()
@@ -71,7 +71,7 @@ impl SentenceBuilder<'_> {
             1 => format!("was on the disk of {}", self.list_nodes(rebuilt_nodes)),
             _ => format!("was on the disks of {}", self.list_nodes(rebuilt_nodes)),
         };
-        let left_ms = self.stripes.repairing_ms;
+        let left_ms = self.stripes.unblocked_repair_left_ms;
         (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", format_duration(left_ms)))
     }
 
@@ -81,7 +81,7 @@ impl SentenceBuilder<'_> {
             0 => None,
             1 => Some(format!("The machine {} is away", self.list_nodes(&self.cluster.away))),
             2..=MAX_NAMED_NODES => Some(format!("The machines {} are away", self.list_nodes(&self.cluster.away))),
-            away => Some(format!("{away} of {} machines are away", self.stripes.members)),
+            away => Some(format!("{away} of {} machines are away", self.stripes.member_count)),
         }
     }
 
@@ -95,15 +95,15 @@ impl SentenceBuilder<'_> {
     }
 
     pub(super) fn describe_reachable_count(&self) -> String {
-        let StripeTotals { members, silent, .. } = self.stripes;
-        format!("only {} of {members} machines can be reached", members - silent)
+        let StripeTotals { member_count, silent_node_count, .. } = self.stripes;
+        format!("only {} of {member_count} machines can be reached", member_count - silent_node_count)
     }
 
     /// Describes an amount of data, such as "5 GB of two vaults".
     pub(super) fn describe_amount(&self, amount: &DataAmount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
-            bytes if self.findings.is_understated => format!("about {} or more", format_size(bytes)),
+            bytes if self.findings.may_understate_amounts => format!("about {} or more", format_size(bytes)),
             bytes => format_size(bytes),
         };
         match amount.vaults.len() {
@@ -130,7 +130,7 @@ impl SentenceBuilder<'_> {
 
     /// Returns a sentence about the age of the last complete count, unless that is recent or there was none.
     pub(super) fn describe_last_count(&self) -> String {
-        let age = self.cluster.complete_age_ms.filter(|ms| *ms >= 60_000);
+        let age = self.cluster.last_full_count_age_ms.filter(|ms| *ms >= 60_000);
         age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()
     }
 

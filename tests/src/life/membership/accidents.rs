@@ -130,7 +130,8 @@ impl MembershipLife {
         self.pass_days(1).await;
         self.night().await?;
         let node = self.desk.cluster.id(dead);
-        let forecast = self.preview(&[ClusterChange::Join { zone, capacity }, ClusterChange::Retire(node)]).await?;
+        let forecast =
+            self.preview(&[ClusterChange::Join { zone, capacity }, ClusterChange::DeclareLostOrEvict(node)]).await?;
         if !(has_words && self.replace_with_phrase(at, LossKind::Lost).await?) {
             if has_words && self.table()?.status(&node) != Some(MemberStatus::Lost) {
                 self.fault("the words do not retire a dead machine", String::new());
@@ -153,8 +154,9 @@ impl MembershipLife {
         let node = self.desk.cluster.id(stolen);
         self.log_event(format!("the machine of {zone} is stolen"));
         self.members[at].has_been_unreliable = true;
-        let forecast =
-            self.preview(&[ClusterChange::Join { zone: zone.clone(), capacity }, ClusterChange::Retire(node)]).await?;
+        let forecast = self
+            .preview(&[ClusterChange::Join { zone: zone.clone(), capacity }, ClusterChange::DeclareLostOrEvict(node)])
+            .await?;
         let has_successor = self.replace_with_phrase(at, LossKind::Stolen).await?;
         for told in [at].into_iter().chain(self.inviter()?) {
             let step = self.problem(told, &["stolen"]).await?.map(|problem| problem["remedy"]["line"].clone());
@@ -189,7 +191,7 @@ impl MembershipLife {
         Ok(self.members.iter().position(|friend| {
             let node = cluster.id(friend.machine);
             cluster.node(friend.machine).is_some()
-                && table.delegations().delegation(&node).is_some()
+                && table.delegations().permission(&node).is_some()
                 && !table.losses().is_stolen(&node)
         }))
     }

@@ -151,7 +151,7 @@ impl MembershipLife {
         self.settle().await;
         self.pass_days(1).await;
         self.night().await?;
-        let forecast = self.preview(&[ClusterChange::Retire(self.desk.cluster.id(friend.machine))]).await?;
+        let forecast = self.preview(&[ClusterChange::DeclareLostOrEvict(self.desk.cluster.id(friend.machine))]).await?;
         self.pass_days(MONTH).await;
         self.check_preview(forecast.clone()).await?;
         self.after_departure(&forecast).await

@@ -55,7 +55,7 @@ impl MembershipLife {
     }
 
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
-        let forecast = self.preview(&[ClusterChange::Choose(scheme)]).await?;
+        let forecast = self.preview(&[ClusterChange::ChooseScheme(scheme)]).await?;
         self.chosen = Some(scheme);
         self.admin_call(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;

@@ -54,7 +54,7 @@ pub(super) async fn mount(
         session.offline().cache_on_disk(settings.staging_limit)?;
         let state = match connectivity {
             Connectivity::Online => session.state().await?,
-            Connectivity::Offline => session.offline().last_state().await.context("no offline state")?,
+            Connectivity::Offline => session.offline().load_offline_state().await.context("no offline state")?,
         };
         let staging = Staging::open(&session.folder().path().join("staged"))?;
         let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);

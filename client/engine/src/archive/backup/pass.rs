@@ -88,7 +88,7 @@ type FileSource = PendingSource<StoppableReader<BoundedReader>>;
 fn file_version_id(progress_log: &JobJournal, key: &[u8], metadata: &Stat) -> i64 {
     let (ctime_ns, inode) = ctime_and_inode(metadata);
     let numbers = [metadata.len(), inode, metadata.mtime_ns().cast_unsigned(), ctime_ns.cast_unsigned()];
-    progress_log.note_key(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
+    progress_log.key_for(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
 }
 
 /// A queued change to the draft.
@@ -374,7 +374,7 @@ impl<'a> BackupPass<'a> {
             }
             self.report_absent_disks(&mut parent_scan);
             // Apply queued changes until no more files are being read than are allowed at once.
-            self.drain_queue(writer, snapshot, self.backup.options.read_concurrency).await?;
+            self.apply_queue_down_to(writer, snapshot, self.backup.options.read_concurrency).await?;
             self.resolve_stand_ins(writer, snapshot, parent_reader).await?;
             self.checkpoint_if_due(writer, snapshot).await?;
         }

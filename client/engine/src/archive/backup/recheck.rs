@@ -33,7 +33,7 @@ use super::stat::{attributes_if_unchanged, ctime_and_inode, has_same_size_and_mt
 use crate::archive::local::allocated_len;
 use crate::archive::walk::WalkEntry;
 use crate::disks::DiskKind;
-use crate::known_paths::is_precious;
+use crate::known_paths::is_photo_or_document;
 use crate::local::state_file::StateFile;
 use crate::os::metadata::{has_reliable_ctime, lstat, renumbers};
 use crate::os::{FileIdentity, FileMetadata, simulated};
@@ -448,8 +448,11 @@ impl<'a> Rechecker<'a> {
     ) -> Option<ChunkComparison> {
         // File systems that renumber their inodes at each mount, such as FAT, have no usable change time either.
         let hides_writes = *self.hides_writes.entry(file.metadata.dev()).or_insert_with(|| renumbers(file.read_path()));
-        let kind =
-            if hides_writes && !is_precious(path::name(&file.key)) { RoundKind::Frequent } else { RoundKind::Monthly };
+        let kind = if hides_writes && !is_photo_or_document(path::name(&file.key)) {
+            RoundKind::Frequent
+        } else {
+            RoundKind::Monthly
+        };
         let start = self.round(kind).due_offset(&file.key)?;
         if self.is_in_cloud(file) {
             return None;

@@ -85,7 +85,7 @@ fn spellings(pattern: &Pattern) -> Vec<String> {
     // Only a line of a pattern file can have a comment.
     let without_comment = if pattern.line.is_some() { uncommented(&normalized) } else { &normalized };
     let without_blanks = text::trimmed(&normalized);
-    let without_quotes = text::bare(without_comment);
+    let without_quotes = text::strip_blanks_and_quotes(without_comment);
     let mut texts = vec![&normalized[..], without_blanks, without_quotes];
     texts.dedup();
     if pattern.is_path {

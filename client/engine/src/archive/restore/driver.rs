@@ -104,13 +104,13 @@ pub(super) struct RestoreDriver<'a> {
     options: RestoreOptions,
     /// Creates the files, and keeps the statistics. Must be dropped before `target`, which makes folders read-only
     /// again.
-    files: FileRestorer<'a>,
+    file_restorer: FileRestorer<'a>,
     target: TargetTree,
-    /// Must be dropped after `files`, which may move more files aside.
+    /// Must be dropped after `file_restorer`, which may move more files aside.
     displaced_guard: DisplacedReportGuard<'a>,
 
     // Entries that are created later.
-    queue: FetchQueue,
+    download_queue: FetchQueue,
     /// The hard-linked files whose first name may not have been created yet, by their file system and inode.
     link_groups: HashSet<(u64, u64)>,
     /// The further names of those files, which are linked after the queue is drained.
@@ -161,9 +161,9 @@ impl<'a> RestoreDriver<'a> {
             reporter,
             options,
             target: TargetTree::new(root_key, target, home.path(), options),
-            files: FileRestorer::new(reader, reporter, options, journal, policy, StoredVersions::new(session)),
+            file_restorer: FileRestorer::new(reader, reporter, options, journal, policy, StoredVersions::new(session)),
             displaced_guard: DisplacedReportGuard { displacer, reporter, must_report: !options.dry_run },
-            queue: FetchQueue::default(),
+            download_queue: FetchQueue::default(),
             link_groups: HashSet::new(),
             further_hard_links: Vec::new(),
             deferred: DeferredWork::default(),
@@ -185,7 +185,7 @@ impl<'a> RestoreDriver<'a> {
 
     /// Makes this part of a recovery, which may replace only the given files.
     pub(super) fn replacing_only(mut self, replaceable: &ReplaceableFiles) -> Self {
-        self.files.replace_only(replaceable.clone());
+        self.file_restorer.replace_only(replaceable.clone());
         self.is_recovery = true;
         self
     }
@@ -228,7 +228,7 @@ impl<'a> RestoreDriver<'a> {
         match (self.run_phases_boxed(named, wanted).await, self.failure.take()) {
             (Err(error), _) => {
                 // The files that were written by then still count. A second error would add nothing.
-                let _ = self.files.collect(WaitFor::AllFiles).await;
+                let _ = self.file_restorer.collect_finished(WaitFor::AllFiles).await;
                 Err(self.build_error(None, error))
             }
             (Ok(()), Some((key, error))) => Err(self.build_error(Some(key), error)),
@@ -239,24 +239,28 @@ impl<'a> RestoreDriver<'a> {
     /// Returns the statistics, and discards the journal if every file was restored.
     fn into_stats(mut self) -> RestoreStats {
         self.displaced_guard.must_report = false;
-        self.files.stats.displaced = self.displaced_guard.displacer.displaced();
-        if self.files.stats.left_out == 0
-            && let Some(journal) = &self.files.journal
+        self.file_restorer.stats.displaced = self.displaced_guard.displacer.displaced();
+        if self.file_restorer.stats.left_out == 0
+            && let Some(journal) = &self.file_restorer.journal
         {
             journal.end();
         }
-        self.files.stats
+        self.file_restorer.stats
     }
 
     /// Builds the restore's error. If the disk is full while replaced files are being kept, the error says so.
     fn build_error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
         let source = match source {
-            FileError::Write(path, error) if is_full(&error) && self.files.is_keeping_both => {
+            FileError::Write(path, error) if is_full(&error) && self.file_restorer.is_keeping_both => {
                 FileError::NoSpaceForBoth(path, error)
             }
             source => source,
         };
-        RestoreError { restored: self.files.stats.files + self.files.stats.same, key, source }
+        RestoreError {
+            restored: self.file_restorer.stats.files + self.file_restorer.stats.already_in_place,
+            key,
+            source,
+        }
     }
 
     /// Boxes the future, so that the restore's loop is compiled in this crate. The caller's crate may be optimised
@@ -277,7 +281,7 @@ impl<'a> RestoreDriver<'a> {
         for link in std::mem::take(&mut self.deferred.links) {
             self.create_deferred(link).await?;
         }
-        self.target.finish(&mut self.files.stats.metadata_errors)?;
+        self.target.finish(&mut self.file_restorer.stats.metadata_errors)?;
         self.report_missing(&offline_nodes)
     }
 
@@ -287,7 +291,7 @@ impl<'a> RestoreDriver<'a> {
             let mut replaced = self.replace_repository(&repository).await;
             if is_disk_full(&replaced) {
                 let needed = size_of(self.reader, &repository.key, &repository.entry).await?;
-                if self.files.delete_to_make_space(&repository.local_path, needed) {
+                if self.file_restorer.delete_to_make_space(&repository.local_path, needed) {
                     replaced = self.replace_repository(&repository).await;
                 }
             }
@@ -299,8 +303,8 @@ impl<'a> RestoreDriver<'a> {
     /// Scans the whole selection once, and restores all that can be read.
     async fn scan_once(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         // Keep the counts of what earlier scans have created. This scan counts the rest again.
-        let RestoreStats { files: created_earlier, bytes, replaced, .. } = self.files.stats;
-        self.files.stats = RestoreStats { files: created_earlier, bytes, replaced, ..RestoreStats::default() };
+        let RestoreStats { files: created_earlier, bytes, replaced, .. } = self.file_restorer.stats;
+        self.file_restorer.stats = RestoreStats { files: created_earlier, bytes, replaced, ..RestoreStats::default() };
         self.deferred = DeferredWork::default();
         self.failure = None;
         self.keys_restored_with_database.clear();
@@ -324,7 +328,8 @@ impl<'a> RestoreDriver<'a> {
         }
         self.flush_queue().await?;
         // This scan has found the files of earlier scans in place, but those are counted as created.
-        self.files.stats.same = self.files.stats.same.saturating_sub(created_earlier);
+        self.file_restorer.stats.already_in_place =
+            self.file_restorer.stats.already_in_place.saturating_sub(created_earlier);
         Ok(())
     }
 
@@ -355,7 +360,7 @@ impl<'a> RestoreDriver<'a> {
             let role = if wanted == Wanted::Yes { FolderRole::Selected } else { FolderRole::Ancestor };
             self.target.record_folder_entry(&key, entry.clone(), role);
         }
-        self.files.stats.any_wanted |= wanted == Wanted::Yes;
+        self.file_restorer.stats.has_matched_any |= wanted == Wanted::Yes;
         if self.keys_restored_with_database.remove(&key) {
             return Ok(());
         }
@@ -379,20 +384,20 @@ impl<'a> RestoreDriver<'a> {
 
     /// Restores a selected entry that has got its local path.
     async fn restore_item(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        if self.files.attributes(&item.entry).is_ok_and(|attributes| attributes.lacks_xattrs) {
-            self.files.stats.incomplete += 1;
-            self.reporter.report(Event::XattrsMissing { key: &item.key, nth: self.files.stats.incomplete });
+        if self.file_restorer.attributes(&item.entry).is_ok_and(|attributes| attributes.lacks_xattrs) {
+            self.file_restorer.stats.lacking_xattrs += 1;
+            self.reporter.report(Event::XattrsMissing { key: &item.key, nth: self.file_restorer.stats.lacking_xattrs });
         }
 
         // The comparison of its Git repository has shown that the file is already in place.
         if item.entry.kind == EntryKind::File
             && self.was_found_in_repository(&item)
-            && self.files.link_group(&item.entry).is_none()
+            && self.file_restorer.link_group(&item.entry).is_none()
         {
-            let accepted = self.files.accept_existing(&item).await;
+            let accepted = self.file_restorer.accept_existing(&item).await;
             self.record_outcome(item, accepted)?;
             // Count the files that have become durable meanwhile. This waits only if the batch being synced is full.
-            return self.collect_renamed(WaitFor::SpaceInBatch).await;
+            return self.record_finished_files(WaitFor::SpaceInBatch).await;
         }
         // A SQLite journal must not be restored without its database.
         if self.repository.is_none()
@@ -411,7 +416,7 @@ impl<'a> RestoreDriver<'a> {
         result: Result<PrepareOutcome, FileError>,
     ) -> Result<(), FileError> {
         match result {
-            Ok(PrepareOutcome::Kept) => {
+            Ok(PrepareOutcome::LocalFileKept) => {
                 if let Some(occupied_keys) = self.occupied_keys {
                     occupied_keys.lock().insert(Bytes::copy_from_slice(&item.key));
                 }
@@ -438,7 +443,7 @@ impl<'a> RestoreDriver<'a> {
         } else if matches!(error, FileError::InUse(_)) {
             self.reporter.report(Event::Protected(error));
         } else {
-            leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(&OsStr::from_bytes(key)), error);
+            leave_out(self.reporter, &mut self.file_restorer.stats.left_out, Path::new(&OsStr::from_bytes(key)), error);
         }
         Ok(())
     }
@@ -464,8 +469,8 @@ impl<'a> RestoreDriver<'a> {
         let existing = file.symlink_metadata().map_err(write_error(&file))?;
         // The file is moved aside unless the vault has its contents.
         let file_key = folder_key.slice(..folder_key.len() - 1);
-        self.files.record_if_stored(&file_key, &file, &existing).await;
-        let moved_to = self.files.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
+        self.file_restorer.check_may_overwrite(&file_key, &file, &existing).await;
+        let moved_to = self.file_restorer.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
         // A dry run only pretends to move the file.
         let is_still_there = moved_to.is_none() || self.options.dry_run;
         if is_still_there {
@@ -474,7 +479,7 @@ impl<'a> RestoreDriver<'a> {
         let local_path = self.target.resolve(key);
         self.target.file_in_the_way = None;
         if local_path.is_ok() || moved_to.is_some() {
-            self.files.count_replaced(&file, moved_to.as_deref());
+            self.file_restorer.count_replaced(&file, moved_to.as_deref());
         }
         Ok(local_path)
     }
@@ -482,8 +487,12 @@ impl<'a> RestoreDriver<'a> {
     /// Counts and reports the keys that got another name, because the target does not allow theirs.
     fn report_renamed_keys(&mut self) {
         for RenamedKey { key, local_path } in std::mem::take(&mut self.target.renamed) {
-            self.files.stats.renamed += 1;
-            self.reporter.report(Event::Renamed { key: &key, path: &local_path, nth: self.files.stats.renamed });
+            self.file_restorer.stats.renamed += 1;
+            self.reporter.report(Event::Renamed {
+                key: &key,
+                path: &local_path,
+                nth: self.file_restorer.stats.renamed,
+            });
         }
     }
 }

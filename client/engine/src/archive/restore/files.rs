@@ -2,10 +2,11 @@
 //!
 //! The `RestoreDriver` calls these methods in turn:
 //!
-//! 1. `prepare` compares the entry with what is on the disk, and creates it if that needs no download.
+//! 1. `create_unless_download_needed` compares the entry with what is on the disk, and creates it if that needs no
+//!    download.
 //! 2. `download_and_queue` writes a file's content under a temporary name, and hands it to the `Renamer`, a thread that
 //!    syncs and renames files in batches.
-//! 3. `collect` counts the files that the `Renamer` has finished.
+//! 3. `collect_finished` counts the files that the `Renamer` has finished.
 //!
 //! The `ReplacePolicy` decides what happens to a different local file. By default it is overwritten if the vault has
 //! its contents, and is otherwise *moved aside* into a dated folder.
@@ -50,7 +51,7 @@ pub(super) enum PrepareOutcome {
     /// The entry exists now, and needs nothing more.
     Done,
     /// A different local file is at its path, and is kept.
-    Kept,
+    LocalFileKept,
     /// It is a file whose bytes have to be written.
     NeedsContent,
 }
@@ -65,7 +66,7 @@ enum LocalContent {
 /// The file system's number and the inode, which all hard links to one file share.
 type HardLinkId = (u64, u64);
 
-/// A file that the `Renamer` could not give its final name, with the error or with `PrepareOutcome::Kept`.
+/// A file that the `Renamer` could not give its final name, with the error or with `PrepareOutcome::LocalFileKept`.
 type UnfinishedFile = (RestoreItem, Result<PrepareOutcome, FileError>);
 /// Creates the non-folder entries of one restore.
 pub(super) struct FileRestorer<'a> {
@@ -77,7 +78,7 @@ pub(super) struct FileRestorer<'a> {
     first_link_paths: HashMap<HardLinkId, (PathBuf, Entry)>,
     /// The downloaded beginnings of large files whose remainder this restore could not read, by target path. A retry
     /// reuses them.
-    partial_downloads: HashMap<PathBuf, fs::File>,
+    failed_downloads: HashMap<PathBuf, fs::File>,
     /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
     overcounted_bytes: u64,
     /// The temporary files that earlier, interrupted restores have left on the disk.
@@ -106,7 +107,7 @@ impl<'a> FileRestorer<'a> {
             options,
             stats: RestoreStats::default(),
             first_link_paths: HashMap::new(),
-            partial_downloads: HashMap::new(),
+            failed_downloads: HashMap::new(),
             overcounted_bytes: 0,
             leftovers: StaleTempFiles::default(),
             renamer: Renamer::new(policy),
@@ -136,7 +137,12 @@ impl<'a> FileRestorer<'a> {
     /// from before the check.
     ///
     /// Returns whether the file may be overwritten. If not, it must be moved aside.
-    pub(super) async fn record_if_stored(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
+    pub(super) async fn check_may_overwrite(
+        &mut self,
+        key: &Bytes,
+        local_path: &Path,
+        existing: &fs::Metadata,
+    ) -> bool {
         // The other policies never move a file aside, and only a regular file has contents to lose.
         let ReplacePolicy::Safely { stored, .. } = &self.renamer.policy else { return true };
         if !existing.is_file() {
@@ -161,8 +167,8 @@ impl<'a> FileRestorer<'a> {
         self.reporter.report(Event::Replaced { path, moved_to, nth: self.stats.replaced });
     }
 
-    pub(super) fn count_same(&mut self, entry: &Entry) {
-        self.stats.same += 1;
+    pub(super) fn count_already_in_place(&mut self, entry: &Entry) {
+        self.stats.already_in_place += 1;
         self.report_progress(entry.size);
     }
 
@@ -202,7 +208,7 @@ impl<'a> FileRestorer<'a> {
     /// Returns whether a large file can reuse chunks from an older or a partial local version.
     pub(super) fn has_local_chunks(&mut self, RestoreItem { entry, local_path, .. }: &RestoreItem) -> bool {
         entry.size > SMALL_FILE_LIMIT
-            && (self.partial_downloads.contains_key(local_path)
+            && (self.failed_downloads.contains_key(local_path)
                 || local_path.exists()
                 || self.leftovers.longest_for(local_path).is_some())
     }
@@ -214,7 +220,7 @@ impl<'a> FileRestorer<'a> {
 
     /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
     /// Call it after each file.
-    pub(super) async fn collect(&mut self, wait_for: WaitFor) -> Result<Vec<UnfinishedFile>, FileError> {
+    pub(super) async fn collect_finished(&mut self, wait_for: WaitFor) -> Result<Vec<UnfinishedFile>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
         let mut unfinished = Vec::new();
         for (item, outcome) in self.renamer.collect(wait_for).await.ok_or_else(stopped)? {
@@ -222,7 +228,7 @@ impl<'a> FileRestorer<'a> {
                 Err(error) => unfinished.push((item, Err(error))),
                 Ok(RenameOutcome::LocalFileKept) => {
                     self.stats.kept += 1;
-                    unfinished.push((item, Ok(PrepareOutcome::Kept)));
+                    unfinished.push((item, Ok(PrepareOutcome::LocalFileKept)));
                 }
                 Ok(outcome) => self.count_renamed(item, &outcome),
             }
@@ -233,7 +239,7 @@ impl<'a> FileRestorer<'a> {
     /// Counts a file that is durable under its final name, and records it for resuming and for its hard links.
     fn count_renamed(&mut self, RestoreItem { entry, local_path, .. }: RestoreItem, outcome: &RenameOutcome) {
         if *outcome == RenameOutcome::Same {
-            self.stats.same += 1;
+            self.stats.already_in_place += 1;
         } else {
             self.stats.files += 1;
             self.stats.bytes += entry.size;
@@ -255,19 +261,19 @@ impl<'a> FileRestorer<'a> {
 
     /// Creates a non-folder entry, and waits until it is durable. No other file may be waiting to be renamed.
     pub(super) async fn create_and_wait(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        let mut prepared = self.prepare(item).await?;
+        let mut prepared = self.create_unless_download_needed(item).await?;
         if prepared == PrepareOutcome::NeedsContent {
             self.download_and_queue(item, None).await?;
             prepared = PrepareOutcome::Done;
         }
-        match self.collect(WaitFor::AllFiles).await?.pop() {
+        match self.collect_finished(WaitFor::AllFiles).await?.pop() {
             Some((_, failed_or_kept)) => failed_or_kept,
             None => Ok(prepared),
         }
     }
 
     /// Creates a non-folder entry, except that it downloads no file content.
-    pub(super) async fn prepare(
+    pub(super) async fn create_unless_download_needed(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<PrepareOutcome, FileError> {
@@ -279,11 +285,11 @@ impl<'a> FileRestorer<'a> {
         }
         if !self.replace_policy().allows(local_path) {
             self.count_kept(entry);
-            return Ok(PrepareOutcome::Kept);
+            return Ok(PrepareOutcome::LocalFileKept);
         }
 
         // The result is recorded in the replace policy, which later decides whether to move the file aside.
-        self.record_if_stored(&item.key, local_path, &existing).await;
+        self.check_may_overwrite(&item.key, local_path, &existing).await;
         // A regular file displaces the local one later, when it is renamed.
         let mut moved_to = None;
         if self.is_created_directly(entry) {
@@ -351,7 +357,7 @@ impl<'a> FileRestorer<'a> {
         let has_content = content == LocalContent::Present;
         if self.options.dry_run {
             if has_content {
-                self.stats.same += 1;
+                self.stats.already_in_place += 1;
             } else {
                 self.stats.files += 1;
                 self.stats.bytes += entry.size;
@@ -367,7 +373,7 @@ impl<'a> FileRestorer<'a> {
             // If the file system has no hard links, this falls through and restores a copy.
             if was_linked || replace_with_hard_link(link_path, local_path).is_ok() {
                 if was_linked {
-                    self.stats.same += 1;
+                    self.stats.already_in_place += 1;
                 } else {
                     self.stats.files += 1;
                 }
@@ -396,7 +402,7 @@ impl<'a> FileRestorer<'a> {
         match entry.kind {
             EntryKind::File => self.sync_existing_file(item),
             _ if content == LocalContent::Present => {
-                self.stats.same += 1;
+                self.stats.already_in_place += 1;
                 if self.options.preserve_all {
                     self.set_metadata(local_path, entry);
                 }
@@ -434,7 +440,7 @@ impl<'a> FileRestorer<'a> {
                 return self.renamer.add(item.clone(), file, temporary_name).map_err(write_error(local_path));
             }
         }
-        self.stats.same += 1;
+        self.stats.already_in_place += 1;
         Ok(())
     }
 

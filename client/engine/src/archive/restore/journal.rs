@@ -32,7 +32,7 @@ impl RestoreJournal {
         let file = lstat(local_path).ok()?;
         let stamp = [file.len(), file.ino(), file.mtime_ns().cast_unsigned(), file.ctime_ns().cast_unsigned()];
         let stamp = stamp.map(u64::to_le_bytes);
-        Some(self.journal.note_key(&[local_path.as_os_str().as_bytes(), &entry.identity(), stamp.as_flattened()]))
+        Some(self.journal.key_for(&[local_path.as_os_str().as_bytes(), &entry.identity(), stamp.as_flattened()]))
     }
 
     /// Returns whether an earlier run has restored this entry to `local_path`, and the file has not changed since.
@@ -66,7 +66,7 @@ impl RestoreJournal {
         let created = std::fs::symlink_metadata(temporary).and_then(|file| file.created()).ok();
         let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_nanos();
         let name = temporary.file_name()?.as_bytes();
-        Some(self.journal.note_key(&[
+        Some(self.journal.key_for(&[
             b"start",
             &entry.identity(),
             name,

@@ -45,7 +45,7 @@ const NODE_MARKERS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store
 ///
 /// If the restore crashed after that, the next one would refuse to write the folder's remaining files. So the caller
 /// finishes all earlier files first.
-pub(super) fn completes_markers(local_path: &Path) -> bool {
+pub(super) fn makes_folder_look_in_use(local_path: &Path) -> bool {
     NODE_MARKERS.iter().chain([&VAULT_MARKERS]).any(|[_, last]| local_path.ends_with(last))
 }
 
@@ -95,7 +95,7 @@ pub(super) struct FileInTheWay {
 struct BranchFolder {
     key: Bytes,
     local_path: PathBuf,
-    /// The names assigned in it. Names that a file system may treat as equal are grouped under their `folded` form.
+    /// The names assigned in it. Names that a file system may treat as equal are grouped under their `case_fold` form.
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
     last_assigned: Option<(Bytes, PathBuf)>,
@@ -432,7 +432,7 @@ fn stays_below(rest: &[u8]) -> bool {
 fn folded(name: &OsStr) -> String {
     let name = human::name(name.as_bytes());
     let name = name.trim_end_matches(['.', ' ']);
-    if name.is_ascii() { name.to_ascii_lowercase() } else { text::folded(name) }
+    if name.is_ascii() { name.to_ascii_lowercase() } else { text::case_fold(name) }
 }
 
 /// Shortens a long name to its beginning, its hash and its end.

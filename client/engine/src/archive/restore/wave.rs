@@ -97,7 +97,7 @@ async fn restore_in_place(
         .replacing_only(wave.replaceable)
         .collecting_occupied(keys_to_put_aside);
     let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
-    Ok(stats.waiting > 0)
+    Ok(stats.needing_offline_nodes > 0)
 }
 
 /// Restores the files with these `keys` into the separate folder. If the wave has no target, all its files go there.
@@ -132,5 +132,5 @@ async fn put_aside(
     .replacing_only(wave.replaceable);
     let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
     // `kept` counts the local files that were in the way.
-    Ok(WaveOutcome { needs_offline_nodes: stats.waiting > 0, lacks_free_paths: stats.kept > 0 })
+    Ok(WaveOutcome { needs_offline_nodes: stats.needing_offline_nodes > 0, lacks_free_paths: stats.kept > 0 })
 }

@@ -55,7 +55,7 @@ impl StripeAuditor<'_> {
     /// `silent`.
     pub(crate) async fn locate(self, stripes: &[StripeId]) -> ShardLocations {
         let members = self.cluster.members().view().all_members();
-        let silent = members.iter().copied().filter(|node| self.cluster.seems_absent(node)).collect();
+        let silent = members.iter().copied().filter(|node| self.cluster.is_down_or_unreachable(node)).collect();
         let mut found = ShardLocations { silent, failures_tolerated: Some(SHARDS_LIMIT), ..ShardLocations::default() };
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let mut holders = vec![StripeHolders::default(); batch.len()];

@@ -117,7 +117,7 @@ impl StripeReader<'_> {
                 self.dial_holders(&holders);
             }
             state.schedule.add_holders(&stripe, holders);
-            state.schedule.add_damaged_holders(&stripe, self.reachable(self.cluster.cache.damaged(&stripe)));
+            state.schedule.add_damaged_holders(&stripe, self.keep_worth_asking(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             // The first waiting read starts the driver.
             !std::mem::replace(&mut state.has_driver, true)

@@ -65,17 +65,17 @@ impl<'c> StripeReader<'c> {
 
     /// Keeps the `holders` that are worth asking: those that are connected, or that are neither reported down nor seem
     /// unreachable. Unlike `likely_holders`, it keeps a node whose last call has failed.
-    pub(super) fn reachable(self, holders: impl IntoIterator<Item = Holder>) -> Vec<Holder> {
+    pub(super) fn keep_worth_asking(self, holders: impl IntoIterator<Item = Holder>) -> Vec<Holder> {
         holders
             .into_iter()
-            .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.seems_absent(node))
+            .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.is_down_or_unreachable(node))
             .collect()
     }
 
     /// Returns the holders that earlier searches and reads have found, and that are worth asking.
     pub(super) fn known_holders(self, stripe: &StripeId) -> Vec<Holder> {
         let holders = self.cluster.cache.get(stripe).holders.into_iter();
-        self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
+        self.keep_worth_asking(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
     /// Connects to the holders that have no connection yet. The read schedule would otherwise use only the connected

@@ -25,7 +25,7 @@ impl Members {
     ///
     /// A backup that begins right after a node has joined may last for days, and should use the better scheme that the
     /// new node allows. So a harmless change counts at once, provided that all voters are up and will vote for it.
-    pub(crate) fn cluster_plan(&self) -> Arc<CapacityModel> {
+    pub(crate) fn capacity_model(&self) -> Arc<CapacityModel> {
         let MembershipState { capacity_models, table, aged_nodes, reported_up, .. } = &mut *self.state.lock();
         let CapacityModels { voted, anticipated } = capacity_models.get_or_insert_with(|| {
             let voted = CapacityModel::of(table, aged_nodes);
@@ -44,7 +44,7 @@ impl Members {
     /// therefore at most 3, and 6+2 becomes 3+2.
     #[must_use]
     pub fn planned_scheme(&self) -> Scheme {
-        let model = self.cluster_plan();
+        let model = self.capacity_model();
         let best_scheme = model.scheme();
         let Some(vetted_count) = model.vetted_node_count() else { return best_scheme };
         let vetted_without_inviter = vetted_count - 1;

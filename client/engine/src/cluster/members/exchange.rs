@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_net::{CallError, LOOKUP_TIMEOUT};
 use potluck_proto::id::NodeId;
-use potluck_proto::member::TableSync;
+use potluck_proto::member::TableRequester;
 use potluck_proto::wire::{Code, reply, request};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, timeout_at};
@@ -207,7 +207,7 @@ impl Cluster {
     async fn exchange_with_some(&self) -> Result<ClusterView, Disconnected> {
         let view = self.members().view();
         let nodes = self.members_by_preference(&view);
-        let former_members = view.table.members_ignoring_votes().filter(|node| !nodes.contains(node));
+        let former_members = view.table.members_including_voted_lost().filter(|node| !nodes.contains(node));
         let mut voted_lost = Vec::from_iter(former_members.take(MAX_CONCURRENT_EXCHANGES));
         let mut attempt = ConnectAttempt::new(nodes);
         let exchange = |node| async move { (node, self.exchange_members(node).await) };
@@ -255,7 +255,7 @@ impl Cluster {
 
     /// Synchronises the member table with a node, page by page. Returns the ids of the nodes that it reports up.
     pub(crate) async fn exchange_members(&self, node: NodeId) -> Result<Vec<Bytes>, CallError> {
-        let mut sync = TableSync::new(None);
+        let mut sync = TableRequester::new(None);
         let mut paging_guard = None;
         loop {
             let view = self.members().view();

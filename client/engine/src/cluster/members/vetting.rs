@@ -12,7 +12,7 @@ use super::Members;
 
 impl Members {
     /// Sets which nodes have been members long enough to be vetted.
-    pub(crate) fn set_long_standing(&self, aged_nodes: AgedNodes) {
+    pub(crate) fn set_aged_nodes(&self, aged_nodes: AgedNodes) {
         let mut state = self.state.lock();
         if state.aged_nodes != aged_nodes {
             state.aged_nodes = aged_nodes;
@@ -33,7 +33,7 @@ impl Members {
     }
 
     /// Returns the members that are up, without the unvetted ones if those can be excluded.
-    pub(crate) fn trusted_up_nodes(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn up_nodes_preferring_vetted(&self) -> BTreeSet<NodeId> {
         let mut up_nodes = self.view().up;
         if self.can_exclude_unvetted() {
             up_nodes.retain(|node| self.is_vetted(node));

@@ -191,7 +191,7 @@ impl ReplicaFacts {
             list: scenario_lists.iter().position(|list| list == replica.list()),
             is_settled: replica.settled(),
             has_head: replica.heads().contains(&HEAD.id()),
-            is_behind: replica.behind(),
+            is_behind: replica.has_lost_heads(),
             members: std::array::from_fn(is_member),
         }
     }
@@ -310,7 +310,7 @@ impl MemoizedReplicas {
             // The earlier lists that the replica has yet to catch up with.
             past: replica.past().to_vec(),
             // What it knows of lost heads, and of its own rollback.
-            loss: replica.loss(),
+            loss_number: replica.loss_number(),
             forgotten: replica.forgotten(),
         };
         let answer_id = intern(&mut self.answers, answer);
@@ -341,7 +341,7 @@ impl MemoizedReplicas {
         let replica = self.replica(attempt.replica_at_start);
         let outcome = match replica.settle_progress(node_id(attempt.node), &answers, is_lost_node, unanswered_count) {
             SettleProgress::Done => SettleOutcome::CaughtUp,
-            SettleProgress::Behind => SettleOutcome::Behind,
+            SettleProgress::HeadsLost => SettleOutcome::Behind,
             SettleProgress::Missing { .. } => SettleOutcome::TooFewAnswers,
         };
         self.settle_cache.insert(key, outcome);

@@ -57,7 +57,7 @@ impl ShardOffer {
 
 /// What a row, or a band of like rows, still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ColumnNeed {
+pub(super) struct RowNeed {
     pub(super) k: usize,
     /// The data shards that reads wait for.
     pub(super) wanted: ShardSet,
@@ -65,7 +65,7 @@ pub(super) struct ColumnNeed {
     pub(super) covered: ShardSet,
 }
 
-impl ColumnNeed {
+impl RowNeed {
     /// The wanted shards that are not covered.
     fn uncovered_wanted(self) -> ShardSet {
         self.wanted & !self.covered

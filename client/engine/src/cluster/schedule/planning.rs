@@ -25,7 +25,7 @@ use std::time::Duration;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::placement::link_estimate::{ASSUMED_UPLINK_RATE, LinkEstimate};
 
-use super::choice::{ColumnNeed, Distance, ShardOffer, ShardSet, has_shard};
+use super::choice::{Distance, RowNeed, ShardOffer, ShardSet, has_shard};
 use super::rows::{ROW_LEN, overlap, rows_of};
 use super::{
     ConnectionInfo, Ending, ReadAction, ReadSchedule, ReadTicket, SentRequest, ShardRequest, Timeliness, TooFewShards,
@@ -102,7 +102,7 @@ struct Band {
     rows: Range<u64>,
     /// The byte range that these rows cover in each shard.
     span: Range<u64>,
-    need: ColumnNeed,
+    need: RowNeed,
 }
 
 /// Whether the known holders could still complete a read.
@@ -324,7 +324,7 @@ impl Planner<'_> {
             }
             rows.end += 1;
         }
-        Band { stripe: id, span: stripe.layout.span(&rows), rows, need }
+        Band { stripe: id, span: stripe.layout.byte_range_of_rows(&rows), rows, need }
     }
 
     fn late_requests(&self, band: &Band) -> impl Iterator<Item = &ShardRequest> {

@@ -14,7 +14,7 @@ use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
-use super::choice::{ColumnNeed, ShardSet, has_shard};
+use super::choice::{RowNeed, ShardSet, has_shard};
 
 /// The bytes of each shard in one row.
 pub(super) const ROW_LEN: u64 = BLOCK_LEN as u64;
@@ -34,7 +34,7 @@ impl StripeLayout {
 
     /// Splits a range of the stripe's data by the data shards that hold it. Returns each shard's index, and the range
     /// within that shard.
-    pub(in crate::cluster) fn parts(self, data_range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
+    pub(in crate::cluster) fn shard_ranges(self, data_range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
         let mut shard_ranges = Vec::new();
         for shard_index in data_range.start / self.shard_len..data_range.end.div_ceil(self.shard_len) {
             let shard_start = shard_index * self.shard_len;
@@ -46,13 +46,13 @@ impl StripeLayout {
     }
 
     /// The range of each shard that these rows cover.
-    pub(super) fn span(self, rows: &Range<u64>) -> Range<u64> {
+    pub(super) fn byte_range_of_rows(self, rows: &Range<u64>) -> Range<u64> {
         rows.start * ROW_LEN..self.shard_len.min(rows.end * ROW_LEN)
     }
 
     /// The bytes of data in a row, without the last shards' padding.
-    pub(super) fn data_in(self, row: u64) -> u64 {
-        let row_range = self.span(&(row..row + 1));
+    pub(super) fn data_len_of_row(self, row: u64) -> u64 {
+        let row_range = self.byte_range_of_rows(&(row..row + 1));
         let data_len_of = |shard_index: u64| self.data_len.saturating_sub(shard_index * self.shard_len);
         (0..self.scheme.k() as u64).map(|shard_index| overlap(&row_range, &(0..data_len_of(shard_index)))).sum()
     }
@@ -93,7 +93,7 @@ impl ShardSlice {
 pub(in crate::cluster) enum DataSegment {
     Fetched(Bytes),
     /// The range of shard `index` must be decoded from the same range of k other shards, each given with its index.
-    Coded {
+    NeedsDecoding {
         index: usize,
         other_shards: Vec<(usize, Bytes)>,
     },
@@ -110,7 +110,7 @@ pub(super) struct Row {
     /// The holders whose block in this row is damaged, each with the index of its shard.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
     /// One entry for each waiting read: the index of the shard that it wants.
-    pub(super) wanted: Vec<usize>,
+    pub(super) wanted_shards: Vec<usize>,
     /// The bytes of data that reads have taken. They show whether the row has data left that a later read may want.
     pub(super) served_bytes: u64,
     /// The number of the last planning pass that has dealt with the row, so that each pass does so only once.
@@ -119,14 +119,14 @@ pub(super) struct Row {
 
 impl Row {
     /// Returns which shards reads want, and which have arrived or are in flight.
-    pub(super) fn need(&self, k: usize) -> ColumnNeed {
-        let wanted = self.wanted.iter().fold(0, |set, index| set | 1 << index);
-        ColumnNeed { k, wanted, covered: self.received | self.in_flight }
+    pub(super) fn need(&self, k: usize) -> RowNeed {
+        let wanted = self.wanted_shards.iter().fold(0, |set, index| set | 1 << index);
+        RowNeed { k, wanted, covered: self.received | self.in_flight }
     }
 
     /// Whether a read waits for a block that can be neither served nor decoded yet.
     pub(super) fn is_awaited(&self, k: usize) -> bool {
-        self.wanted.iter().any(|index| !self.can_serve(*index, k))
+        self.wanted_shards.iter().any(|index| !self.can_serve(*index, k))
     }
 
     /// Whether the block of shard `index` has arrived or can be decoded.
@@ -146,8 +146,8 @@ impl Row {
 
     /// Records that one read no longer waits for shard `index`, and has taken `served_bytes` from this row.
     pub(super) fn remove_reader(&mut self, index: usize, served_bytes: u64) {
-        if let Some(position) = self.wanted.iter().position(|wanted| *wanted == index) {
-            self.wanted.swap_remove(position);
+        if let Some(position) = self.wanted_shards.iter().position(|wanted| *wanted == index) {
+            self.wanted_shards.swap_remove(position);
         }
         self.served_bytes += served_bytes;
     }
@@ -176,11 +176,11 @@ impl Row {
         }
         let end = self.slices.iter().map(ShardSlice::end).fold(range.end, u64::min);
         let other_shards = self.slices.iter().map(|slice| (slice.index, slice.slice(&(range.start..end)))).collect();
-        (DataSegment::Coded { index, other_shards }, end)
+        (DataSegment::NeedsDecoding { index, other_shards }, end)
     }
 
-    /// Copies the row's bytes, `span` of each shard, out of the larger replies that hold them, so that those can be
-    /// freed. Returns their size.
+    /// Copies the row's bytes, `byte_range_of_rows` of each shard, out of the larger replies that hold them, so that
+    /// those can be freed. Returns their size.
     pub(super) fn copy_out_of_replies(&mut self, span: &Range<u64>) -> usize {
         for slice in self.slices.iter_mut().filter(|slice| !slice.is_detached) {
             let bytes = Bytes::copy_from_slice(&slice.slice(span));

@@ -93,7 +93,7 @@ impl Model {
         for segment in segments {
             let (index, len) = match segment {
                 DataSegment::Fetched(bytes) => (usize::from(bytes[0]), bytes.len()),
-                DataSegment::Coded { index, other_shards } => {
+                DataSegment::NeedsDecoding { index, other_shards } => {
                     let distinct = BTreeMap::from_iter(other_shards.iter().map(|(_, bytes)| (bytes[0], bytes.len())));
                     assert_eq!(
                         Vec::from_iter(distinct.into_values()),
@@ -242,7 +242,7 @@ proptest! {
         let reads = Vec::from_iter(ends.into_iter().map(read));
         let can_be_had = |index: &usize| !matches!(homes[*index], Home::Away | Home::Hangs);
         for ((range, _), ended) in reads.iter().zip(model.read_all(&reads)) {
-            let has_own = model.layout.parts(range).iter().all(|(index, _)| can_be_had(index));
+            let has_own = model.layout.shard_ranges(range).iter().all(|(index, _)| can_be_had(index));
             prop_assert_eq!(ended.is_some(), has_own || (0..k + m).filter(can_be_had).count() >= k);
         }
     }

@@ -332,7 +332,7 @@ impl World {
                 left: false,
                 leaving: false,
                 full: false,
-                fill: 0,
+                used_sixteenths: 0,
                 software: String::new(),
             };
             table.add_record(record.sign(&key));

@@ -39,7 +39,7 @@ async fn a_written_head_is_read_and_an_older_one_is_refused() {
     let read = world.client().await.heads().read_heads(vault(&world)).await;
     assert_eq!((read.heads, read.stale), (vec![head(&world, 2)], None));
     let error = client.heads().write_head(&head(&world, 1)).await.unwrap_err();
-    assert!(matches!(error, WriteHeadError::Dominated(newer) if newer == [head(&world, 2)]));
+    assert!(matches!(error, WriteHeadError::Superseded(newer) if newer == [head(&world, 2)]));
 }
 
 #[tokio::test]

@@ -153,7 +153,7 @@ impl CapacityDrop {
         let current = ShareCapacity {
             file_bytes,
             scheme: scheme.to_string(),
-            disk_bytes: reports.capacity_model.disks().total(),
+            disk_bytes: reports.capacity_model.usable_space().total(),
             contributed_bytes: account.offered_bytes,
         };
         let update_result =

@@ -177,7 +177,7 @@ fn has_unaccepted_gaps(backup: &ListedSnapshot) -> bool {
 /// accepted ones if the user has accepted any, or if it is a nightly backup, which accepts a skipped mount by itself.
 fn may_have_gaps(session: &Session, backup: &ListedSnapshot, choices: &UserChoices) -> bool {
     let has_nightly_backups = || session.folder().shared_folder().nightly_profile().exists();
-    has_unaccepted_gaps(backup) || !choices.accepted.is_empty() || has_nightly_backups()
+    has_unaccepted_gaps(backup) || !choices.accepted_gaps.is_empty() || has_nightly_backups()
 }
 
 impl ComputerBackups {
@@ -197,7 +197,7 @@ impl ComputerBackups {
         }
         Self {
             backed_up_ms: own_backups.iter().map(|listed| ended_ms(listed, now_ms)).max(),
-            gaps: choices.apply(&gaps.into_iter().collect()),
+            gaps: choices.mark_accepted_gaps(&gaps.into_iter().collect()),
             restores_only: choices.restores_only,
             unsaved_folders: unsaved_folders(session, &own_backups),
         }

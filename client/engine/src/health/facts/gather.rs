@@ -172,7 +172,7 @@ impl HealthStatus {
         // Locking a vault replaces its keys, which begins a new key epoch.
         let is_locked = session.access().lock_status().epoch > 0;
         let prune_advice = backups::prune_advice(snapshots, is_locked);
-        if prune_advice.is_some() && session.may_remove().is_ok() && !self.applies_retention {
+        if prune_advice.is_some() && session.require_prune_right().is_ok() && !self.applies_retention {
             self.pending_vault_work.extend(prune_advice);
         }
         self.computers = computers::list(session, state, snapshots).await?;

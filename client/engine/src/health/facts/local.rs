@@ -79,10 +79,10 @@ impl LocalFacts {
         let has_agent = settings.as_ref().map_or(true, |read| read.as_ref().is_some_and(|settings| settings.enabled));
         let mut journal = AgentJournal::read(vault);
         let choices = UserChoices::of(vault);
-        journal.gaps = choices.apply(&journal.gaps);
+        journal.gaps = choices.mark_accepted_gaps(&journal.gaps);
         // Skipped mounts are accepted automatically. Undo that, to find those that the member has not accepted.
         let mounts = journal.gaps.all().iter().filter(|gap| has_agent && gap.kind == GapKind::Mount);
-        let judged = mounts.map(|gap| choices.apply_to_gap(Gap { accepted: false, ..gap.clone() }));
+        let judged = mounts.map(|gap| choices.mark_if_accepted(Gap { accepted: false, ..gap.clone() }));
         let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
         let table = vault.known_members();
         let decisions = [
@@ -91,7 +91,11 @@ impl LocalFacts {
             (vault.unreadable_state::<Erasures>(), "what is left to do of an erasure"),
         ];
         Self {
-            auto_accepted_gaps: if has_agent { choices.apply(&journal.gaps.auto_accepted()) } else { Gaps::default() },
+            auto_accepted_gaps: if has_agent {
+                choices.mark_accepted_gaps(&journal.gaps.to_notify_once())
+            } else {
+                Gaps::default()
+            },
             journal: has_agent.then_some(journal),
             nightly_profile: vault.nightly_profile(),
             settings_error: settings.err().map(|why| why.to_string()),

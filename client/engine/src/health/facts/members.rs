@@ -143,7 +143,7 @@ fn vault_owners(
 /// Adds each node in the overview to the member of its zone.
 fn add_nodes(members: &mut BTreeMap<String, MemberOverview>, session: &Session, overview: &ClusterOverview) {
     let seen_ms = record_last_seen(session, overview);
-    let capacity_model = session.cluster().members().cluster_plan();
+    let capacity_model = session.cluster().members().capacity_model();
     for node in &overview.members {
         let new_member = || MemberOverview { name: node.zone.clone(), ..MemberOverview::default() };
         let member = members.entry(node.zone.clone()).or_insert_with(new_member);

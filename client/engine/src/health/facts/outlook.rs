@@ -189,7 +189,7 @@ impl MemberView<'_> {
 
     /// Previews what `scheme` would mean for this member's capacity.
     fn preview_scheme(&self, scheme: Scheme) -> Option<SchemeOffer> {
-        let members = self.reports.capacity_model.preview(&[ClusterChange::Choose(scheme)]).members;
+        let members = self.reports.capacity_model.preview(&[ClusterChange::ChooseScheme(scheme)]).members;
         let own_preview = members.iter().find(|member| member.vaults.contains(&self.own_vault))?;
         Some(SchemeOffer { scheme, capacity_change: own_preview.describe_change() })
     }

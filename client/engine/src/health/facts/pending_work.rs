@@ -31,7 +31,8 @@ pub(super) fn partition_advice(overview: &ClusterOverview) -> Option<String> {
     let mut reachabilities = overview.members.iter().filter_map(|member| member.reachability.as_deref());
     let is_split =
         !overview.has_majority || reachabilities.any(|reachability| reachability == Reachability::Nobody.name());
-    (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
+    (is_split && overview.stripes.silent_node_count > 0)
+        .then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
 }
 
 /// Describes the repairs and shard moves that are pending, for all vaults.
@@ -39,15 +40,17 @@ pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
     let repairs = stripes.shortfalls.iter().map(|shortfall| {
         let progress = match shortfall.reason() {
-            Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
+            Reason::Repairing if stripes.unblocked_repair_left_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
             Reason::Away if shortfall.wait_ms < 1000 => "is about to begin",
-            Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(shortfall.wait_ms)),
+            Reason::Away if stripes.silent_node_count == 0 => {
+                &format!("begins in {} at the latest", span(shortfall.wait_ms))
+            }
             Reason::Away => &format!("begins in {}, unless the machines come back", span(shortfall.wait_ms)),
-            Reason::TooFewShards if stripes.silent == 0 => {
+            Reason::TooFewShards if stripes.silent_node_count == 0 => {
                 "lacks pieces that are lost: 'potluck check' names the files"
             }
-            Reason::CutOff if stripes.silent == 0 => "waits until the machines reach each other",
+            Reason::CutOff if stripes.silent_node_count == 0 => "waits until the machines reach each other",
             Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
             Reason::TooFewNodes => "needs more machines",
             Reason::Full => "needs room",
@@ -76,7 +79,9 @@ mod tests {
         assert!(cluster_work(&StripeTotals::default()).is_empty());
         for reason in Reason::ALL {
             let shortfalls = vec![Shortfall { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
-            let text = cluster_work(&StripeTotals { shortfalls, repairing_ms: 1, ..StripeTotals::default() }).concat();
+            let text =
+                cluster_work(&StripeTotals { shortfalls, unblocked_repair_left_ms: 1, ..StripeTotals::default() })
+                    .concat();
             assert_eq!(text.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{text}");
             assert!(!text.contains("are away") && !text.contains("come back"), "all machines answer: {text}");
         }

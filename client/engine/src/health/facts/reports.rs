@@ -115,7 +115,7 @@ impl NodeReports {
     fn add_vault_figures(&mut self, session: &Session, table: &MemberTable, ring: &Ring) {
         let vault = session.vault_id();
         // The session's capacity model knows which nodes this device has vetted (known for 30 days).
-        self.capacity_model = CapacityModel::clone(&session.cluster().members().cluster_plan())
+        self.capacity_model = CapacityModel::clone(&session.cluster().members().capacity_model())
             .with_status_replies(table, self.replies());
         self.shares = shares(table, &self.capacity_model, &self.nodes).without_departed(table, Some(vault));
 
@@ -124,7 +124,7 @@ impl NodeReports {
         self.member_verdict = Some(MemberVerdict::of(table, self.replies(), min_shard_count, vault));
         let head_replicas = ring.head_replicas(&vault);
         self.missing_quorum =
-            MissingQuorum::among(&head_replicas, |replica| self.replies().any(|(node, _)| node == *replica));
+            MissingQuorum::check(&head_replicas, |replica| self.replies().any(|(node, _)| node == *replica));
 
         // Old data may have a weaker scheme than new data, so report the worse of the two estimates.
         self.weakest_scheme = session.scheme_choice().recorded_weakest_scheme();
@@ -135,7 +135,7 @@ impl NodeReports {
 
     /// Returns the number of nodes that have not answered.
     pub(in crate::health) fn down_node_count(&self) -> u64 {
-        self.overview.stripes.silent
+        self.overview.stripes.silent_node_count
     }
 
     /// Returns the replies of the nodes that answered.
@@ -209,5 +209,5 @@ fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)>
 /// Computes the members' shares from the usage reports in the nodes' replies.
 fn shares(table: &MemberTable, capacity_model: &CapacityModel, nodes: &[NodeStatus]) -> Shares {
     let usage_reports = replies(nodes).filter_map(|(node, status)| Some((node, status.usage_report.as_ref()?)));
-    Shares::of(table, &capacity_model.disks(), usage_reports)
+    Shares::of(table, &capacity_model.usable_space(), usage_reports)
 }

@@ -76,7 +76,7 @@ impl TheftProtection {
         let prune_search = async {
             // This query shares the search's deadline.
             self.query_retained_data(session).await;
-            let is_needed_data_unlisted = session.maintenance().endangered_parts(state).await? > 0;
+            let is_needed_data_unlisted = session.maintenance().count_endangered(state).await? > 0;
             if is_needed_data_unlisted {
                 // Record the finding before reading the history, which may time out.
                 self.faulty_prune_ms = Some(UNKNOWN_TIME_MS);

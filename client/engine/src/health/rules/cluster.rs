@@ -146,7 +146,7 @@ pub(super) fn report_missing_inviter(facts: &HealthStatus, list: &mut ProblemLis
     if facts.cluster_facts.lacks_inviter {
         list.add(ProblemKind::NoInviter, "no machine of the club can invite")
             .advise("Use the founder's paper with the club's key, on a machine that gives space.")
-            .offer_remedy(Remedy::TakeOver);
+            .offer_remedy(Remedy::RestoreClusterKey);
     }
 }
 
@@ -176,7 +176,7 @@ pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'
                 "Ask its owner whether that is true. The club relies on it whenever it runs. Evicting it needs the club's \
                  key. The owner stays a member, and keeps all backups.",
             )
-            .offer_remedy(Remedy::EvictMachine { node: *node });
+            .offer_remedy(Remedy::EvictNode { node: *node });
     }
 }
 
@@ -184,7 +184,7 @@ pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'
 pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let missing_quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
     // If one of only two nodes is left, the problem `NoQuorum` already asks this question.
-    if missing_quorum.is_some_and(|missing_quorum| missing_quorum.up == 1 && missing_quorum.away.len() == 1) {
+    if missing_quorum.is_some_and(|missing_quorum| missing_quorum.up == 1 && missing_quorum.awaited_nodes.len() == 1) {
         return;
     }
     // Nodes do not measure absences while they lack a majority, so the duration of the missing quorum counts too.
@@ -208,7 +208,7 @@ pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<
             .ui_headline(ui_headline)
             .about(&node.names.terminal)
             .advise("Ask its owner whether it is gone for good. If it will come back, do nothing.")
-            .offer_remedy(Remedy::RetireMachine { node: node.node });
+            .offer_remedy(Remedy::DeclareNodeLost { node: node.node });
     }
 }
 

@@ -75,7 +75,9 @@ impl StoppedBackups {
             .advise(
                 "Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.",
             )
-            .offer_remedy(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
+            .offer_remedy(
+                computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::RevokeDevice { device }),
+            );
     }
 
     /// Reports the finding if the local records do not explain it: the nightly job seems to succeed, yet the vault has

@@ -36,7 +36,7 @@ pub(super) fn report_damage_and_wrong_clock(facts: &HealthStatus, list: &mut Pro
     if is_clock_wrong {
         list.add(ProblemKind::WrongClock, "this computer's clock differs from the other machines' by more than a day")
             .advise("Set the clock. Until then, no old backup is thinned out.")
-            .offer_remedy(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgentNow);
     }
 }
 
@@ -50,19 +50,19 @@ pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<
             .since(stuck.since_ms)
             .event(stuck.since_ms)
             .advise(format!("{} {SEE_LOG}", stuck.why))
-            .offer_remedy(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgentNow);
     }
     // An older version has recorded a failure without naming the step.
     if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure()) {
         list.add(ProblemKind::MaintenanceFailed, "a step that follows the backup has failed")
             .advise(SEE_LOG)
-            .offer_remedy(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgentNow);
     }
     // The automatic maintenance tracks its own progress: it may keep failing, or just never get to finish.
     if facts.maintenance.is_stuck() {
         list.add(ProblemKind::MaintenanceFailed, "thinning or checking has failed for two weeks")
             .advise(SEE_LOG)
-            .offer_remedy(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgentNow);
     }
     if let Some(ms) = facts.maintenance.stalled_ms(facts.corrected_now_ms()) {
         let time = human::span(Duration::from_millis(ms));
@@ -71,7 +71,7 @@ pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<
             format!("checking or pruning the backups has made no progress for {time}"),
         )
         .advise(SEE_LOG)
-        .offer_remedy(Remedy::RunAgent);
+        .offer_remedy(Remedy::RunAgentNow);
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) fn report_losses(losses: &[LargeLoss], other_computer: Option<&str>, 
     // The remedy compares the last snapshot before the loss with this computer's latest one, so it cannot help with
     // another computer's loss.
     let snapshot_before_loss =
-        losses.iter().find(|loss| loss.found_ms == found_ms).and_then(|loss| loss.before.clone());
+        losses.iter().find(|loss| loss.found_ms == found_ms).and_then(|loss| loss.baseline_id.clone());
     let remedy = match snapshot_before_loss {
         Some(before) if other_computer.is_none() => Remedy::ReviewLoss { before },
         _ => Remedy::ByHand,

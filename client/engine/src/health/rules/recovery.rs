@@ -94,7 +94,7 @@ pub(super) fn report_unfinished_recovery(facts: &HealthStatus, list: &mut Proble
             .ui_headline("The lost computer is not shut out yet.")
             .ui_advice("Potluck keeps trying. If this stays, shut it out under Settings.")
             .advise("If 'potluck agent log' says that it needs your words, run 'potluck device revoke NAME'.")
-            .offer_remedy(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgentNow);
     }
 }
 

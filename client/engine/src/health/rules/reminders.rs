@@ -32,9 +32,10 @@ pub(super) fn report_due_reminders(facts: &HealthStatus, list: &mut ProblemList<
             )
             .offer_remedy(Remedy::CheckSheet);
     }
-    for (folder, copy) in &local.copies.all {
+    for (folder, copy) in &local.copies.by_path {
         // A copy may rotate between several disks. Report the first one that is out of date.
-        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.is_old(facts.corrected_now_ms()))
+        let Some(copy) =
+            [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.needs_reminder(facts.corrected_now_ms()))
         else {
             continue;
         };

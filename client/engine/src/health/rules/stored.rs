@@ -20,18 +20,18 @@ pub(super) fn are_nodes_down(facts: &HealthStatus) -> bool {
 pub(super) fn report_missing_quorum(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
     let Some(quorum) = &reports.missing_quorum else { return };
-    let labels = Vec::from_iter(quorum.away.iter().map(|node| reports.label(*node))).join(", ");
-    let ui_labels = Vec::from_iter(quorum.away.iter().map(|node| reports.ui_label(*node))).join(", ");
-    let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.needed, quorum.up);
+    let labels = Vec::from_iter(quorum.awaited_nodes.iter().map(|node| reports.label(*node))).join(", ");
+    let ui_labels = Vec::from_iter(quorum.awaited_nodes.iter().map(|node| reports.ui_label(*node))).join(", ");
+    let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.quorum_size, quorum.up);
     let problem = list.add(ProblemKind::NoQuorum, text);
-    match quorum.away[..] {
+    match quorum.awaited_nodes[..] {
         // One of only two replicas is left, and it can go on alone if the other is declared lost.
         [node] if quorum.up == 1 => problem
             .advise(format!(
                 "Have {labels} switched on. If it is gone for good, say so on the machine that still runs."
             ))
             .ui_advice(format!("Have {ui_labels} switched on. Go on without it only if it is gone for good."))
-            .offer_remedy(Remedy::RetireMachine { node }),
+            .offer_remedy(Remedy::DeclareNodeLost { node }),
         _ => problem
             .advise(format!("Ask their owners to switch these on: {labels}."))
             .ui_advice(format!("Ask their owners to switch these on: {ui_labels}.")),
@@ -120,7 +120,7 @@ pub(super) fn report_signs_of_theft(facts: &HealthStatus, list: &mut ProblemList
             .offer_remedy(Remedy::ShutOutThief { since_ms });
     }
     for deletion in &theft_protection.large_deletions {
-        list.add(ProblemKind::MassDeletionInVault, deletion.extent())
+        list.add(ProblemKind::MassDeletionInVault, deletion.summary())
             .ui_headline(format!("Much was deleted from your backups since {}.", human::date(deletion.since_ms)))
             .since(deletion.since_ms)
             .event(deletion.since_ms)

@@ -64,7 +64,7 @@ pub(crate) enum LivenessBasis {
 }
 
 /// Identifies a device's index. The devices of one computer trust different snapshots, so each has its own.
-pub(crate) struct IndexOwner {
+pub(crate) struct ChunkIndexIdentity {
     pub(crate) device: DeviceId,
     /// Whether this is the device that runs the computer's scheduled backups.
     pub(crate) is_nightly: bool,
@@ -73,7 +73,7 @@ pub(crate) struct IndexOwner {
 }
 
 /// The newest live set that a writer knows.
-pub(crate) struct FollowedLiveSet {
+pub(crate) struct NewestLiveSet {
     /// It is 0 until the first prune.
     pub(crate) number: u64,
     pub(crate) hash: Digest,
@@ -81,7 +81,7 @@ pub(crate) struct FollowedLiveSet {
     pub(crate) contents: Option<LiveSet>,
 }
 
-impl FollowedLiveSet {
+impl NewestLiveSet {
     /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
         let was_never_pruned = self.number == 0;
@@ -103,7 +103,7 @@ pub(crate) struct ChunkIndex {
     device_slot: i64,
     /// A hash of the index's encryption keys, which shows whether the rows belong to this generation.
     generation_tag: i64,
-    newest_live_set: FollowedLiveSet,
+    newest_live_set: NewestLiveSet,
     /// The packs of the chunks that may not be in the lookup table yet.
     unflushed_chunks: Mutex<HashMap<LookupKey, PackNumber>>,
     is_lookup_table_empty: AtomicBool,
@@ -163,7 +163,11 @@ impl Pack {
 /// Lookups.
 impl ChunkIndex {
     /// Opens a device's index. Returns `None` if the catalog cannot be written.
-    pub(crate) fn open(catalog: Arc<Catalog>, owner: &IndexOwner, newest_live_set: FollowedLiveSet) -> Option<Self> {
+    pub(crate) fn open(
+        catalog: Arc<Catalog>,
+        owner: &ChunkIndexIdentity,
+        newest_live_set: NewestLiveSet,
+    ) -> Option<Self> {
         // Derive keys that belong to this device and generation alone. Their hash of no input identifies them.
         let cipher = catalog.cipher.for_family(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let generation_tag = cipher.database_key(&[]);

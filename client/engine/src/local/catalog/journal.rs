@@ -80,7 +80,7 @@ impl JobJournal {
     }
 
     /// Returns the name of the note about `subject`, which is a keyed 64-bit hash.
-    pub(crate) fn note_key(&self, subject: &[&[u8]]) -> i64 {
+    pub(crate) fn key_for(&self, subject: &[&[u8]]) -> i64 {
         self.sealing.database_key(subject)
     }
 

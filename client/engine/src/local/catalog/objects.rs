@@ -9,13 +9,13 @@ use potluck_proto::id::StripeId;
 use rusqlite::{Connection, params};
 
 use super::Catalog;
-use super::stripes::{StripeFacts, stripe_key, upsert_stripe};
+use super::stripes::{StripeHeaderFields, stripe_key, upsert_stripe};
 use crate::vault::pointer::Pointer;
 
 /// A stripe that this computer has uploaded, with the objects in it.
 pub(crate) struct WrittenStripe {
     pub(crate) stripe: StripeId,
-    pub(crate) facts: StripeFacts,
+    pub(crate) facts: StripeHeaderFields,
     pub(crate) objects: Vec<(Pointer, Bytes)>,
 }
 
@@ -31,7 +31,7 @@ impl Catalog {
     /// Records an uploaded stripe's header fields and objects.
     pub(crate) fn store_written(&self, written: &WrittenStripe) {
         self.write_if_space(|connection| {
-            self.upsert_with_facts(connection, &written.stripe, &written.facts)?;
+            self.upsert_with_header_fields(connection, &written.stripe, &written.facts)?;
             insert(connection, &written.objects)
         });
     }

@@ -33,7 +33,7 @@ const REMOVE_ORPHANS: &str = "
 
 /// The fields of a stripe's header that prune and recode need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StripeFacts {
+pub(crate) struct StripeHeaderFields {
     pub(crate) scheme: Scheme,
     pub(crate) data_len: u32,
     pub(crate) shard_len: u32,
@@ -41,7 +41,7 @@ pub(crate) struct StripeFacts {
     pub(crate) live_set_at_write: u64,
 }
 
-impl StripeFacts {
+impl StripeHeaderFields {
     pub(crate) fn of(header: &StripeHeader) -> Self {
         Self {
             scheme: header.scheme,
@@ -74,7 +74,8 @@ pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
 }
 
 /// Inserts or updates a stripe's row. Its live set number becomes the highest of `live_set_number`, its present number,
-/// and that of the last applied set. `encrypted_header_fields` replaces the column `facts`, unless it is `None`.
+/// and that of the last applied set. `encrypted_header_fields` replaces the column `header_fields`, unless it is
+/// `None`.
 pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,
@@ -121,20 +122,20 @@ fn delete_orphans(connection: &Connection, spared: &BTreeSet<StripeId>) -> rusql
 
 impl Catalog {
     /// Returns the cached header fields of a stripe.
-    pub(crate) fn facts(&self, stripe: &StripeId) -> Option<StripeFacts> {
+    pub(crate) fn header_fields(&self, stripe: &StripeId) -> Option<StripeHeaderFields> {
         let encrypted: Option<Vec<u8>> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
             query.query_row([stripe_key(stripe)], |row| row.get(0))
         })?;
-        StripeFacts::decode(&self.cipher.open(&stripe.0, &encrypted?)?)
+        StripeHeaderFields::decode(&self.cipher.open(&stripe.0, &encrypted?)?)
     }
 
     /// Inserts or updates a stripe's row, with its header fields encrypted.
-    pub(crate) fn upsert_with_facts(
+    pub(crate) fn upsert_with_header_fields(
         &self,
         connection: &Connection,
         stripe: &StripeId,
-        fields: &StripeFacts,
+        fields: &StripeHeaderFields,
     ) -> rusqlite::Result<()> {
         upsert_stripe(
             connection,
@@ -145,9 +146,9 @@ impl Catalog {
     }
 
     /// Caches the header fields of stripes, unless the disk is nearly full.
-    pub(crate) fn store_facts(&self, stripes: &[(StripeId, StripeFacts)]) {
+    pub(crate) fn store_header_fields(&self, stripes: &[(StripeId, StripeHeaderFields)]) {
         self.write_if_space(|connection| {
-            stripes.iter().try_for_each(|(stripe, fields)| self.upsert_with_facts(connection, stripe, fields))
+            stripes.iter().try_for_each(|(stripe, fields)| self.upsert_with_header_fields(connection, stripe, fields))
         });
     }
 
@@ -167,7 +168,7 @@ impl Catalog {
     ///
     /// The tree nodes in the `spared` stripes stay, because offline mounts still read them. Those stripes lose their
     /// rows in `stripes` all the same, so nothing assumes that the cluster still has them.
-    pub(crate) fn follow_live_set(&self, live_set_hash: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
+    pub(crate) fn apply_live_set(&self, live_set_hash: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
         let encrypted = self.live_set_cipher().seal(&live_set_hash.0, &live_set.encode());
         let deleted_packs = self.write(|connection| {

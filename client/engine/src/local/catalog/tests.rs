@@ -8,21 +8,21 @@ use potluck_proto::live_set::LiveSet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::chunks::{ChunkIndex, FollowedLiveSet, IndexOwner, LivenessBasis};
+use super::chunks::{ChunkIndex, ChunkIndexIdentity, LivenessBasis, NewestLiveSet};
 use super::journal::JobJournal;
 use super::*;
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultSecret;
 use crate::vault::pointer::Pointer;
 
-const NO_LIVE_SET: FollowedLiveSet = FollowedLiveSet { number: 0, hash: Digest([0; 32]), contents: None };
+const NO_LIVE_SET: NewestLiveSet = NewestLiveSet { number: 0, hash: Digest([0; 32]), contents: None };
 
 fn open(folder: &Path) -> Arc<Catalog> {
     Arc::new(Catalog::new(folder.join("catalog"), &VaultSecret::from_bytes([3; 32]).keys()))
 }
 
-fn index(catalog: &Arc<Catalog>, generation: u8, followed: FollowedLiveSet) -> ChunkIndex {
-    let owner = IndexOwner { device: DeviceId([1; 32]), is_nightly: false, generation: [generation; 32] };
+fn index(catalog: &Arc<Catalog>, generation: u8, followed: NewestLiveSet) -> ChunkIndex {
+    let owner = ChunkIndexIdentity { device: DeviceId([1; 32]), is_nightly: false, generation: [generation; 32] };
     ChunkIndex::open(catalog.clone(), &owner, followed).unwrap()
 }
 
@@ -79,10 +79,10 @@ fn records_that_the_live_set_omits_are_not_used() {
         index(&catalog, 1, NO_LIVE_SET).add(basis, &mut [chunk(number, number)], &[]);
     }
     let listed =
-        index(&catalog, 1, FollowedLiveSet { number: 2, hash: newer, contents: Some(LiveSet::new(2, &[stripe(6)])) });
+        index(&catalog, 1, NewestLiveSet { number: 2, hash: newer, contents: Some(LiveSet::new(2, &[stripe(6)])) });
     assert_eq!(found(&listed, [1, 2, 3, 4, 5, 6]), [false, true, false, true, false, true]);
     assert_eq!(
-        found(&index(&catalog, 1, FollowedLiveSet { number: 2, hash: newer, contents: None }), [2, 4, 6]),
+        found(&index(&catalog, 1, NewestLiveSet { number: 2, hash: newer, contents: None }), [2, 4, 6]),
         [true, true, false]
     );
 }
@@ -97,8 +97,8 @@ fn following_a_live_set_deletes_only_the_records_of_dead_stripes() {
     catalog.store_footprint(1, &dead.stripe, b"of the dead");
     index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
     index(&catalog, 1, NO_LIVE_SET).add(LivenessBasis::Unknown, &mut [chunk(1, 7)], &[dead]);
-    catalog.follow_live_set(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
-    let index = index(&catalog, 1, FollowedLiveSet { number: 1, hash: list, contents: catalog.live_set(&list) });
+    catalog.apply_live_set(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
+    let index = index(&catalog, 1, NewestLiveSet { number: 1, hash: list, contents: catalog.live_set(&list) });
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(
         [dead, live].map(|at| (catalog.has_object(&at), index.is_subtree_indexed(&at.into()))),
@@ -167,7 +167,7 @@ fn damage_gives_misses_and_never_a_wrong_record() {
         }
         std::fs::write(&path, bytes).unwrap();
         let catalog = open(folder.path());
-        let owner = IndexOwner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
+        let owner = ChunkIndexIdentity { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
         let index = ChunkIndex::open(catalog.clone(), &owner, NO_LIVE_SET);
         for (chunk, _) in &chunks {
             let found = index.as_ref().and_then(|index| index.find(&chunk.id, &|_| true));

@@ -77,7 +77,7 @@ pub(crate) struct BatchItem {
     /// Its length before encryption.
     pub(crate) len: u32,
     /// Its offset within the written bytes.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
 /// An entry of the index, which says where an item is in `data`.
@@ -231,7 +231,7 @@ impl CacheFiles {
         self.write_data(direct_file, sealed, offset)?;
         self.index.write_all_at(&(offset + sealed.len() as u64).to_le_bytes(), WRITE_POSITION_OFFSET)?;
         for item in items {
-            self.insert_slot(item.label, item.len, offset + item.at as u64)?;
+            self.insert_slot(item.label, item.len, offset + item.offset as u64)?;
         }
         Ok(())
     }

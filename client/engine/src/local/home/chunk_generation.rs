@@ -16,7 +16,7 @@ use potluck_sys::durable;
 
 use super::writer_state::seat_file_name;
 use super::{GENERATION_FILE, HomeError, MAX_WRITER_SEATS, VaultFolder, io_at, main_device_dir};
-use crate::local::catalog::chunks::IndexOwner;
+use crate::local::catalog::chunks::ChunkIndexIdentity;
 use crate::os::FileAt;
 
 const GENERATION_MAGIC: &[u8; 8] = b"potgener";
@@ -32,11 +32,11 @@ fn read_generation(path: &Path) -> Option<[u8; GENERATION_LEN]> {
 impl VaultFolder {
     /// Returns the identity of this device's chunk index. If it has none yet, `random_generation` supplies a new
     /// generation.
-    pub(crate) fn index_owner(
+    pub(crate) fn chunk_index_identity(
         &self,
         device: DeviceId,
         random_generation: impl FnOnce() -> [u8; 32],
-    ) -> Result<IndexOwner, HomeError> {
+    ) -> Result<ChunkIndexIdentity, HomeError> {
         // Two processes must not each create a generation. This file has no lock of its own, so use that of `seen`,
         // another file in the device's folder.
         let _lock = self.lock_seen()?;
@@ -51,7 +51,7 @@ impl VaultFolder {
         };
         // Only the folder of the device for nightly backups lies inside another device's folder.
         let is_nightly = main_device_dir(self).is_some();
-        Ok(IndexOwner { device, is_nightly, generation })
+        Ok(ChunkIndexIdentity { device, is_nightly, generation })
     }
 
     /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older

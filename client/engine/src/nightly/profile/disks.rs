@@ -29,13 +29,13 @@ impl Profile {
         let Ok(folders) = self.backup_folders() else { return Ok(Vec::new()) };
         let mounted = MountedDisks::now();
         let known_disks = disks::known_disks(vault);
-        let gaps = UserChoices::of(vault).apply(last_gaps);
+        let gaps = UserChoices::of(vault).mark_accepted_gaps(last_gaps);
         let mut moves = Vec::new();
         for old_path in folders {
             let path_in_backup = as_stored(&old_path).to_string_lossy().into_owned();
             // If the last backup found another disk at this path, the folder may have moved although the path exists.
             let has_other_disk =
-                gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&path_in_backup, &gap.path));
+                gaps.open().any(|gap| gap.kind == GapKind::DiskReplaced && is_within(&path_in_backup, &gap.path));
             let Some(new_path) = known_disks.find_moved(&old_path, has_other_disk, &mounted) else { continue };
             if self.may_move(&old_path, &new_path)? {
                 self.move_folder(&old_path, &new_path)?;
@@ -97,7 +97,7 @@ impl Profile {
 /// Records which disk each of the selected `folders` is on. Forgets the disks of all other folders, except those that
 /// hold a copy of the vault.
 fn record_disks(vault: &VaultFolder, folders: &[PathBuf], mounted: &MountedDisks) -> std::io::Result<()> {
-    let copies = RegisteredCopies::of(vault).all;
+    let copies = RegisteredCopies::of(vault).by_path;
     let vault_path = potluck_sys::os::canonical(vault.path())?;
     disks::change_known_disks(vault, |known_disks| {
         known_disks.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));

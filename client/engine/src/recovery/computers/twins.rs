@@ -4,7 +4,7 @@
 //! Each scheduled backup records the times of its computer's recent backups. If one backup lists the times 1, 2 and 3,
 //! and another 1, 2 and 4, they have *diverged*, and come from twins. A list with 1, 2, 4 and 5 *continues* the second.
 
-use super::LostComputer;
+use super::BackedUpComputer;
 use crate::computers::facts::{DivergedBackup, diverged_backups};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 
@@ -15,7 +15,7 @@ const MAX_TWINS: usize = 4;
 async fn last_backup_of_each_twin<'c>(
     session: &Session,
     state: &State,
-    combined: &'c LostComputer,
+    combined: &'c BackedUpComputer,
 ) -> Vec<DivergedBackup<'c>> {
     let backup_times = &combined.recent_backup_times;
     // The backup that has the newest setup record stands for the first twin.
@@ -39,7 +39,11 @@ fn is_made_by(backup: &ListedSnapshot, twin: &DivergedBackup<'_>, all_twins: &[D
 }
 
 /// Splits a computer into its twins. The result is the computer itself if it has none.
-async fn split(session: &Session, state: &State, combined: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
+async fn split(
+    session: &Session,
+    state: &State,
+    combined: BackedUpComputer,
+) -> Result<Vec<BackedUpComputer>, SessionError> {
     let last_backups = last_backup_of_each_twin(session, state, &combined).await;
     if last_backups.len() == 1 {
         return Ok(vec![combined]);
@@ -48,7 +52,7 @@ async fn split(session: &Session, state: &State, combined: LostComputer) -> Resu
     for last_backup in &last_backups {
         let backups = combined.backups.iter().filter(|backup| is_made_by(backup, last_backup, &last_backups)).collect();
         let twin = combined.with_backups(session, state, backups).await?;
-        twins.push(LostComputer { recent_backup_times: last_backup.trail.clone(), ..twin });
+        twins.push(BackedUpComputer { recent_backup_times: last_backup.trail.clone(), ..twin });
     }
     Ok(twins)
 }
@@ -57,13 +61,13 @@ async fn split(session: &Session, state: &State, combined: LostComputer) -> Resu
 pub(super) async fn separate_twins(
     session: &Session,
     state: &State,
-    computers: Vec<LostComputer>,
-) -> Result<Vec<LostComputer>, SessionError> {
+    computers: Vec<BackedUpComputer>,
+) -> Result<Vec<BackedUpComputer>, SessionError> {
     let mut separated = Vec::new();
     for computer in computers {
         let twins = split(session, state, computer).await?;
         let has_twin = twins.len() > 1;
-        separated.extend(twins.into_iter().map(|twin| LostComputer { has_twin, ..twin }));
+        separated.extend(twins.into_iter().map(|twin| BackedUpComputer { has_twin, ..twin }));
     }
     merge_rekeyed_twins(&mut separated);
     clear_lone_twin_flags(&mut separated);
@@ -72,14 +76,14 @@ pub(super) async fn separate_twins(
 
 /// Removes each twin that has since got its own key, and gives its backups to the computer that is listed under that
 /// key. A friend's computer cannot be that computer, whatever times it lists.
-fn merge_rekeyed_twins(computers: &mut Vec<LostComputer>) {
+fn merge_rekeyed_twins(computers: &mut Vec<BackedUpComputer>) {
     // Go backwards, so that a removal does not shift the indexes that are still to come.
     for twin_index in (0..computers.len()).rev() {
         let twin = &computers[twin_index];
         if !twin.has_twin {
             continue;
         }
-        let continues_twin = |computer: &LostComputer| {
+        let continues_twin = |computer: &BackedUpComputer| {
             computer.belongs_to_owner
                 && !computer.has_twin
                 && computer.recent_backup_times.continues(&twin.recent_backup_times)
@@ -92,7 +96,7 @@ fn merge_rekeyed_twins(computers: &mut Vec<LostComputer>) {
 }
 
 /// Clears `has_twin` for each computer that no longer shares its keys with another one in the list.
-fn clear_lone_twin_flags(computers: &mut [LostComputer]) {
+fn clear_lone_twin_flags(computers: &mut [BackedUpComputer]) {
     let device_sets = Vec::from_iter(computers.iter().map(|computer| computer.devices.clone()));
     for computer in computers {
         computer.has_twin &= device_sets.iter().filter(|devices| **devices == computer.devices).count() > 1;

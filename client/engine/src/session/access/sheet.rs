@@ -13,7 +13,7 @@ use rand::seq::SliceRandom;
 use super::vault_policy::VaultAccess;
 use crate::local::home;
 use crate::session::{Session, SessionError};
-use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
+use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, dns_name_of};
 
 /// How many usable nodes a sheet must list, if the cluster has that many, so that one of them may be down.
 const MIN_USABLE_NODES: usize = 2;
@@ -58,7 +58,7 @@ impl VaultAccess<'_> {
         self.session.inner.with_rng(|rng| records.shuffle(rng));
         // Among equally good nodes, prefer one with a DNS name, since names outlast addresses.
         if let Some(index_with_dns_name) =
-            records.iter().position(|record| name_of(&view.table, &record.node()).is_some())
+            records.iter().position(|record| dns_name_of(&view.table, &record.node()).is_some())
         {
             records.swap(0, index_with_dns_name);
         }
@@ -78,7 +78,7 @@ impl VaultAccess<'_> {
         let nodes = records.iter().take(NODES_LIMIT).map(|record| SheetNode {
             node: record.node(),
             addresses: addresses_to_print(&record.addresses),
-            name: name_of(&view.table, &record.node()),
+            name: dns_name_of(&view.table, &record.node()),
         });
         nodes.collect()
     }
@@ -86,7 +86,7 @@ impl VaultAccess<'_> {
     /// Saves which nodes the sheet lists, for `outdated_sheet`.
     pub(crate) fn remember_sheet(self, nodes: &[SheetNode]) -> Result<(), SessionError> {
         let sheet = nodes.to_vec();
-        self.session.change_profile(|settings| home::VaultSettings { sheet, ..settings })
+        self.session.change_settings(|settings| home::VaultSettings { sheet, ..settings })
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     let nodes_in_ring: Vec<&SheetNode> = printed_nodes.iter().filter(|printed| ring.contains(&printed.node)).collect();
     let has_printed_address = |printed: &&SheetNode| {
         let record = table.record(&printed.node);
-        (printed.name.is_some() && printed.name == name_of(&table, &printed.node))
+        (printed.name.is_some() && printed.name == dns_name_of(&table, &printed.node))
             || record.is_some_and(|record| printed.addresses.iter().any(|address| record.addresses.contains(address)))
     };
     let current_nodes: Vec<&SheetNode> = nodes_in_ring.iter().copied().filter(has_printed_address).collect();

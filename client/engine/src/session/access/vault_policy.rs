@@ -133,7 +133,7 @@ fn locked_computer_name(session: &Session) -> String {
 async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
     let secret = session.secret()?;
     let inner = &session.inner;
-    session.may_remove()?;
+    session.require_prune_right()?;
     let name = locked_computer_name(session);
     let add_to_roster = |terms: &mut PolicyTerms, roster: &mut Roster| {
         if terms.grace_period.is_zero() && !has_locked_computer(roster) {

@@ -11,7 +11,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
 use super::disk_fit::fit_in_half_of_free_space;
-use super::{Capacity, PRUNE_QUOTA_EXCESS, free_on_nodes};
+use super::{Capacity, PRUNE_QUOTA_EXCESS, free_file_bytes_from_replies};
 use crate::session::quota::Quota;
 
 /// How many reserves for small files make a tenth of the quota.
@@ -42,7 +42,7 @@ impl Quota {
     /// Returns the file bytes that may be recoded automatically from the `old` scheme to the `new` one, while backups
     /// add `growth`. Less is kept free if the data does not grow, since it then needs the space only until the next
     /// prune, or if it has no parity, since that is urgent.
-    fn recode_budget(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
+    fn recodable_bytes(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         // This compares the overheads n/k of the two schemes, without division.
         let takes_more_space = new.n() * old.k() > old.n() * new.k();
         let has_parity = old.m() > 0;
@@ -82,12 +82,12 @@ impl Capacity<'_> {
         let expects_third_copy = self.expects_third_copy(&table, new_scheme);
         let by_quota = quota.map_or(u64::MAX, |quota| {
             let usable_limit = if expects_third_copy { quota.limit / 3 * 2 } else { quota.limit };
-            Quota { limit: usable_limit.min(long_term_share), ..quota }.recode_budget(old_scheme, new_scheme, growth)
+            Quota { limit: usable_limit.min(long_term_share), ..quota }.recodable_bytes(old_scheme, new_scheme, growth)
         });
 
         let headroom_divisor = if has_parity { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
         let disk_headroom = SchemePlanner::of(&table).capacity(new_scheme) / headroom_divisor;
-        let by_disks = free_on_nodes(&nodes, new_scheme).saturating_sub(disk_headroom);
+        let by_disks = free_file_bytes_from_replies(&nodes, new_scheme).saturating_sub(disk_headroom);
         by_disks.min(by_quota)
     }
 
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn a_nearly_used_share_stops_only_a_recode_that_takes_more_of_it() {
         let budget = |k, m| {
-            Quota { limit: 1500, used: 1200 }.recode_budget(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap(), 0)
+            Quota { limit: 1500, used: 1200 }.recodable_bytes(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap(), 0)
         };
         assert_eq!([budget(1, 2), budget(2, 2)], [60, 0]);
     }
@@ -167,7 +167,7 @@ mod tests {
         let [old, new] = [0, 1].map(|m| Scheme::new(1, m).unwrap());
         for (growth, left) in [(0, 100), (250, 250)] {
             let mut quota = Quota { limit: 2000, used: 900 };
-            (0..30).for_each(|_| quota.used += 2 * quota.recode_budget(old, new, growth));
+            (0..30).for_each(|_| quota.used += 2 * quota.recodable_bytes(old, new, growth));
             assert_eq!(quota.free_bytes(new), left);
         }
     }

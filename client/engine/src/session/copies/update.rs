@@ -170,7 +170,7 @@ pub(crate) async fn update(
         }
         Err(why) => matches!(why, CopyUpdateError::Session(why) if is_loss(why)),
     };
-    if !may_repair_vault || session.cluster().is_local_only() || session.may_remove().is_err() {
+    if !may_repair_vault || session.cluster().is_local_only() || session.require_prune_right().is_err() {
         return first;
     }
 
@@ -431,7 +431,8 @@ impl CopyUpdate<'_> {
         self.add_to_progress_total(&stripes, footprint);
         let mut damaged = BTreeSet::new();
         for stripe in stripes {
-            let is_intact = self.run_on_disk(STRIPE_TIMEOUT, move |copy| Ok(copy.load(&stripe).is_some())).await?;
+            let is_intact =
+                self.run_on_disk(STRIPE_TIMEOUT, move |copy| Ok(copy.load_stripe(&stripe).is_some())).await?;
             if !is_intact {
                 damaged.insert(stripe);
             }
@@ -501,7 +502,7 @@ impl CopyUpdate<'_> {
             if absent_count > 0 {
                 return Err(CopyError::StripesUnavailable(absent_count as u64));
             }
-            changed_state.map_or(Ok(()), |state| copy.commit(&state))
+            changed_state.map_or(Ok(()), |state| copy.commit_state(&state))
         })
         .await
     }

@@ -81,7 +81,7 @@ pub async fn give(
     to: &Recipient,
 ) -> Result<CreatedGift, GiftError> {
     let session = writer.session.clone();
-    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    session.require_prune_right().map_err(|_| GiftError::NoRight)?;
     if key.is_empty() || !matches!(entry.kind, EntryKind::File | EntryKind::Dir) {
         return Err(GiftError::NotGivable);
     }

@@ -185,7 +185,7 @@ pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Res
 /// Ends the open gifts to the member `recipient` whose path is one of `keys`, or lies above or below one. Returns their
 /// descriptions.
 pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
-    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    session.require_prune_right().map_err(|_| GiftError::NoRight)?;
     let mut writer = session.writer().await?;
     let is_selected =
         |gift: &GiftRecord| same_name(&gift.recipient, to) && keys.iter().any(|key| gift.overlaps_path(key));

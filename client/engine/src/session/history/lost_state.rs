@@ -74,9 +74,9 @@ async fn confirm_loss(history: VaultHistory<'_>, heads: &OwnerHeads, lost_stripe
     let maintenance = history.session.maintenance();
     let commit_probe = maintenance.probe_lost_objects(&heads.lost_commits).await;
     let still_missing = history.session.cluster().auditor().find_missing(lost_stripes).await;
-    let is_commit_back = commit_probe.is_transient;
+    let is_commit_back = commit_probe.is_readable_again;
     let is_stripe_back = lost_stripes.iter().any(|stripe| !still_missing.stripes.contains_key(stripe));
-    let silent_or_lost_nodes = maintenance.with_lost_nodes(still_missing.silent);
+    let silent_or_lost_nodes = maintenance.plus_declared_lost_nodes(still_missing.silent);
     if is_commit_back || is_stripe_back {
         return None;
     }
@@ -108,7 +108,11 @@ impl OwnerHeads {
                     // Notify the nodes that the stripe is needed and lacks shards. If all replicas were restored from
                     // older images, no inventory lists it.
                     let commit_stripe = [root.pointer.stripe].into_iter();
-                    session.cluster().writer().enroll_lacking(session.vault_id(), commit_stripe, head.live_set).await;
+                    session
+                        .cluster()
+                        .writer()
+                        .report_needed_but_incomplete(session.vault_id(), commit_stripe, head.live_set)
+                        .await;
                     owner_heads.lost_commits.insert(root.pointer.into(), LossKind::Unreachable);
                     owner_heads.lost.push(head);
                 }
@@ -147,7 +151,7 @@ impl LostState {
             merged.live_set = merged.live_set.max(LiveSetId::named_by(head));
         }
         // The last live set may omit this state's stripes, so the commit must ask the nodes not to delete them.
-        merged.needs_prune_protection = true;
+        merged.needs_holds = true;
         // The user has accepted only this loss, so later merges must fail on unreadable data again.
         merged.drops_unreadable = false;
     }

@@ -25,7 +25,7 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, HeadId, StripeId};
 use potluck_proto::time_units::DAY_MS;
 
-pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
+pub(in crate::session) use self::guests::{FormerHeads, fail_on_newer_format};
 pub(in crate::session) use self::late_heads::LiveSetId;
 use self::late_heads::{EnforcedLiveSets, StatePosition};
 pub(in crate::session) use self::offer::{CommitLink, MAX_GUEST_ENTRIES, UnmergedCause, UnmergedCommit};
@@ -60,7 +60,7 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) live_set: LiveSetId,
     /// Some parts come from states that are based on another live set, so `live_set` may omit their stripes. A commit
     /// of this state must first place holds on them.
-    pub(in crate::session) needs_prune_protection: bool,
+    pub(in crate::session) needs_holds: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
     // This and `drops_unreadable` are options that the caller sets before the merge.
@@ -189,7 +189,7 @@ impl<'a> VaultHistory<'a> {
         let newest = enforced_live_sets.newest(&owners).unwrap_or(merged.live_set);
         if newest != merged.live_set && newest.number >= merged.live_set.number {
             merged.live_set = newest;
-            merged.needs_prune_protection = true;
+            merged.needs_holds = true;
         }
     }
 
@@ -249,7 +249,7 @@ impl<'a> VaultHistory<'a> {
         if !needed.unreadable.is_empty() {
             return Err(needed.unreadable.swap_remove(0).error);
         }
-        let listed = liveness.live_set_of(live_set.hash).await?;
+        let listed = liveness.load_live_set(live_set.hash).await?;
         liveness.hold(needed.footprint.stripes().filter(|stripe| !listed.contains(stripe)), live_set.number).await
     }
 }
@@ -281,7 +281,7 @@ impl MergedState {
         }
         let first = self.unmerged_guests.first()?;
         Some(match first.cause {
-            UnmergedCause::Newer(_) => first.to_string(),
+            UnmergedCause::NewerFormat(_) => first.to_string(),
             _ => format!("{first}; 'potluck check' tells whether they are lost"),
         })
     }
@@ -325,7 +325,7 @@ impl MergedState {
             trees::merge_trees(store, session, self, &mut commit, root).await?;
         }
         self.vector.join(&commit.vector);
-        self.needs_prune_protection |= !self.parents.is_empty() && self.live_set != live_set;
+        self.needs_holds |= !self.parents.is_empty() && self.live_set != live_set;
         self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
         self.parents.push((parent, commit.vector));
         self.live_set = self.live_set.max(live_set);

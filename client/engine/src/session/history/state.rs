@@ -83,7 +83,7 @@ pub struct State {
     /// The commits of guests that could not be merged.
     pub(in crate::session) unmerged_guests: Vec<UnmergedCommit>,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.
-    pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
+    pub(in crate::session) merged_tree_nodes: Arc<HashMap<Digest, Bytes>>,
     /// Where its readers get tree nodes.
     pub(in crate::session) source: MetadataSource,
     /// Whether the state was built from heads that this computer saved for offline use, instead of those on the
@@ -99,14 +99,14 @@ pub struct State {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommitStamp {
     /// The number that identifies the writer.
-    pub(crate) number: u64,
+    pub(crate) writer_id: u64,
     pub(crate) counter: u64,
 }
 
 impl State {
     /// Whether this commit is among its ancestors.
     pub(crate) fn includes(&self, commit: CommitStamp) -> bool {
-        self.vector.get(commit.number) >= commit.counter
+        self.vector.get(commit.writer_id) >= commit.counter
     }
 
     /// Returns this state with all its reads, including those of snapshots, going through the catalog. Searches use
@@ -319,11 +319,11 @@ impl<'a> VaultHistory<'a> {
             may_have_lost_commits: heads.may_have_lost_commits,
             head_count: heads.heads.len(),
             conflicts: merged.conflicts,
-            live_set: (!merged.needs_prune_protection).then_some(merged.live_set.hash),
+            live_set: (!merged.needs_holds).then_some(merged.live_set.hash),
             vector: merged.vector,
             has_unmerged_owner: merged.owner_merge_error.is_some(),
             unmerged_guests: merged.unmerged_guests,
-            overlay: Arc::new(store.overlay),
+            merged_tree_nodes: Arc::new(store.overlay),
             source: store.source,
         };
         Ok((state, origin))

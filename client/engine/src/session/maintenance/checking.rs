@@ -86,7 +86,7 @@ pub struct CheckReport {
     /// The stripes with at least one unproved shard.
     pub degraded: Vec<DegradedStripe>,
     /// Shards that a node claimed to hold but could not prove.
-    pub unproved: u64,
+    pub failed_proofs: u64,
     /// Bytes that were read and compared.
     pub bytes_read: u64,
     /// Nodes that did not answer and may hold the missing shards.
@@ -207,7 +207,12 @@ impl Maintenance<'_> {
         let live_set =
             heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
         let stripes = degraded.iter().map(|degraded| degraded.stripe);
-        self.session.inner.cluster.writer().enroll_lacking(self.session.vault_id(), stripes, live_set).await;
+        self.session
+            .inner
+            .cluster
+            .writer()
+            .report_needed_but_incomplete(self.session.vault_id(), stripes, live_set)
+            .await;
     }
 }
 
@@ -222,7 +227,7 @@ fn open_check_journal(session: &Session, sample: StripeSample) -> (Arc<JobJourna
         &sample.to.to_le_bytes(),
         &[is_fixed.into()],
     ]));
-    let seed_key = journal.note_key(&[b"seed"]);
+    let seed_key = journal.key_for(&[b"seed"]);
     let seed = journal.number(seed_key).unwrap_or(sample.seed);
     journal.set(seed_key, &seed.to_le_bytes());
     (journal, seed)
@@ -281,7 +286,7 @@ impl<'a> CheckRun<'a> {
         };
         // Fetch the metadata in those stripes from the cluster once, even if the catalog has it.
         reader.source = MetadataSource::recheck(stripes_to_prove, self.journal.clone());
-        let TreeSurvey { footprint, unwanted_parts: skipped_subtrees, .. } =
+        let TreeSurvey { footprint, unaffected_subtrees: skipped_subtrees, .. } =
             self.survey(state, &reader, trees.clone()).await;
         // Progress counts the bytes read, or the bytes proved if no contents are read.
         let contents = self.scope.contents_sample();
@@ -292,7 +297,7 @@ impl<'a> CheckRun<'a> {
         let traversal = Traversal::of_roots(reader.keys(), trees).with_visited(skipped_subtrees);
         let stripes = self.walk(&reader, traversal, &mut report).await;
         let silent_nodes = self.prove(stripes, &footprint, &mut report).await;
-        report.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent_nodes).len();
+        report.unavailable_nodes = self.session.maintenance().plus_declared_lost_nodes(silent_nodes).len();
         report
     }
 
@@ -301,7 +306,7 @@ impl<'a> CheckRun<'a> {
     /// sample.
     async fn survey(&self, state: &State, reader: &Reader, trees: LabeledRoots) -> TreeSurvey {
         match self.scope {
-            CheckScope::Full { .. } => TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees).await },
+            CheckScope::Full { .. } => TreeSurvey { unaffected_subtrees: HashSet::new(), ..reader.survey(trees).await },
             CheckScope::SampleOnly(sample) => {
                 // Only the side effect is needed: it finds the metadata that the nodes have lost but the catalog still
                 // has.
@@ -358,7 +363,7 @@ impl<'a> CheckRun<'a> {
 
     /// Continues the byte counts of an interrupted run.
     fn resume_totals(&self, report: &mut CheckReport) {
-        let journaled = |record: &[u8]| self.journal.number(self.journal.note_key(&[record])).unwrap_or(0);
+        let journaled = |record: &[u8]| self.journal.number(self.journal.key_for(&[record])).unwrap_or(0);
         report.bytes_read = journaled(PLAIN_BYTES_RECORD);
         Progress::add(&self.progress.bytes_read, journaled(STORED_BYTES_RECORD));
     }
@@ -402,7 +407,7 @@ impl<'a> CheckRun<'a> {
 
     /// Returns the key under which the journal marks a chunk as verified.
     fn journal_key(&self, fingerprint: u128) -> i64 {
-        self.journal.note_key(&[b"chunk", &fingerprint.to_le_bytes()])
+        self.journal.key_for(&[b"chunk", &fingerprint.to_le_bytes()])
     }
 
     /// Adds a finished read to the report and, if it succeeded, to the journal.
@@ -418,8 +423,8 @@ impl<'a> CheckRun<'a> {
         Progress::add(&self.progress.bytes_read, read.stored_len.into());
         self.journal.set(self.journal_key(read.fingerprint), &[]);
         let stored_bytes = self.progress.bytes_read.load(Ordering::Relaxed);
-        self.journal.set(self.journal.note_key(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
-        self.journal.set(self.journal.note_key(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());
+        self.journal.set(self.journal.key_for(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
+        self.journal.set(self.journal.key_for(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());
         self.journal.save_if_due();
     }
 
@@ -430,7 +435,7 @@ impl<'a> CheckRun<'a> {
         footprint: &Footprint,
         report: &mut CheckReport,
     ) -> BTreeSet<NodeId> {
-        let complete_key = |stripe: &StripeId| self.journal.note_key(&[b"whole", stripe.as_bytes()]);
+        let complete_key = |stripe: &StripeId| self.journal.key_for(&[b"whole", stripe.as_bytes()]);
         let reads_contents = self.scope.contents_sample().is_some();
         let advance_progress = |stripe: &StripeId| {
             Progress::add(&self.progress.bytes_read, if reads_contents { 0 } else { footprint.bytes_in(stripe) });
@@ -444,7 +449,7 @@ impl<'a> CheckRun<'a> {
         for batch in to_prove.chunks(MAX_STRIPES_PER_REQUEST) {
             for (stripe, audit) in self.session.inner.cluster.auditor().prove(batch, &mut silent_nodes).await {
                 advance_progress(&stripe);
-                report.unproved += audit.failed.len() as u64;
+                report.failed_proofs += audit.failed.len() as u64;
                 let scheme = audit.scheme;
                 let proved = audit.shards.len();
                 if scheme.is_some_and(|scheme| proved == scheme.n()) {

@@ -36,6 +36,6 @@ impl Maintenance<'_> {
         let backup_times =
             |(_, reply)| if let reply::Kind::LastBackups(reply) = reply { reply.all } else { Vec::new() };
         // Ask all nodes that may hold shards.
-        self.session.cluster().ask_holders(call, REPORT_TIMEOUT).await.into_iter().flat_map(backup_times).collect()
+        self.session.cluster().ask_up_members(call, REPORT_TIMEOUT).await.into_iter().flat_map(backup_times).collect()
     }
 }

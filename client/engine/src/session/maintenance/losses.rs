@@ -45,7 +45,7 @@ pub(in crate::session) struct LossProbe {
     /// The number of unavailable nodes, which may hold the objects.
     pub(in crate::session) unavailable_nodes: usize,
     /// Whether an unreachable object is available again.
-    pub(in crate::session) is_transient: bool,
+    pub(in crate::session) is_readable_again: bool,
 }
 
 /// Returns the error's message, without the advice that `SessionError` adds to a read error.
@@ -94,7 +94,7 @@ impl TreeLoss {
     fn of_commit(commit: &UnmergedCommit) -> Self {
         Self {
             tree: TreeLabel::Snapshots,
-            entries: commit.entries,
+            entries: commit.missing_entry_count,
             bytes: 0,
             why: commit.to_string(),
             missing: LostEntries::default(),
@@ -166,7 +166,7 @@ impl Maintenance<'_> {
         let lost_items: Vec<&UnreadableItem> =
             unreadable.iter().filter(|item| hides_subtree(item) && is_loss(&item.error)).collect();
         let lost_commits: Vec<TreeLoss> =
-            state.unmerged_guests.iter().filter(|commit| commit.is_loss()).map(TreeLoss::of_commit).collect();
+            state.unmerged_guests.iter().filter(|commit| commit.may_be_abandoned()).map(TreeLoss::of_commit).collect();
         if lost_items.is_empty() && lost_commits.is_empty() {
             return Ok(VaultLosses::default());
         }
@@ -179,7 +179,7 @@ impl Maintenance<'_> {
                 to_probe.insert(object, LossKind::Unreachable);
             }
         }
-        let LossProbe { unavailable_nodes, is_transient } = self.probe_lost_objects(&to_probe).await;
+        let LossProbe { unavailable_nodes, is_readable_again: is_transient } = self.probe_lost_objects(&to_probe).await;
 
         let mut losses = VaultLosses { all: lost_commits, unavailable_nodes, is_transient };
         if let Some(first_item) = lost_items.first() {
@@ -201,8 +201,9 @@ impl Maintenance<'_> {
             audit.is_some_and(|audit| audit.scheme.is_some_and(|scheme| audit.shards.len() >= scheme.k()))
         };
         // A damaged object is available but stays damaged.
-        let is_transient = lost.iter().any(|(object, kind)| *kind == LossKind::Unreachable && is_available(object));
-        LossProbe { unavailable_nodes: self.with_lost_nodes(silent_nodes).len(), is_transient }
+        let is_readable_again =
+            lost.iter().any(|(object, kind)| *kind == LossKind::Unreachable && is_available(object));
+        LossProbe { unavailable_nodes: self.plus_declared_lost_nodes(silent_nodes).len(), is_readable_again }
     }
 
     /// Returns how many nodes were declared lost. `VaultLosses::unavailable_nodes` includes them.
@@ -211,7 +212,7 @@ impl Maintenance<'_> {
     }
 
     /// Adds the nodes that were declared lost to the `silent` ones, which did not answer. They too may come back.
-    pub(in crate::session) fn with_lost_nodes(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    pub(in crate::session) fn plus_declared_lost_nodes(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         silent.extend(self.declared_lost_nodes());
         silent
     }
@@ -287,7 +288,7 @@ pub(crate) async fn without_unreadable_parts(
 /// Drops the lost parts in the next commit and keeps the rest of each tree. Each snapshot adds the dropped entries
 /// to its count of unreadable files.
 pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -> Result<(), SessionError> {
-    writer.session.may_remove()?;
+    writer.session.require_prune_right()?;
     writer.apply_changes().await?;
     let keys = writer.session.inner.keys.clone();
     for TreeLoss { entries, missing, location, .. } in &losses.all {

@@ -26,12 +26,12 @@ pub(crate) use self::holds::hold_all;
 use super::losses::LossKind;
 use super::repack::RepackJob;
 use super::{Maintenance, repack};
-use crate::local::catalog::stripes::StripeFacts;
+use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::local::erasures::Erasures;
 use crate::session::capacity::{SparseStripe, worth_moving};
 use crate::session::gifts::record;
 use crate::session::gifts::record::{GiftRecord, PinnedGifts};
-use crate::session::history::merging::{LiveSetId, UnmergedCause, refuse_newer};
+use crate::session::history::merging::{LiveSetId, UnmergedCause, fail_on_newer_format};
 use crate::session::read::traversal::{LabeledRoots, Traversal, UnreadableItem, Visit, all_trees};
 use crate::session::write::outcome::CommitResult;
 use crate::session::write::unpublished;
@@ -90,11 +90,11 @@ impl Maintenance<'_> {
         // Repacking a stripe that a gift needs would free nothing.
         let gift_stripes =
             PinnedGifts::load(self.session, GiftRecord::list_open(self.session, state).await?).await.stripes();
-        let mut add_stripe = |stripe, live: u64, facts: Option<StripeFacts>| {
+        let mut add_stripe = |stripe, live: u64, facts: Option<StripeHeaderFields>| {
             plan.stripe_count += 1;
             plan.needed_bytes += live;
             // An unavailable stripe stays where it is.
-            let Some(StripeFacts { scheme, data_len, shard_len, .. }) = facts else {
+            let Some(StripeHeaderFields { scheme, data_len, shard_len, .. }) = facts else {
                 plan.unknown_stripes.insert(stripe);
                 return;
             };
@@ -169,11 +169,11 @@ pub(crate) async fn prune_and_list_gifts(
     plan: &PrunePlan,
     progress: &Progress,
 ) -> Result<(PruneReport, PinnedGifts), SessionError> {
-    writer.session.may_remove()?;
+    writer.session.require_prune_right()?;
     ensure_guests_merged(&mut writer, progress).await?;
 
     // Stamp the repacked stripes with the coming live set's number, so that it cannot delete them.
-    writer.upload.set_live_set(writer.working.live_set.number + 1);
+    writer.upload.stamp_with_live_set_number(writer.working.live_set.number + 1);
     progress.total.store(plan.bytes_to_move, Ordering::Relaxed);
     let job = RepackJob { stripes: &plan.sparse, lost: &plan.unknown_stripes, until_ms: u64::MAX };
     let moved = repack::repack_stripes(&mut writer, job, progress).await?;
@@ -181,7 +181,7 @@ pub(crate) async fn prune_and_list_gifts(
     // Others may have pruned meanwhile. Everything written from now on, including the live set's own stripe, survives
     // this live set.
     let number = writer.working.live_set.number + 1;
-    writer.upload.set_live_set(number);
+    writer.upload.stamp_with_live_set_number(number);
     let gifts = Box::pin(record::prune_gifts(&mut writer)).await?;
     // Turn what a mount began to upload but never finished into files, so that the live set includes their data.
     Box::pin(unpublished::publish_abandoned_uploads(&mut writer)).await?;
@@ -194,8 +194,8 @@ pub(crate) async fn prune_and_list_gifts(
 /// Fails if a guest's commit is not merged. The stripes of its snapshots are then unknown, and the live set would omit
 /// them.
 async fn ensure_guests_merged(writer: &mut Writer, progress: &Progress) -> Result<(), SessionError> {
-    refuse_newer(&writer.working.unmerged_guests, "a backup of another device")?;
-    if writer.working.unmerged_guests.iter().any(|commit| commit.cause == UnmergedCause::Blocked) {
+    fail_on_newer_format(&writer.working.unmerged_guests, "a backup of another device")?;
+    if writer.working.unmerged_guests.iter().any(|commit| commit.cause == UnmergedCause::OwnerTreeUnreadable) {
         // The lost part of the snapshot tree that blocked their merge may have been dropped since, so try again.
         merge_heads_again(writer, progress).await?;
     }
@@ -289,6 +289,6 @@ async fn fail_unless_tolerated(writer: &Writer, unreadable_items: Vec<Unreadable
     let maintenance = writer.session.maintenance();
     let probe = maintenance.probe_lost_objects(&lost_objects).await;
     // The loss is not certain if an object is available again, or a node that was not declared lost does not answer.
-    let may_return = probe.is_transient || probe.unavailable_nodes > maintenance.lost_node_count();
+    let may_return = probe.is_readable_again || probe.unavailable_nodes > maintenance.lost_node_count();
     if may_return { Err(error) } else { Ok(()) }
 }

@@ -20,7 +20,7 @@ use potluck_proto::stripe::Scheme;
 
 use super::repack::RepackJob;
 use super::{Maintenance, repack};
-use crate::local::catalog::stripes::StripeFacts;
+use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, RepackReport, Session, SessionError, State};
 
@@ -35,7 +35,7 @@ pub struct WeakStripes {
     /// The weakest scheme that remains after recoding these stripes: that of a skipped stripe, or that of new data.
     pub(crate) weakest_remaining: Option<Scheme>,
     /// The scheme with the largest k among all stripes.
-    pub(crate) widest: Option<Scheme>,
+    pub(crate) widest_scheme: Option<Scheme>,
 }
 
 impl WeakStripes {
@@ -104,7 +104,7 @@ impl SchemeScan {
     fn select(mut self, selection: Selection) -> WeakStripes {
         let mut candidates = std::mem::take(&mut self.weak_stripes);
         candidates.sort_unstable_by_key(|stripe| (self.tolerated_failures(stripe.scheme), stripe.id));
-        let mut selected = WeakStripes { widest: self.widest, ..WeakStripes::default() };
+        let mut selected = WeakStripes { widest_scheme: self.widest, ..WeakStripes::default() };
         for stripe in candidates {
             let total_bytes = selected.bytes + stripe.live_bytes;
             let is_selected = match (selection, stripe.scheme) {
@@ -145,7 +145,7 @@ async fn find_weak_stripes(
     let header_scheme = session.scheme_choice().header_scheme(goal);
 
     let mut scan = SchemeScan { goal, node_count, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
-    let mut visit_stripe = |id, live_bytes, facts: Option<StripeFacts>| {
+    let mut visit_stripe = |id, live_bytes, facts: Option<StripeHeaderFields>| {
         scan.add(ScannedStripe { id, scheme: facts.map(|facts| facts.scheme), live_bytes });
     };
     session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
@@ -196,7 +196,7 @@ pub(crate) async fn recode_until(
     until_ms: u64,
     progress: &Progress,
 ) -> Result<RepackReport, SessionError> {
-    writer.session.may_remove()?;
+    writer.session.require_prune_right()?;
     // While many nodes are offline, the writer falls back to a weaker scheme. Recoding to that would gain nothing.
     let cluster = writer.session.cluster();
     let scheme = writer.session.scheme();

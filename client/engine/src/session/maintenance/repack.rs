@@ -39,7 +39,7 @@ use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 const MAX_BYTES_IN_FLIGHT: u64 = 32 << 20;
 
 /// The most copies between two checkpoints. Their locations take 25 MB of memory.
-pub(super) const MAX_COPIES_PER_CHECKPOINT: usize = 200_000;
+pub(super) const MAX_NEW_LOCATIONS_PER_CHECKPOINT: usize = 200_000;
 
 /// The depth of a reference to a data chunk. Chunk lists have greater depths.
 pub(super) const CHUNK_DEPTH: u8 = 0;
@@ -316,7 +316,7 @@ async fn copy_all(
 ) -> Result<bool, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let unaffected_subtrees =
-        reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unwanted_parts;
+        reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unaffected_subtrees;
     let mut traversal = Traversal::of_roots(reader.keys(), trees).with_visited(unaffected_subtrees);
     let mut is_complete = true;
     while is_complete && let Some(visit) = traversal.next(&reader).await {
@@ -328,7 +328,9 @@ async fn copy_all(
         copier.start_copy(&mut writer.upload, chunk, old_location, progress).await?;
         if writer.session.now_ms() >= job.until_ms {
             is_complete = false;
-        } else if writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= MAX_COPIES_PER_CHECKPOINT {
+        } else if writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
+            || copier.locations.len() >= MAX_NEW_LOCATIONS_PER_CHECKPOINT
+        {
             copier.checkpoint(writer, job, progress).await?;
         }
     }
@@ -347,10 +349,10 @@ pub(super) async fn repoint_trees(
 ) -> Result<UnreadableParts, SessionError> {
     loop {
         let (mut reader, trees) = writer.stored_trees(progress).await?;
-        reader.source = writer.upload.source.clone();
+        reader.source = writer.upload.metadata_source.clone();
         let files = writer.working.files.clone();
         let snapshots = writer.working.snapshots.clone();
-        let unaffected_subtrees = reader.survey_for(trees, is_affected).await.unwanted_parts;
+        let unaffected_subtrees = reader.survey_for(trees, is_affected).await.unaffected_subtrees;
         let pause_at = Instant::now() + REPOINT_INTERVAL;
         let mut repointer = TreeRepointer {
             upload: &mut writer.upload,

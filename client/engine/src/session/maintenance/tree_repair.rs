@@ -18,7 +18,7 @@ use futures_util::future::{BoxFuture, join_all};
 use potluck_proto::id::{ChunkId, StripeId};
 
 use super::repack;
-use super::repack::{MAX_COPIES_PER_CHECKPOINT, RepackJob};
+use super::repack::{MAX_NEW_LOCATIONS_PER_CHECKPOINT, RepackJob};
 use crate::cluster::ReadError;
 use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
@@ -38,7 +38,7 @@ const MAX_WANTED_CHUNKS: usize = 3_500_000;
 #[derive(Debug, Default)]
 pub(crate) struct TreeRepairReport {
     /// The stored bytes that were lost and have been repaired in every tree.
-    pub(crate) bytes: u64,
+    pub(crate) repaired_bytes: u64,
     /// The trees that are still damaged. Empty if no stripe was lost.
     pub(crate) damaged: Vec<TreeLabel>,
     lost: HashSet<StripeId>,
@@ -84,7 +84,8 @@ impl DuplicateSearch {
     /// Starts a search for the chunks of `trees` that lie in the `lost` stripes.
     async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: LabeledRoots) -> Self {
         // The survey lists the subtrees that have no lost stripe, and those need no visit.
-        let intact_subtrees = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
+        let intact_subtrees =
+            reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unaffected_subtrees;
         let mut damaged = Traversal::of_roots(reader.keys(), trees).with_visited(intact_subtrees);
         let mut missing_ids = HashSet::new();
         while missing_ids.len() < MAX_WANTED_CHUNKS
@@ -157,7 +158,7 @@ pub(crate) fn repair_from_copy<'a>(
 ) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
     Box::pin(async move {
         // Rewriting existing snapshots takes the same right as pruning.
-        writer.session.may_remove()?;
+        writer.session.require_prune_right()?;
         // Cache the rewritten tree nodes in the catalog.
         writer.upload.enable_catalog_recording();
         let (mut reader, trees) = writer.stored_trees(progress).await?;
@@ -172,16 +173,16 @@ pub(crate) fn repair_from_copy<'a>(
         progress.total.store(lost_bytes, Ordering::Relaxed);
 
         // The writer too must read lost tree nodes from the catalog, but only while it repairs.
-        writer.upload.source = MetadataSource::Salvage;
+        writer.upload.metadata_source = MetadataSource::Salvage;
         let replaced = replace_lost_chunks(writer, &lost, &reader, trees, copied, progress).await;
-        writer.upload.source = MetadataSource::Catalog;
+        writer.upload.metadata_source = MetadataSource::Catalog;
         replaced?;
         writer.checkpoint(progress).await?;
 
         let (_, trees) = writer.stored_trees(progress).await?;
         let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
         let damaged = damaged_trees(writer, &lost, &reader).await?;
-        Ok(TreeRepairReport { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
+        Ok(TreeRepairReport { repaired_bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
     })
 }
 
@@ -224,7 +225,7 @@ async fn repoint_chunks(
 
 /// Returns whether it is time for a checkpoint, given the number of new locations that wait in memory.
 fn is_checkpoint_due(writer: &Writer, location_count: usize) -> bool {
-    writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || location_count >= MAX_COPIES_PER_CHECKPOINT
+    writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || location_count >= MAX_NEW_LOCATIONS_PER_CHECKPOINT
 }
 
 /// Searches all trees for duplicates and points the damaged trees to them. A long search makes checkpoints, so an

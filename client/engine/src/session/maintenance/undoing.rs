@@ -129,7 +129,7 @@ impl Maintenance<'_> {
 }
 
 async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> Result<UndoReport, SessionError> {
-    session.may_remove()?;
+    session.require_prune_right()?;
     let first_ms = log.begins_ms().ok_or(SessionError::NoHistory(None))?;
     let restore_to_ms = options.restore_to_ms.max(first_ms);
     let old_state = log.state_at(restore_to_ms).await?;
@@ -318,7 +318,7 @@ impl UndoRun<'_> {
     /// Commits the restored entries, and makes sure that no earlier prune deletes their data.
     async fn commit(mut self) -> Result<UndoReport, SessionError> {
         // The last live set may omit the restored stripes, so the commit must make the nodes keep them.
-        self.writer.working.needs_prune_protection = true;
+        self.writer.working.needs_holds = true;
         // In a vault with a grace period, a thief may have published that live set, so it is replaced. That takes a
         // prune, which is unsafe if the state may lack commits.
         let has_grace_period = !self.session.access().lock_status().grace_period.is_zero();

@@ -181,7 +181,7 @@ impl<'a> Offline<'a> {
     /// Returns whether an error means that data is missing or damaged although all nodes answer. A retry would not
     /// help, so such an error must not block the other metadata.
     fn is_permanent_loss(self, error: &SessionError) -> bool {
-        is_loss(error) && self.session.cluster().unresponsive_nodes().is_empty()
+        is_loss(error) && self.session.cluster().down_or_failed_nodes().is_empty()
     }
 
     /// Returns the stripes whose metadata must stay in the catalog even after a prune has dropped them: those of the

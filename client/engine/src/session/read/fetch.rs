@@ -6,7 +6,7 @@
 //! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache
 //!   (`object_from_catalog_or_cluster`); then the cluster (`fetch_object`).
 //! - For file data (`chunk_range`): the memory cache; then the disk cache, if there is one; then one fetch that
-//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_in_turn`, which caches nothing.
+//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_and_open_later`, which caches nothing.
 //!
 //! The memory cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
 //! wherever they are stored. Decryption and verification run on the executor.
@@ -278,14 +278,14 @@ impl Fetcher {
     ) -> Result<Bytes, VaultError> {
         if let Some(coalescer) = self.coalescer.get() {
             // Many small reads suggest a folder traversal, and allow the coalescer to fetch more around each.
-            coalescer.earn_credit_for(pointer.len.into());
+            coalescer.report_needed_fetch(pointer.len.into());
         }
         let FetchedObject { stored, plain, .. } = self.fetch_object(&pointer).await?;
         if let Some(disk) = disk {
             // Copy the bytes, so that the thread's queue does not keep a whole block in memory.
             let catalog = self.catalog.clone();
             let objects = [(pointer, Bytes::copy_from_slice(&stored))];
-            disk.queue_foreign_write(stored.len(), move || _ = catalog.store_objects(&objects));
+            disk.queue_background_job(stored.len(), move || _ = catalog.store_objects(&objects));
         }
         Ok(plain)
     }
@@ -407,7 +407,7 @@ impl Fetcher {
 
     /// Returns whether the chunk can probably be read without the cluster. If it is in the disk cache, it is
     /// prefetched.
-    pub(super) async fn is_cached(&self, chunk: &ChunkRef) -> bool {
+    pub(super) async fn check_cache_and_prefetch(&self, chunk: &ChunkRef) -> bool {
         match (self.chunk_in_memory(chunk), self.disk.get()) {
             (None, Some(disk)) => disk.check_and_prefetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
@@ -419,9 +419,9 @@ impl Fetcher {
     pub(super) async fn report_file_start(&self, size: u64, first: &ChunkRef) {
         if let Some(coalescer) = self.coalescer.get()
             && size <= coalescing::SMALL_READ_LEN
-            && !self.is_cached(first).await
+            && !self.check_cache_and_prefetch(first).await
         {
-            coalescer.earn_credit_for(size);
+            coalescer.report_needed_fetch(size);
         }
     }
 
@@ -473,12 +473,12 @@ impl Fetcher {
         wanted: Vec<(ChunkId, Pointer)>,
         lead: u64,
     ) -> Result<Vec<Bytes>, SessionError> {
-        self.fetch_chunks_in_turn(stripe, range, wanted, lead, async {}).await
+        self.fetch_chunks_and_open_later(stripe, range, wanted, lead, async {}).await
     }
 
     /// Like `fetch_chunks`, but opens the fetched bytes only once `may_open` has resolved. A stream uses this to limit
     /// the memory that opened chunks take.
-    pub(super) async fn fetch_chunks_in_turn(
+    pub(super) async fn fetch_chunks_and_open_later(
         &self,
         stripe: StripeId,
         range: Range<u64>,

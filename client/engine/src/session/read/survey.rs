@@ -33,7 +33,7 @@ pub(in crate::session) struct TreeSurvey {
     pub(in crate::session) unreadable: Vec<UnreadableItem>,
     /// The fingerprints of the readable parts that use none of the stripes which the caller of `survey_for` is looking
     /// for. A later traversal can skip them.
-    pub(in crate::session) unwanted_parts: HashSet<u128>,
+    pub(in crate::session) unaffected_subtrees: HashSet<u128>,
 }
 
 impl TreeSurvey {
@@ -73,7 +73,7 @@ impl Reader {
             let mut reported = HashSet::new();
             while let Some((fingerprint, TreeSurvey { footprint, unreadable: broken, .. })) = parts.next().await {
                 if broken.is_empty() && !footprint.stripes().any(|stripe| wanted(&stripe)) {
-                    survey.unwanted_parts.insert(fingerprint);
+                    survey.unaffected_subtrees.insert(fingerprint);
                 }
                 survey.footprint.merge(&footprint);
                 // Several parts may share an unreadable chunk list, so report each location once.

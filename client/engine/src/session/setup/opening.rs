@@ -180,7 +180,7 @@ pub(in crate::session) fn assemble(
     });
     let saved_user_addresses = shortcuts::shortcuts(&folder)?;
     cluster.members().add_extra_addresses(saved_user_addresses);
-    cluster.set_copies(RegisteredCopies::of(&folder).all.into_keys().collect());
+    cluster.set_copies(RegisteredCopies::of(&folder).by_path.into_keys().collect());
 
     let outage = Arc::new(OutagePolicy::new(cluster.clone()));
     let catalog = Catalog::new(folder.catalog(), &keys);

@@ -122,7 +122,7 @@ impl OwnNode<'_> {
             let node = status.node;
             // A node can invite if it has the cluster's key, or a delegation from it.
             let can_invite =
-                status.reply().is_some_and(|reply| reply.governs || table.delegations().delegation(&node).is_some());
+                status.reply().is_some_and(|reply| reply.governs || table.delegations().permission(&node).is_some());
             if !can_invite || table.losses().is_stolen(&node) {
                 continue;
             }

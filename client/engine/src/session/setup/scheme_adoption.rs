@@ -35,7 +35,7 @@ impl SchemeChoice<'_> {
             }
         }
         let weakest_in_use = self.weakest_scheme_in_use(state).await;
-        self.session.change_profile(|settings| VaultSettings { weakest_scheme_in_use: weakest_in_use, ..settings })
+        self.session.change_settings(|settings| VaultSettings { weakest_scheme_in_use: weakest_in_use, ..settings })
     }
 
     /// Returns the scheme with the least parity among the stored stripes and the scheme for new data. Stored stripes
@@ -61,7 +61,7 @@ impl SchemeChoice<'_> {
         // A scheme that is or was the cluster's default was probably automatic. Any other must have been chosen.
         let was_chosen = !was_default(commit_scheme, node_count) && fits_cluster(commit_scheme, node_count);
         let choice = if was_chosen { Choice::Fixed(commit_scheme) } else { Choice::Auto };
-        self.session.change_profile(|settings| VaultSettings { scheme: choice.fixed_scheme(), ..settings })
+        self.session.change_settings(|settings| VaultSettings { scheme: choice.fixed_scheme(), ..settings })
     }
 }
 

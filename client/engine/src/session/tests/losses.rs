@@ -104,7 +104,11 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     // Set the profile as an older program would after one of our commits.
     let taken = other.inner.profile();
     other
-        .change_profile(|profile| VaultSettings { scheme: "1+3".parse().ok(), recorded_scheme_choice: None, ..profile })
+        .change_settings(|profile| VaultSettings {
+            scheme: "1+3".parse().ok(),
+            recorded_scheme_choice: None,
+            ..profile
+        })
         .unwrap();
     put(&other, "d").await;
     assert_eq!(other.inner.profile(), taken);

@@ -41,6 +41,6 @@ async fn a_staging_without_a_recorded_base_keeps_the_offline_state_that_it_was_l
 
     save(&setup.device, "later").await;
     save(&setup.device, "latest").await;
-    assert_eq!(setup.device.offline().last_state().await.unwrap().file_count, 3);
+    assert_eq!(setup.device.offline().load_offline_state().await.unwrap().file_count, 3);
     assert_eq!(setup.device.offline().unrecorded_base(&staging), Some(shown.encoded_heads()));
 }

@@ -31,7 +31,7 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
     let (_other, _home) = two_wrote_at_once(&setup).await;
     let state = setup.device.state().await.unwrap();
     assert_eq!((state.head_count, state.file_count), (2, 300));
-    assert!(!state.overlay.is_empty());
+    assert!(!state.merged_tree_nodes.is_empty());
     let checked =
         setup.device.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
     assert!(

@@ -48,5 +48,5 @@ impl FileChunks {
 /// Returns the journal name of the record that lists a file's chunks from `offset` on. Since the offset is part of the
 /// name, each record is valid on its own, whichever run saved the previous one.
 pub(super) fn journal_key(journal: &JobJournal, file: i64, offset: u64) -> i64 {
-    journal.note_key(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
+    journal.key_for(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
 }

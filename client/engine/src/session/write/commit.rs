@@ -235,9 +235,9 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
 /// Places holds if the newest live set may omit some of the commit's stripes. The flag that asks for them stays set
 /// until that has succeeded, because a failed checkpoint may be retried.
 async fn place_holds_if_needed(writer: &mut Writer, progress: &Progress) -> Result<(), SessionError> {
-    writer.working.needs_prune_protection |= writer.upload.take_reused_after_prune();
-    if writer.working.needs_prune_protection {
-        writer.protect_from_prune(progress).await?;
+    writer.working.needs_holds |= writer.upload.take_reused_after_prune();
+    if writer.working.needs_holds {
+        writer.hold_unlisted_stripes(progress).await?;
     }
     Ok(())
 }

@@ -46,11 +46,11 @@ pub(crate) async fn upload_streamed(
 ) -> Result<Option<PackedFile>, SessionError> {
     copying.fill(stream).await?;
     if matches!(file.content, Content::Inline(_)) {
-        return Ok(Some(PackedFile::Whole(file.clone())));
+        return Ok(Some(PackedFile::Finished(file.clone())));
     }
     if file.size <= CHUNK_MIN as u64 {
         let source = writer.prepare(Cursor::new(copying.buffer.split()));
-        return Ok(Some(PackedFile::Whole(writer.upload_prepared(source, None, progress).await?.0)));
+        return Ok(Some(PackedFile::Finished(writer.upload_prepared(source, None, progress).await?.0)));
     }
     let chunker = Chunker::new(writer.session.inner.keys.chunking_seed());
     // As in a backup, the first chunk has a fixed length, and the others are content-defined.
@@ -70,5 +70,5 @@ pub(crate) async fn upload_streamed(
         }
         copying.fill(stream).await?;
     }
-    Ok(Some(PackedFile::Chunks(std::mem::take(&mut copying.chunks.content))))
+    Ok(Some(PackedFile::NeedsChunkList(std::mem::take(&mut copying.chunks.content))))
 }

@@ -21,7 +21,7 @@ use rand::RngExt;
 use super::writer::Writer;
 use crate::cluster::StripeAudit;
 use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
-use crate::local::catalog::chunks::{ChunkIndex, FollowedLiveSet, LivenessBasis};
+use crate::local::catalog::chunks::{ChunkIndex, LivenessBasis, NewestLiveSet};
 use crate::local::recovery;
 use crate::session::history::merging::LiveSetId;
 use crate::session::read::survey::{MAX_CONCURRENT_PARTS, TreeSurvey};
@@ -179,7 +179,8 @@ pub(in crate::session) async fn open_index(
     let session = writer.session.clone();
     let live_set = newest_live_set(&session, writer.working.live_set).await;
     // The identity tells this device's index from those of other devices in the same catalog.
-    let identity = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
+    let identity =
+        session.inner.folder.chunk_index_identity(session.device(), || session.inner.with_rng(RngExt::random));
     let catalog = session.inner.fetcher.catalog().clone();
     let identity = identity.inspect_err(|error| catalog.record_error(error)).ok();
     let open = move || identity.and_then(|identity| ChunkIndex::open(catalog, &identity, live_set));
@@ -191,16 +192,16 @@ pub(in crate::session) async fn open_index(
 
 /// Fetches the live set that a state is based on. The index needs it to ignore chunks in stripes that a prune has
 /// dropped. If it cannot be read, the index offers only chunks that are newer than it.
-async fn newest_live_set(session: &Session, id: LiveSetId) -> FollowedLiveSet {
+async fn newest_live_set(session: &Session, id: LiveSetId) -> NewestLiveSet {
     let mut live_set = None;
     if id.number > 0 {
-        match session.liveness().live_set_of(id.hash).await {
+        match session.liveness().load_live_set(id.hash).await {
             Ok(fetched) => live_set = Some(fetched),
             Err(error) => tracing::debug!(%error, "without the sweep's list, only newer chunks count"),
         }
     }
     let (number, hash) = id.number_and_hash();
-    FollowedLiveSet { number, hash, contents: live_set }
+    NewestLiveSet { number, hash, contents: live_set }
 }
 
 /// Marks all chunks that this writer has indexed as committed.
@@ -264,7 +265,7 @@ async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<St
                 index.remove_stripes(&unproved);
             }
             // Stop if retrying cannot help. The stripes of nodes that are offline stay in the index for a later writer.
-            if unproved.is_empty() || silent_nodes.iter().all(|node| session.cluster().seems_absent(node)) {
+            if unproved.is_empty() || silent_nodes.iter().all(|node| session.cluster().is_down_or_unreachable(node)) {
                 break;
             }
         }

@@ -19,5 +19,5 @@ pub(crate) async fn last_writing_host(writer: &Writer, key: &[u8], file: &Entry)
 
 /// Returns the last entry of a deleted folder, if a readable earlier commit has it.
 pub(crate) async fn deleted_folder_entry(writer: &Writer, key: &[u8]) -> Option<Entry> {
-    Box::pin(history(writer).folder(&writer.upload, &writer.session.inner.keys, key)).await
+    Box::pin(history(writer).last_entry_of_folder(&writer.upload, &writer.session.inner.keys, key)).await
 }

@@ -166,7 +166,7 @@ impl ObjectStore {
             let scheme = session.scheme();
             let (quota, shard_bytes) = tokio::join!(session.capacity().quota(), session.capacity().used_on_nodes());
             let free_quota = quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme));
-            let free_bytes = free_quota.min(session.capacity().free_with_full_parity());
+            let free_bytes = free_quota.min(session.capacity().free_file_bytes_from_table());
             let used_bytes = shard_bytes? / scheme.n() as u64 * scheme.k() as u64;
             Some((used_bytes, free_bytes))
         })

@@ -9,10 +9,10 @@ use potluck_proto::stripe::SignedHeader;
 use super::destination::UploadDestination;
 use crate::local::catalog::chunks::ChunkIndex;
 use crate::local::catalog::objects::WrittenStripe;
-use crate::local::catalog::stripes::StripeFacts;
+use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::session::SessionError;
 use crate::vault::entry::ChunkRef;
-use crate::vault::pack::SealedStripe;
+use crate::vault::pack::CodedStripe;
 use crate::vault::pointer::{PendingPointer, Pointer};
 
 /// The chunks and the metadata objects (tree nodes, chunk lists, commits) in an open stripe.
@@ -30,7 +30,7 @@ pub(super) enum CatalogRecording {
     On,
     /// Also marks the new objects as *covered*: the deduplication index has all chunks below them, so indexing can skip
     /// them.
-    Covering,
+    FullyIndexed,
 }
 
 impl CatalogRecording {
@@ -40,7 +40,7 @@ impl CatalogRecording {
         self,
         destination: &UploadDestination,
         index: Option<Arc<ChunkIndex>>,
-        SealedStripe { header, shards, .. }: SealedStripe,
+        CodedStripe { header, shards, .. }: CodedStripe,
         contents: StripeContents,
     ) -> Result<(), SessionError> {
         if self == Self::Off {
@@ -53,10 +53,10 @@ impl CatalogRecording {
             let placed = |it: &PendingPointer| Pointer { stripe, offset: it.offset, len: it.len, hash: it.hash };
             let objects = Vec::from_iter(contents.objects.iter().map(placed));
             let stored = objects.iter().map(|at| (*at, bytes_at(&header, &shards, at))).collect();
-            catalog.store_written(&WrittenStripe { stripe, facts: StripeFacts::of(&header), objects: stored });
+            catalog.store_written(&WrittenStripe { stripe, facts: StripeHeaderFields::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
             if let Some(index) = index {
-                index.add_uncommitted(header.born, &chunks, if self == Self::Covering { &objects } else { &[] });
+                index.add_uncommitted(header.born, &chunks, if self == Self::FullyIndexed { &objects } else { &[] });
             }
         };
         Ok(destination.executor.run(record).await?)

@@ -34,23 +34,23 @@ pub(crate) struct ResumableUpload<R> {
 impl<R> ResumableUpload<R> {
     /// Returns the part of the file that has been packed.
     pub(crate) fn packed_so_far(&self) -> PackedFile {
-        PackedFile::Chunks(self.chunks.content.clone())
+        PackedFile::NeedsChunkList(self.chunks.content.clone())
     }
 }
 
 /// The packed content of a file, or of its beginning.
 pub(crate) enum PackedFile {
     /// The entry already has the final size and content, as that of an inline file does.
-    Whole(Entry),
+    Finished(Entry),
     /// The chunks are packed, but their chunk list is not stored yet: see `Writer::add_file_to_draft`.
-    Chunks(ContentBuilder),
+    NeedsChunkList(ContentBuilder),
 }
 
 impl PackedFile {
     pub(crate) fn size(&self) -> u64 {
         match self {
-            Self::Whole(entry) => entry.size,
-            Self::Chunks(content) => content.size(),
+            Self::Finished(entry) => entry.size,
+            Self::NeedsChunkList(content) => content.size(),
         }
     }
 }
@@ -78,7 +78,7 @@ pub(crate) async fn resume_file<R: Read>(
     progress: &Progress,
 ) -> Result<(), SessionError> {
     // A file of at most one chunk has no position to restore.
-    let Some(PreparedSource::Longer(reader)) = &mut file.unread_source else { return Ok(()) };
+    let Some(PreparedSource::ManyChunks(reader)) = &mut file.unread_source else { return Ok(()) };
     file.chunks = saved_chunks(writer, journal, file_id, progress).await?;
     match file.chunks.size() {
         0 => Ok(()),
@@ -118,7 +118,7 @@ pub(crate) async fn continue_file<R: Read + Send + 'static>(
 ) -> Result<Option<PackedFile>, SessionError> {
     if let Some(source) = file.unread_source.take() {
         if let PreparedSource::Inline(entry) = source {
-            return Ok(Some(PackedFile::Whole(entry)));
+            return Ok(Some(PackedFile::Finished(entry)));
         }
         let checkpoint_at = writer.next_checkpoint();
         file.unread_source =
@@ -128,14 +128,14 @@ pub(crate) async fn continue_file<R: Read + Send + 'static>(
     if has_paused {
         return Ok(None);
     }
-    Ok(Some(PackedFile::Chunks(std::mem::take(&mut file.chunks.content))))
+    Ok(Some(PackedFile::NeedsChunkList(std::mem::take(&mut file.chunks.content))))
 }
 
 /// Gives an entry the content of a file, and stores its chunk list now.
 pub(crate) async fn set_content(writer: &mut Writer, entry: &mut Entry, file: PackedFile) -> Result<(), SessionError> {
     (entry.size, entry.content) = match file {
-        PackedFile::Whole(finished) => (finished.size, finished.content),
-        PackedFile::Chunks(content) => content.finish(&mut writer.upload).await?,
+        PackedFile::Finished(finished) => (finished.size, finished.content),
+        PackedFile::NeedsChunkList(content) => content.finish(&mut writer.upload).await?,
     };
     Ok(())
 }

@@ -87,7 +87,7 @@ impl RollbackGuard {
 
     /// Checks the heads again if connections have changed. A replica cannot be rolled back without losing its
     /// connection.
-    pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
+    pub(super) async fn recheck_if_reconnected(&mut self, session: &Session) -> Result<(), SessionError> {
         let counts = ConnectionCounts::current(session);
         let has_closed = counts.closed != self.connection_counts.closed;
         let has_opened = counts.opened != self.connection_counts.opened;

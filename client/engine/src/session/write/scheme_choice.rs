@@ -115,7 +115,11 @@ impl Session {
 fn is_copied_metadata_scheme(scheme: Scheme, recorded: Choice, node_count: usize) -> bool {
     let automatic_schemes = |size| {
         let planner = SchemePlanner::for_identical_nodes(size, ASSUMED_UPTIME);
-        [availability::default_scheme(size, ASSUMED_UPTIME), planner.best_scheme(), planner.recommended_scheme()]
+        [
+            availability::default_scheme(size, ASSUMED_UPTIME),
+            planner.best_scoring_scheme(),
+            planner.recommended_scheme(),
+        ]
     };
     match recorded {
         Choice::Fixed(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
@@ -161,7 +165,7 @@ impl SchemeChoice<'_> {
         if let Some(scheme) = scheme {
             availability::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
-        self.session.change_profile(|settings| home::VaultSettings {
+        self.session.change_settings(|settings| home::VaultSettings {
             scheme,
             recorded_scheme_choice: Some(PENDING_NAME.into()),
             ..settings
@@ -186,7 +190,7 @@ impl SchemeChoice<'_> {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }
-        self.session.change_profile(|settings| home::VaultSettings {
+        self.session.change_settings(|settings| home::VaultSettings {
             scheme: new_choice.fixed_scheme(),
             recorded_scheme_choice: Some(recorded.name()),
             ..settings
@@ -209,7 +213,7 @@ impl SchemeChoice<'_> {
 
     /// Records the choice made by `set` in the vault now, rather than with this device's next commit.
     pub async fn record(self) -> Result<(), SessionError> {
-        self.session.may_change()?;
+        self.session.require_change_right()?;
         self.session.writer().await?.force_commit().await.map(drop)
     }
 
@@ -220,14 +224,14 @@ impl SchemeChoice<'_> {
     pub(crate) fn header_scheme(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
-        let plan = members.cluster_plan();
+        let plan = members.capacity_model();
         let is_automatic = scheme == plan.scheme() && self.chosen().is_none();
-        if is_automatic && !has_quota { plan.signed_scheme() } else { scheme }
+        if is_automatic && !has_quota { plan.header_scheme() } else { scheme }
     }
 
     /// Saves a choice in the settings, as one that the vault has recorded.
     pub(in crate::session) fn adopt_choice(self, choice: Choice) -> Result<(), SessionError> {
-        self.session.change_profile(|settings| home::VaultSettings {
+        self.session.change_settings(|settings| home::VaultSettings {
             scheme: choice.fixed_scheme(),
             recorded_scheme_choice: Some(choice.name()),
             ..settings

@@ -160,7 +160,7 @@ impl SealerPool {
     /// Reads a source's beginning, and seals it if it is a single chunk.
     pub(super) fn prepare<R: Read>(&self, source: R) -> Result<PreparedSource<R>, SessionError> {
         let bytes = match chunk_reader::begin(source, &self.keys).map_err(SessionError::Source)? {
-            SourceStart::More(reader) => return Ok(PreparedSource::Longer(reader)),
+            SourceStart::More(reader) => return Ok(PreparedSource::ManyChunks(reader)),
             SourceStart::Whole(bytes) => bytes,
         };
         if let Some(entry) = inline_file(&bytes) {
@@ -171,7 +171,7 @@ impl SealerPool {
         let chunk = HashedChunk { id, plain: bytes.into() };
         self.cache(std::slice::from_ref(&chunk));
         let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;
-        Ok(PreparedSource::Single(sealed, length))
+        Ok(PreparedSource::OneChunk(sealed, length))
     }
 
     /// Caches chunks so that a mount can read its own writes locally. A large file's chunks bypass the page cache.
@@ -222,9 +222,9 @@ pub(in crate::session) enum PreparedSource<R> {
     /// Short enough to be stored in its entry.
     Inline(Entry),
     /// A source too short to cut, as a single chunk with its length.
-    Single(SealOutcome, usize),
+    OneChunk(SealOutcome, usize),
     /// A longer source, the rest of which remains to be read.
-    Longer(Box<ChunkReader<R>>),
+    ManyChunks(Box<ChunkReader<R>>),
 }
 
 impl<R> PreparedSource<R> {

@@ -45,7 +45,7 @@ impl<'a> SizeEstimate<'a> {
 /// Adds a chunk to the journal, and returns whether it was new there. Once the journal has failed, no chunk counts as
 /// new.
 fn insert_chunk(journal: &JobJournal, id: &ChunkId) -> bool {
-    let key = journal.note_key(&[b"weighed", id.as_bytes()]);
+    let key = journal.key_for(&[b"weighed", id.as_bytes()]);
     let is_new = !journal.has_failed() && !journal.has(key);
     journal.set(key, &[]);
     journal.save_if_due();
@@ -66,8 +66,8 @@ pub(crate) async fn estimate_file<R: Read + Send + 'static>(
     }
     match source {
         PreparedSource::Inline(entry) => estimate.bytes += entry.size,
-        PreparedSource::Single(chunk, _) => estimate.add(&chunk),
-        PreparedSource::Longer(mut chunk_reader) => {
+        PreparedSource::OneChunk(chunk, _) => estimate.add(&chunk),
+        PreparedSource::ManyChunks(mut chunk_reader) => {
             let mut has_ended = false;
             while !has_ended && estimate.bytes <= limit {
                 let batch;

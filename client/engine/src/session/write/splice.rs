@@ -332,7 +332,7 @@ impl<'a, 'b> Splice<'a, 'b> {
         // Data is lost for good if a complete search of the vault did not find it, or if all nodes answer.
         let is_dropped =
             liveness == Liveness::Pruned && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
-        let is_lost_for_good = is_dropped || self.writer.session.cluster().unresponsive_nodes().is_empty();
+        let is_lost_for_good = is_dropped || self.writer.session.cluster().down_or_failed_nodes().is_empty();
         if !(self.salvage.accepts_loss && is_loss(&error) && is_lost_for_good) {
             return Err(error);
         }

@@ -98,9 +98,9 @@ pub(in crate::session) struct Upload {
     /// A known chunk has been reused since that live set.
     reused_after_prune: bool,
     /// Seals objects and single chunks on the calling task.
-    sealer: Sealer,
+    inline_sealer: Sealer,
     /// Seals chunks on other threads, and has the state of deduplication.
-    sealers: Arc<SealerPool>,
+    sealer_pool: Arc<SealerPool>,
     tracker: Arc<StripeTracker>,
     /// One permit for each stripe in flight.
     in_flight_permits: Arc<Semaphore>,
@@ -111,14 +111,14 @@ pub(in crate::session) struct Upload {
     /// The bytes sent that have been added to the caller's `Progress`.
     reported_bytes: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
-    allowance: QuotaAllowance,
+    quota_allowance: QuotaAllowance,
     /// The contents that are being stored may exceed the quota by a little.
     pub(super) may_exceed_quota: bool,
     /// Bytes of a gateway's large files that are packed into separate stripes (see `objects/bulk.rs`), but not placed.
     unplaced_bulk: UnplacedBytes,
     recording: CatalogRecording,
     /// Where tree nodes are read from.
-    pub(in crate::session) source: MetadataSource,
+    pub(in crate::session) metadata_source: MetadataSource,
 }
 
 /// Bytes that are charged to an upload's quota, but sent separately and not placed yet.
@@ -156,25 +156,25 @@ impl Upload {
             metadata: lane(metadata_scheme, metadata),
             was_pruned: false,
             reused_after_prune: false,
-            sealer: Sealer::new(&keys).map_err(VaultError::from)?,
-            sealers: Arc::new(SealerPool::new(keys, destination.fetcher.clone())),
+            inline_sealer: Sealer::new(&keys).map_err(VaultError::from)?,
+            sealer_pool: Arc::new(SealerPool::new(keys, destination.fetcher.clone())),
             tracker: Arc::default(),
             in_flight_permits: Arc::new(Semaphore::new(MAX_STRIPES_IN_FLIGHT)),
             uplink_permits: Arc::new(Semaphore::new(MAX_SENDING_STRIPES)),
             tasks: JoinSet::new(),
             reported_bytes: 0,
-            allowance: QuotaAllowance::Unknown,
+            quota_allowance: QuotaAllowance::Unknown,
             may_exceed_quota: false,
             unplaced_bulk: Arc::default(),
             recording: if destination.has_offline_state { CatalogRecording::On } else { CatalogRecording::Off },
-            source: MetadataSource::Cluster,
+            metadata_source: MetadataSource::Cluster,
             destination: Arc::new(destination),
         })
     }
 
     /// Looks chunks up in an index, and keeps it up to date.
     pub(super) fn use_index(&self, index: Arc<ChunkIndex>) {
-        let _ = self.sealers.index.set(index);
+        let _ = self.sealer_pool.index.set(index);
     }
 
     /// Records all further stripes and their tree nodes in the catalog. Short commands skip this.
@@ -188,34 +188,34 @@ impl Upload {
     /// are marked as completely indexed.
     pub(super) fn set_index_complete(&mut self, is_complete: bool) {
         if is_complete {
-            self.recording = CatalogRecording::Covering;
-        } else if self.recording == CatalogRecording::Covering {
+            self.recording = CatalogRecording::FullyIndexed;
+        } else if self.recording == CatalogRecording::FullyIndexed {
             self.recording = CatalogRecording::On;
         }
     }
 
     /// Makes the upload read tree nodes through the catalog.
     pub(in crate::session) fn enable_catalog_reads(&mut self) {
-        self.source = MetadataSource::Catalog;
+        self.metadata_source = MetadataSource::Catalog;
     }
 
     /// Sets the zstd level. Only the first call counts, and only before the first file.
     pub(super) fn set_compression_level(&self, level: i32) {
-        let _ = self.sealers.level.set(level);
+        let _ = self.sealer_pool.level.set(level);
     }
 
     /// Disables the quota check. Repacking needs this, and frees the old copy of everything that it stores.
     pub(in crate::session) fn ignore_quota(&mut self) {
-        self.allowance = QuotaAllowance::Unlimited;
+        self.quota_allowance = QuotaAllowance::Unlimited;
     }
 
     pub(super) fn index(&self) -> Option<&Arc<ChunkIndex>> {
-        self.sealers.index.get()
+        self.sealer_pool.index.get()
     }
 
     /// Returns the stripes that were found to be unreadable, and are excluded from deduplication.
     pub(in crate::session) fn lost_stripes(&self) -> &LostStripes {
-        &self.sealers.lost
+        &self.sealer_pool.lost
     }
 
     pub(super) fn signer(&self) -> pack::StripeSigner {
@@ -227,7 +227,7 @@ impl Upload {
     }
 
     pub(super) fn preparer(&self) -> SourcePreparer {
-        SourcePreparer { executor: self.destination.executor.clone(), sealers: self.sealers.clone() }
+        SourcePreparer { executor: self.destination.executor.clone(), sealers: self.sealer_pool.clone() }
     }
 
     /// Adds the bytes stored since the last call to `progress`.
@@ -328,14 +328,14 @@ impl Upload {
     }
 
     /// Writes this live set number into all further stripes, which makes them survive all live sets up to it.
-    pub(in crate::session) fn set_live_set(&mut self, live_set: u64) {
+    pub(in crate::session) fn stamp_with_live_set_number(&mut self, live_set: u64) {
         self.was_pruned |= self.signer.live_set_number != live_set;
         self.signer.live_set_number = live_set;
     }
 
     /// Stops deduplicating against the chunks seen so far. The upload must have no index.
     pub(super) fn forget_chunks(&mut self) {
-        self.sealers.remembered.lock().clear();
+        self.sealer_pool.remembered.lock().clear();
         self.was_pruned = false;
     }
 

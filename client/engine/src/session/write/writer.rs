@@ -142,7 +142,7 @@ pub(crate) fn writer_abandoning<'a>(
     lost: &'a LostState,
 ) -> BoxFuture<'a, Result<Writer, SessionError>> {
     Box::pin(async {
-        session.may_remove()?;
+        session.require_prune_right()?;
         open_writer(session, QUORUM_TIMEOUT, Some(lost)).await
     })
 }
@@ -238,7 +238,7 @@ impl Writer {
         let SourcePreparer { executor, sealers } = self.preparer();
         PendingSource(executor.start(move || {
             let mut prepared = sealers.prepare(source)?;
-            if let PreparedSource::Longer(chunk_reader) = &mut prepared {
+            if let PreparedSource::ManyChunks(chunk_reader) = &mut prepared {
                 chunk_reader.skip_holes();
             }
             Ok(prepared)
@@ -313,7 +313,7 @@ impl Writer {
         if old.is_some() {
             return Ok(old);
         }
-        if !key.ends_with(b"/") && self.has_below(&path::dir_of(key)).await? {
+        if !key.ends_with(b"/") && self.has_entries_under(&path::dir_of(key)).await? {
             return Err(SessionError::WrongKind {
                 path: path_text(key),
                 is: "a directory: a file cannot take its place",
@@ -335,7 +335,7 @@ impl Writer {
     }
 
     /// Whether anything is in the directory with this key, itself included.
-    pub(crate) async fn has_below(&self, dir: &Bytes) -> Result<bool, SessionError> {
+    pub(crate) async fn has_entries_under(&self, dir: &Bytes) -> Result<bool, SessionError> {
         let mut changed = self.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir));
         if changed.any(|(_, change)| change.is_some()) {
             return Ok(true);
@@ -380,7 +380,7 @@ impl Writer {
 
     /// Buffers a change of the live files. `None` removes the entry.
     async fn change(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
-        self.session.may_change()?;
+        self.session.require_change_right()?;
         self.checked_dir = if entry.is_some() { key.slice(..path::parent(&key).len()) } else { Bytes::new() };
         self.changes.insert(key, entry);
         if self.changes.len() >= MAX_BUFFERED_CHANGES { self.apply_changes().await } else { Ok(()) }

@@ -65,7 +65,7 @@ impl AutoMaintenance<'_> {
             ..Snapshot::default()
         };
         let mut draft = SnapshotDraft::based_on(Some(&snapshot_record));
-        for folder in choices.rotating.iter().filter(|folder| !folder.is_empty()) {
+        for folder in choices.rotating_folders.iter().filter(|folder| !folder.is_empty()) {
             let mut scan = live.scan(folder.clone().into());
             while let Some((key, _)) = scan.next().await? {
                 // Setting no entry removes the path from the snapshot.

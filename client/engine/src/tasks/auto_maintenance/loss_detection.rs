@@ -10,7 +10,9 @@ use super::policy::applies_own_retention;
 use super::state::FirstSeenTimes;
 use super::{AutoMaintenance, MaintenanceState};
 use crate::computers::facts::signer_of;
-use crate::computers::losses::{complete_backups, files_were, find_large_losses, without_superseded_versions};
+use crate::computers::losses::{
+    complete_backups, count_files_with_verb, find_large_losses, without_superseded_versions,
+};
 use crate::computers::notes::ComputerNotes;
 use crate::computers::{self, ComputerNote, DELETED_FILE_RETENTION_MS, LargeLoss, own_devices};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
@@ -37,7 +39,7 @@ impl AutoMaintenance<'_> {
         let session = self.session;
         let vault_state = self.session.state().await?;
         let now_ms = self.started_ms;
-        saved_state.large_losses.retain(|loss| loss.is_protected(now_ms));
+        saved_state.large_losses.retain(|loss| loss.is_within_protection_period(now_ms));
         let snapshots = session.snapshots(&vault_state).await?;
         let Some(newest) = snapshots.iter().rfind(|listed| self.is_from_this_run(listed) && listed.snapshot.complete)
         else {
@@ -67,7 +69,7 @@ impl AutoMaintenance<'_> {
 
         let new_losses = &saved_state.large_losses[earlier_loss_count..];
         let summary = (!new_losses.is_empty())
-            .then(|| format!("Since the backup before, {} deleted or rewritten.", files_were(new_losses)));
+            .then(|| format!("Since the backup before, {} deleted or rewritten.", count_files_with_verb(new_losses)));
         saved_state.large_losses.drain(..saved_state.large_losses.len().saturating_sub(MAX_LOSSES));
         saved_state.last_compared_backup_ms = newest.snapshot.made_ms(now_ms).min(session.now_ms());
         Ok(summary)
@@ -113,7 +115,7 @@ impl AutoMaintenance<'_> {
         let mut other_computers = computers::list_with_notes(session, &vault_state, &snapshots, &notes).await?;
         other_computers.retain(|computer| {
             // Only an agent writes a retention preference into the vault.
-            let has_agent = computer.is_scheduled || computer.signed_retention.is_some();
+            let has_agent = computer.is_scheduled || computer.trusted_retention.is_some();
             !computer.is_this_computer && has_agent && !applies_own_retention(computer, now_ms)
         });
 
@@ -135,7 +137,11 @@ impl AutoMaintenance<'_> {
             backups.truncate(MAX_TRACKED_BACKUPS / other_computers.len());
             let new_losses = search.find_new_losses(&backups, &computer.losses).await;
             if !new_losses.is_empty() {
-                sentences.push(format!("On {:?}, {} deleted or rewritten.", computer.name, files_were(&new_losses)));
+                sentences.push(format!(
+                    "On {:?}, {} deleted or rewritten.",
+                    computer.name,
+                    count_files_with_verb(&new_losses)
+                ));
             }
             for loss in new_losses {
                 notes.add(device, ComputerNote::Loss(loss));

@@ -73,9 +73,9 @@ pub(super) struct RetentionContext<'a> {
     /// The series that the computer has recorded as scheduled, each with its end time if it has ended.
     pub(super) scheduled_series: BTreeMap<String, Option<u64>>,
     /// When the member was notified that retention will be applied to the computer's backups.
-    pub(super) announced_ms: Option<u64>,
+    pub(super) notified_ms: Option<u64>,
     /// The recent mass deletions and rewrites. The snapshot before each of them is kept for 90 days.
-    pub(super) losses: &'a [LargeLoss],
+    pub(super) large_losses: &'a [LargeLoss],
     /// Space is short, and the member was warned that backups of deleted files are removed early.
     pub(super) needs_space: bool,
     pub(super) now_ms: u64,
@@ -88,9 +88,9 @@ pub(super) enum ProtectedFiles {
     /// None, because the next backup is older than 90 days.
     Nothing,
     /// Files that were deleted or replaced.
-    VanishedFiles,
+    DeletedOrRewritten,
     /// None, because space is short. Deleted or replaced files are only reported.
-    SacrificedForSpace,
+    NothingForLackOfSpace,
     /// Files that have changed at all, since a thief could ruin a file by many small changes. The first backup with
     /// each version is kept too, because a recovery after a theft uses no later one.
     EveryVersion,
@@ -224,7 +224,7 @@ impl RetentionContext<'_> {
 
     /// Returns whether this backup still has the files of a recent mass deletion or rewrite.
     fn precedes_large_loss(&self, listed: &ListedSnapshot) -> bool {
-        self.losses.iter().any(|loss| loss.protects(listed) && loss.is_protected(self.now_ms))
+        self.large_losses.iter().any(|loss| loss.has_baseline(listed) && loss.is_within_protection_period(self.now_ms))
     }
 
     /// Returns whether the backup was signed by another computer's guest key, which may have been stolen.
@@ -284,7 +284,7 @@ impl RetentionContext<'_> {
         if self.computer.is_this_computer {
             return RetentionPreference { consent: RetentionConsent::Given, keep: self.periods };
         }
-        self.computer.signed_retention.unwrap_or(self.undecided_preference())
+        self.computer.trusted_retention.unwrap_or(self.undecided_preference())
     }
 
     fn undecided_preference(&self) -> RetentionPreference {
@@ -301,7 +301,7 @@ impl RetentionContext<'_> {
         };
         // Notifying the member, and 30 days without an objection, count as consent.
         let has_implied_consent = self
-            .announced_ms
+            .notified_ms
             .is_some_and(|announced_ms| self.now_ms.saturating_sub(announced_ms) >= NOTIFICATION_PERIOD_MS);
         let has_consent = trusted_preference.consent == RetentionConsent::Given || has_implied_consent;
         if preference.consent == RetentionConsent::Undecided && has_consent {
@@ -335,7 +335,7 @@ impl RetentionContext<'_> {
             let is_responsible =
                 agent.applies_retention() || agent.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms);
             if is_responsible
-                && let Some(preference) = agent.signed_retention
+                && let Some(preference) = agent.trusted_retention
                 && preference.consent == RetentionConsent::Given
             {
                 periods = periods.longer(preference.keep);
@@ -371,9 +371,9 @@ impl RetentionContext<'_> {
         } else if self.is_untrusted(backup.listed) {
             ProtectedFiles::EveryVersion
         } else if self.needs_space && self.computer.is_this_computer {
-            ProtectedFiles::SacrificedForSpace
+            ProtectedFiles::NothingForLackOfSpace
         } else {
-            ProtectedFiles::VanishedFiles
+            ProtectedFiles::DeletedOrRewritten
         }
     }
 

@@ -41,8 +41,7 @@ impl AutoMaintenance<'_> {
         self.sync_losses(&mut notes, saved_state);
         // These two changes allow backups to be deleted, so they need the right time.
         if clock == ClockStatus::Correct {
-            let is_expired_loss =
-                |note: &ComputerNote| matches!(note, ComputerNote::Loss(loss) if !loss.is_protected(self.started_ms));
+            let is_expired_loss = |note: &ComputerNote| matches!(note, ComputerNote::Loss(loss) if !loss.is_within_protection_period(self.started_ms));
             notes.remove(|_, note| is_expired_loss(note));
             self.record_notifications(&mut notes, saved_state);
         }
@@ -56,8 +55,8 @@ impl AutoMaintenance<'_> {
     fn record_notifications(&self, notes: &mut ComputerNotes, saved_state: &MaintenanceState) {
         for pending in saved_state.pending_retentions.iter().filter(|pending| pending.notified_ms.is_some()) {
             let Ok(device) = pending.device.parse() else { continue };
-            if notes.announced_ms(&BTreeSet::from([device])).is_none() {
-                notes.add(device, ComputerNote::Announced(self.started_ms));
+            if notes.retention_notified_ms(&BTreeSet::from([device])).is_none() {
+                notes.add(device, ComputerNote::RetentionNotified(self.started_ms));
             }
         }
     }
@@ -72,13 +71,13 @@ impl AutoMaintenance<'_> {
         // A run succeeds without making a snapshot only if no folders are configured.
         let has_no_folders = backup_succeeded && self.new_snapshots.is_empty();
         let agent_settings = NotedAgentSettings { retention, backs_up: !has_no_folders };
-        notes.set(this_device, ComputerNote::Rule(agent_settings));
+        notes.set(this_device, ComputerNote::AgentSettings(agent_settings));
         notes.set(this_device, ComputerNote::Name(sanitize_host_name(session.host())));
-        notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Nightly(_)));
+        notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::NightlyDevice(_)));
         let table = session.cluster().members().table();
         for nightly_device in own_devices(session) {
             if nightly_device != this_device && !table.vault_states().has_revoked(session.vault_id(), nightly_device) {
-                notes.add(this_device, ComputerNote::Nightly(nightly_device.to_string()));
+                notes.add(this_device, ComputerNote::NightlyDevice(nightly_device.to_string()));
             }
         }
     }
@@ -146,7 +145,9 @@ impl AutoMaintenance<'_> {
         for loss in saved_state.large_losses.iter().filter(|loss| !loss.is_among(&noted_losses)) {
             notes.add(self.session.device(), ComputerNote::Loss(loss.clone()));
         }
-        noted_losses.retain(|loss| loss.is_protected(self.started_ms) && !loss.is_among(&saved_state.large_losses));
+        noted_losses.retain(|loss| {
+            loss.is_within_protection_period(self.started_ms) && !loss.is_among(&saved_state.large_losses)
+        });
         saved_state.large_losses.append(&mut noted_losses);
         saved_state.large_losses.sort_by_key(|loss| loss.found_ms);
     }

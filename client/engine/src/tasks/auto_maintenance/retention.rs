@@ -96,8 +96,8 @@ impl AutoMaintenance<'_> {
                 all_computers: &computers,
                 periods,
                 scheduled_series: notes.series(&computer.devices),
-                announced_ms: notes.announced_ms(&computer.devices),
-                losses: &losses,
+                notified_ms: notes.retention_notified_ms(&computer.devices),
+                large_losses: &losses,
                 needs_space,
                 now_ms,
                 zone: TimeZone::system(),
@@ -135,7 +135,7 @@ impl AutoMaintenance<'_> {
     fn track_low_space(&self, saved_state: &mut MaintenanceState, is_low_on_space: bool, outcome: &RetentionOutcome) {
         if !is_low_on_space {
             saved_state.low_space_since_ms = None;
-        } else if outcome.has_vanished_files {
+        } else if outcome.has_deleted_or_rewritten_files {
             saved_state.low_space_since_ms.get_or_insert(self.started_ms);
         }
         if saved_state.low_space_since_ms.is_none() {
@@ -161,7 +161,7 @@ impl AutoMaintenance<'_> {
             pending.push(PendingRetention {
                 name: context.computer.name.clone(),
                 found_ms: earlier_record.map_or(self.started_ms, |record| record.found_ms),
-                notified_ms: context.announced_ms.or(earlier_record.and_then(|record| record.notified_ms)),
+                notified_ms: context.notified_ms.or(earlier_record.and_then(|record| record.notified_ms)),
                 device,
             });
         }
@@ -233,7 +233,7 @@ fn summary(context: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option
     let count = human::count(outcome.to_forget.len() as u64, "old backup");
     let detail = if !context.computer.is_this_computer {
         format!(" of {:?}", context.computer.name)
-    } else if context.needs_space && outcome.has_vanished_files {
+    } else if context.needs_space && outcome.has_deleted_or_rewritten_files {
         ", some with deleted files, as room is short".into()
     } else {
         String::new()

@@ -65,7 +65,7 @@ struct RepairResult {
 impl RepairResult {
     fn from_report(report: Option<&TreeRepairReport>) -> Self {
         Self {
-            has_repaired: report.is_some_and(|report| report.bytes > 0),
+            has_repaired: report.is_some_and(|report| report.repaired_bytes > 0),
             is_lost_data_unused: report.is_some_and(|report| report.damaged.is_empty()),
         }
     }
@@ -85,8 +85,10 @@ impl AutoMaintenance<'_> {
         let grace_period_bytes = self.bytes_in_grace_period().await;
         let Some(quota) = session.capacity().quota().await else {
             // Without a quota, only the nodes' free space limits the vault. That includes what fits with less parity.
-            let free_bytes =
-                session.capacity().free_with_reduced_parity(None).saturating_add(to_file_bytes(grace_period_bytes));
+            let free_bytes = session
+                .capacity()
+                .free_file_bytes_with_reduced_parity(None)
+                .saturating_add(to_file_bytes(grace_period_bytes));
             return free_bytes < expected_growth;
         };
         let quota_after_release = Quota { used: quota.used.saturating_sub(grace_period_bytes), ..quota };
@@ -124,7 +126,7 @@ impl AutoMaintenance<'_> {
             return Ok(None);
         }
 
-        let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
+        let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.drop_accepted_losses().await?;
         // The prune releases the stripes that nothing needs, plus what it frees by repacking the others.
         let needed_bytes = prune.planned().bytes_on_nodes;
         let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed_bytes);

@@ -13,7 +13,7 @@ impl AutoMaintenance<'_> {
         saved_state: &MaintenanceState,
     ) -> Result<Option<TreeRepairReport>, TaskError> {
         let session = self.session;
-        if session.may_remove().is_err() {
+        if session.require_prune_right().is_err() {
             return Ok(None);
         }
         if saved_state.damaged_sample_seed.is_none()

@@ -6,8 +6,8 @@
 //! | `ProtectedFiles` | used when | the candidate is kept if |
 //! |---|---|---|
 //! | `Nothing` | the next backup is older than 90 days | never |
-//! | `VanishedFiles` | normally | the next backup has deleted or rewritten a file |
-//! | `SacrificedForSpace` | space is short | the next backup has excluded a file |
+//! | `DeletedOrRewritten` | normally | the next backup has deleted or rewritten a file |
+//! | `NothingForLackOfSpace` | space is short | the next backup has excluded a file |
 //! | `EveryVersion` | another computer's guest made it (it is *untrusted*) | it differs from either neighbour |
 //! | `AllFiles` | the same backup follows with more files, after an undone `--erase` | that backup lacks a file |
 //!
@@ -40,7 +40,7 @@ pub(super) struct RetentionOutcome {
     pub(super) to_forget: Vec<Bytes>,
     /// Some candidate is needed only for the deleted or rewritten files that it contains, whether or not it is
     /// forgotten. The warning about low space uses this.
-    pub(super) has_vanished_files: bool,
+    pub(super) has_deleted_or_rewritten_files: bool,
 }
 
 /// What the check decides for one candidate.
@@ -69,7 +69,7 @@ impl LastVersionCheck<'_> {
             let series = &proposal.series[candidate.series_index];
             let decision = self.decide(candidate, series, &choices).await?;
             if matches!(decision, Decision::KeepForDeletedFiles | Decision::ForgetForSpace) {
-                outcome.has_vanished_files = true;
+                outcome.has_deleted_or_rewritten_files = true;
             }
             if matches!(decision, Decision::Forget | Decision::ForgetForSpace) {
                 outcome.to_forget.push(series[candidate.position].key.clone());
@@ -98,7 +98,7 @@ impl LastVersionCheck<'_> {
         }
         // Keep a backup with files that were excluded afterwards, if a thief may have excluded them, or if it is
         // removed only for space. The warning about early removal mentions only deleted files.
-        let is_removed_for_space = candidate.protected == ProtectedFiles::SacrificedForSpace;
+        let is_removed_for_space = candidate.protected == ProtectedFiles::NothingForLackOfSpace;
         if (candidate.is_untrusted || is_removed_for_space) && self.has_excluded_files(backup, next).await? {
             return Ok(Decision::Keep);
         }
@@ -110,9 +110,9 @@ impl LastVersionCheck<'_> {
                 let is_needed = self.has_file_with_other_bytes_in(backup, next).await?;
                 return Ok(if is_needed { Decision::Keep } else { Decision::Forget });
             }
-            ProtectedFiles::VanishedFiles | ProtectedFiles::SacrificedForSpace => {
+            ProtectedFiles::DeletedOrRewritten | ProtectedFiles::NothingForLackOfSpace => {
                 let pair = BackupPair {
-                    previous: previous.map(|previous| self.reader(previous)),
+                    before_older: previous.map(|previous| self.reader(previous)),
                     older: self.reader(backup),
                     newer: self.reader(next),
                     newer_ms: next.snapshot.made_ms(self.session.now_ms()),
@@ -235,7 +235,7 @@ impl LastVersionCheck<'_> {
         let may_have_corrupt_file = gaps
             .all()
             .iter()
-            .any(|gap| matches!(gap.kind, GapKind::Changed | GapKind::Altered) || gap.earlier_versions > 0);
+            .any(|gap| matches!(gap.kind, GapKind::ChangedWhileRead | GapKind::Altered) || gap.earlier_versions > 0);
         if !may_have_corrupt_file {
             return Ok(false);
         }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::text::clip;
+use potluck_proto::text::truncate_to_bytes;
 
 use super::BrowseSource;
 use crate::archive::local::BoundedReader;
@@ -55,7 +55,7 @@ impl BrowseSource {
     /// Returns whether the files may be restored to their original paths on this computer. An untrusted guest's may
     /// not, because it could name any path, such as that of a login script.
     #[must_use]
-    pub fn has_local_paths(&self, session: &Session) -> bool {
+    pub fn may_restore_in_place(&self, session: &Session) -> bool {
         // The live files have no original paths.
         let (Some(origin), Some(listed)) = (&self.origin, &self.snapshot) else { return false };
         let is_from_other_home_folder = origin.has_foreign_home;
@@ -94,7 +94,7 @@ impl SelectionRestore<'_> {
         if let RestorePlacement::Into(folder) = self.placement {
             return Ok(folder.join(names::to_safe_name(path::name(key))));
         }
-        if !self.source.has_local_paths(self.session) {
+        if !self.source.may_restore_in_place(self.session) {
             return Err(NO_ORIGINAL_PATH);
         }
         names::local(&self.source.current_key(&Bytes::copy_from_slice(key))).ok_or(NO_ORIGINAL_PATH)
@@ -140,7 +140,7 @@ impl SelectionRestore<'_> {
         let Self { session, home, source, .. } = self;
         let keeps_existing_files = *self.placement != RestorePlacement::Replace;
         // Restore owners, hard links and special files only from a trusted backup that belongs on this computer.
-        let preserves_all_metadata = source.has_local_paths(session);
+        let preserves_all_metadata = source.may_restore_in_place(session);
         let options = RestoreOptions {
             preserve_all: preserves_all_metadata,
             keep: keeps_existing_files,
@@ -160,7 +160,7 @@ fn dated_name(local_path: &Path, kind: EntryKind, day: &str, number: u32) -> Pat
     let mut ending = OsString::from(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
     ending.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
     if name.len() + ending.len() > NAME_LIMIT {
-        name = clip(&name.to_string_lossy(), NAME_LIMIT - ending.len()).into();
+        name = truncate_to_bytes(&name.to_string_lossy(), NAME_LIMIT - ending.len()).into();
     }
     name.push(ending);
     local_path.with_file_name(name)

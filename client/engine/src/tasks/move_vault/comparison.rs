@@ -48,7 +48,7 @@ impl Comparer<'_> {
     fn journal_key(&self, key: &[u8], range: Range<u64>) -> i64 {
         let [original, copy] =
             [&self.original, &self.copy].map(|reader| reader.root.as_ref().map_or([0; 32], |root| root.id.0));
-        self.journal.note_key(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
+        self.journal.key_for(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
     }
 
     /// Fails unless the copy has the same entries and contents for this batch of the original.

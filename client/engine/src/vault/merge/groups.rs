@@ -15,7 +15,7 @@ use super::{CommitHistory, Conflict, MergeBase, MergeSide, Winner, copy_name, is
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
-use crate::vault::tree::{Difference, GroupState, Root};
+use crate::vault::tree::{Difference, GroupVersion, Root};
 use crate::vault::{NodeStore, VaultError};
 
 /// How the members of one group are merged.
@@ -31,7 +31,7 @@ enum GroupResolution {
 
 /// The losing side's version of a group, which becomes a conflict copy.
 pub(super) struct LosingGroup<'a> {
-    version: GroupState,
+    version: GroupVersion,
     side: &'a MergeSide,
     /// The key and entry of a member that this side has written. The copy is named after its writer and its date.
     written_member: (Bytes, Entry),
@@ -45,7 +45,7 @@ pub(super) struct GroupMerger<'a, S> {
     ours: &'a MergeSide,
     theirs: &'a MergeSide,
     resolved: BTreeMap<FileGroup, GroupResolution>,
-    pub(super) displaced: Vec<LosingGroup<'a>>,
+    pub(super) losing_groups: Vec<LosingGroup<'a>>,
     /// The groups that one side has changed and the other has deleted or renamed.
     pub(super) orphaned_edits: Vec<OrphanedEdit>,
 }
@@ -64,7 +64,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
             ours,
             theirs,
             resolved: BTreeMap::new(),
-            displaced: Vec::new(),
+            losing_groups: Vec::new(),
             orphaned_edits: Vec::new(),
         }
     }
@@ -80,7 +80,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         let Some(group) = FileGroup::of(key) else { return Ok(as_single_file) };
         // `FileGroup::of` treats any file as a possible database. Unless its name indicates a group, as a journal's
         // does, it is one only if its size is valid for SQLite. This test saves loading a group for most files.
-        let may_be_group = group.is_implied_by(key)
+        let may_be_group = group.is_indicated_by_name(key)
             || our_entry.iter().chain(their_entry).any(|entry| group.allows_root_size(entry.size));
         if !may_be_group {
             return Ok(as_single_file);
@@ -104,12 +104,12 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
 
     /// Compares both sides' versions of a group with the base, and decides which side wins.
     async fn resolve(&mut self, group: &FileGroup) -> Result<GroupResolution, VaultError> {
-        let our_version = GroupState::load(self.store, self.vault_keys, &self.ours.files, group).await?;
-        let their_version = GroupState::load(self.store, self.vault_keys, &self.theirs.files, group).await?;
-        if !GroupState::form_a_group(&[&our_version, &their_version]) {
+        let our_version = GroupVersion::load(self.store, self.vault_keys, &self.ours.files, group).await?;
+        let their_version = GroupVersion::load(self.store, self.vault_keys, &self.theirs.files, group).await?;
+        if !GroupVersion::form_a_group(&[&our_version, &their_version]) {
             return Ok(GroupResolution::NoGroup);
         }
-        let differing_members = our_version.differing_keys(&their_version, self.vault_keys);
+        let differing_members = our_version.differing_paths(&their_version, self.vault_keys);
         let our_changes = self.changes_of(&our_version, &differing_members).await?;
         let their_changes = self.changes_of(&their_version, &differing_members).await?;
         let resolution = match (our_changes.is_empty(), their_changes.is_empty()) {
@@ -127,9 +127,9 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
     /// loser.
     async fn resolve_conflict(
         &mut self,
-        our_version: GroupState,
+        our_version: GroupVersion,
         our_changes: &[Bytes],
-        their_version: GroupState,
+        their_version: GroupVersion,
         their_changes: &[Bytes],
     ) -> Result<Winner, VaultError> {
         // A change beats a deletion.
@@ -151,7 +151,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
     }
 
     /// Returns those of the `differing_members` keys at which a side differs from the base.
-    async fn changes_of(&self, version: &GroupState, differing_members: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
+    async fn changes_of(&self, version: &GroupVersion, differing_members: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
         let mut changed = Vec::new();
         for key in differing_members.iter().copied() {
             let old = self.base.get(self.store, self.vault_keys, key).await?;
@@ -166,7 +166,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
 
     /// Ranks a version of a group by its newest modification time, then by its commit's time, and then by its contents.
     /// The greater one keeps the name, whichever side is ours.
-    fn rank(&self, version: &GroupState, side: &MergeSide) -> impl Ord + use<S> {
+    fn rank(&self, version: &GroupVersion, side: &MergeSide) -> impl Ord + use<S> {
         let contents =
             Vec::from_iter(version.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.vault_keys))));
         (version.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
@@ -174,18 +174,18 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
 
     /// Records the losing version of a group, so that it becomes a conflict copy. `changes` are the keys that its side
     /// has changed.
-    fn record_losing_group(&mut self, version: GroupState, side: &'a MergeSide, changes: &[Bytes]) {
+    fn record_losing_group(&mut self, version: GroupVersion, side: &'a MergeSide, changes: &[Bytes]) {
         let written_member = changes.iter().find_map(|key| version.members.get_key_value(key)).or(version.newest());
         if let Some((key, entry)) = written_member {
             let written_member = (key.clone(), entry.clone());
-            self.displaced.push(LosingGroup { version, side, written_member });
+            self.losing_groups.push(LosingGroup { version, side, written_member });
         }
     }
 
     /// Records a group that one side has edited and the other no longer has, so that the merge can look for a rename.
     /// That search looks for one file, so the group is represented by its first significant member that exists in the
     /// base.
-    async fn record_orphaned_edit(&mut self, edited: &GroupState, editing_side: Winner) -> Result<(), VaultError> {
+    async fn record_orphaned_edit(&mut self, edited: &GroupVersion, editing_side: Winner) -> Result<(), VaultError> {
         let is_ours = editing_side.is_ours();
         for (key, _) in edited.significant() {
             if let Some(old) = self.base.get(self.store, self.vault_keys, key).await? {
@@ -220,7 +220,7 @@ impl LosingGroup<'_> {
         loop {
             number += 1;
             // The copy moves to the top folder if a member's path would otherwise get too long.
-            let copy = self.version.fitting_root(copy_name(&path, entry, &side, number));
+            let copy = self.version.shorten_if_too_long(copy_name(&path, entry, &side, number));
             let [our_tree, their_tree] = trees;
             let is_name_unused = is_free(store, vault_keys, our_tree, &copy).await?
                 && is_free(store, vault_keys, their_tree, &copy).await?;

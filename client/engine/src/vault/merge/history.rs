@@ -63,7 +63,12 @@ impl CommitHistory<'_> {
     }
 
     /// Returns the last entry that the removed folder at `path` has had.
-    pub(crate) async fn folder<S: NodeStore>(&self, store: &S, vault_keys: &VaultKeys, path: &[u8]) -> Option<Entry> {
+    pub(crate) async fn last_entry_of_folder<S: NodeStore>(
+        &self,
+        store: &S,
+        vault_keys: &VaultKeys,
+        path: &[u8],
+    ) -> Option<Entry> {
         let mut queue = VecDeque::from(self.tips.clone());
         let mut visited = HashSet::new();
         for _ in 0..MAX_COMMITS_SEARCHED {

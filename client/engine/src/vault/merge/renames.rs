@@ -14,8 +14,8 @@ use potluck_proto::id::Digest;
 use super::{Conflict, MergeBase, MergeSide};
 use crate::file_group::FileGroup;
 use crate::vault::entry::{Entry, EntryKind};
-use crate::vault::tree::{Diff, Difference};
 use crate::vault::keys::VaultKeys;
+use crate::vault::tree::{Diff, Difference};
 use crate::vault::{NodeStore, VaultError, path};
 
 /// Looks for the new names of edited files that are gone on the other side. `C` identifies a file's contents, and is
@@ -99,7 +99,7 @@ pub(super) struct OrphanedEdit {
 }
 
 impl OrphanedEdit {
-    /// Returns the edit if only one side has the key, and has changed its contents since `base_entry`.
+    /// Returns the edit if only one side has the key, and has changed its contents since `base_entry_ignoring_moves`.
     pub(super) fn of(vault_keys: &VaultKeys, base_entry: Option<&Entry>, difference: &Difference) -> Option<Self> {
         let Difference { key, left: our_entry, right: their_entry } = difference;
         let edited = match (our_entry, their_entry) {

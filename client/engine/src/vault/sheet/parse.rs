@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::text::{phrase, plain};
+use potluck_proto::text::{normalize_secret, phrase};
 use zeroize::Zeroizing;
 
 use super::{KEY_DIGITS, NodeError, RecoverySheet, SheetError, SheetNode, node_name};
@@ -34,7 +34,7 @@ const ADDRESS_DELIMITERS: &str = ",;\"'“”‘’`()<>|";
 const MAX_HEADING_DISTANCE_WORDS: usize = 3;
 /// Parses a sheet: first cuts out the keys and addresses, and then reads the recovery phrase from the rest.
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
-    let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
+    let text = Zeroizing::new(normalize_secret(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
     let (found, remaining_text) = cut_out_keys(&text)?;
     check_for_mistyped_keys(&remaining_text, found.cluster.is_some())?;
     let secret = VaultSecret::from_words(&remaining_text)?;
@@ -145,7 +145,7 @@ fn alphanumeric_groups(text: &str) -> Vec<Range<usize>> {
 
 /// Returns the letters and digits of a text. No key has an `o`, `i` or `l`, so these become the digits that they
 /// resemble.
-pub(super) fn digits(text: &str) -> Zeroizing<String> {
+pub(super) fn normalize_hex(text: &str) -> Zeroizing<String> {
     let digit = |letter| match letter {
         'o' | 'O' => '0',
         'i' | 'I' | 'l' => '1',
@@ -165,7 +165,7 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
     if spans_other_text || continues_hex_run(text, groups, first) || continues_hex_run(text, groups, last + 1) {
         return None;
     }
-    Some((digits(written).parse().ok()?, groups[last].end))
+    Some((normalize_hex(written).parse().ok()?, groups[last].end))
 }
 
 /// Returns the index of the group at which the hex groups from `first` on have enough digits for a key.
@@ -195,7 +195,7 @@ fn continues_hex_run(text: &str, groups: &[Range<usize>], index: usize) -> bool 
 }
 
 fn is_hex_group(text: &str, group: &Range<usize>) -> bool {
-    digits(&text[group.clone()]).bytes().all(|digit| digit.is_ascii_hexdigit())
+    normalize_hex(&text[group.clone()]).bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
@@ -220,7 +220,11 @@ fn parse_address(text: &str) -> Result<(Address, &str), ParseValueError> {
     let written = written.trim_end_matches(['.', ':']);
     let is_dns_name = node_name(written).is_some();
     let parse_with_default_port = |port| {
-        if is_dns_name { Address::read(written, port) } else { Address::numeric(written, port).map(Address::Numeric) }
+        if is_dns_name {
+            Address::parse(written, port)
+        } else {
+            Address::parse_numeric(written, port).map(Address::Numeric)
+        }
     };
     let address = parse_with_default_port(NODE_PORT)?;
 

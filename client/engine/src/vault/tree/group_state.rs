@@ -11,18 +11,18 @@ use bytes::Bytes;
 use super::{Root, Scan, get};
 use crate::file_group::FileGroup;
 use crate::vault::entry::{Entry, EntryKind};
-use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::keys::VaultKeys;
+use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::{NodeStore, VaultError};
 
 /// A file group as it was at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct GroupState {
+pub(crate) struct GroupVersion {
     pub(crate) group: FileGroup,
     pub(crate) members: BTreeMap<Bytes, Entry>,
 }
 
-impl GroupState {
+impl GroupVersion {
     /// Loads all members of the group that the tree has.
     pub(crate) async fn load<S: NodeStore>(
         store: &S,
@@ -59,7 +59,7 @@ impl GroupState {
 
     /// Whether a member has a name that only occurs in a group, such as a journal's.
     pub(crate) fn has_group_only_name(&self) -> bool {
-        self.members.keys().any(|member_path| self.group.is_implied_by(member_path))
+        self.members.keys().any(|member_path| self.group.is_indicated_by_name(member_path))
     }
 
     /// Whether the group is a repository, or its root is a file that can be a database.
@@ -90,7 +90,7 @@ impl GroupState {
     }
 
     /// Returns the paths of the significant members whose contents differ between the two versions.
-    pub(crate) fn differing_keys<'s>(&'s self, other: &'s Self, vault_keys: &VaultKeys) -> Vec<&'s Bytes> {
+    pub(crate) fn differing_paths<'s>(&'s self, other: &'s Self, vault_keys: &VaultKeys) -> Vec<&'s Bytes> {
         let content = |version: &Self, member_path: &Bytes| {
             version.significant_at(member_path).map(|entry| entry.content_id(vault_keys))
         };
@@ -104,7 +104,7 @@ impl GroupState {
 
     /// Returns `new_root` as the path for a copy of the group. If a member's path would get too long there, returns
     /// only its last component, which puts the copy into the top folder.
-    pub(crate) fn fitting_root(&self, new_root: Bytes) -> Bytes {
+    pub(crate) fn shorten_if_too_long(&self, new_root: Bytes) -> Bytes {
         let longest_path_len = self.members.keys().map(Bytes::len).max().unwrap_or(0);
         let longest_copied_len = (longest_path_len + new_root.len()).saturating_sub(self.group.root().len());
         if longest_copied_len <= PATH_LIMIT { new_root } else { new_root.slice(path::parent(&new_root).len()..) }

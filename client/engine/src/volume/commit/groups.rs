@@ -18,7 +18,7 @@ use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
 use crate::vault::entry::Entry;
 use crate::vault::merge::{Conflict, MergeSide, copy_name};
-use crate::vault::tree::GroupState;
+use crate::vault::tree::GroupVersion;
 use crate::volume::staging::{ContentVersion, StagedChange};
 
 /// Whose version of a group keeps the original name.
@@ -41,7 +41,7 @@ impl CommitBuilder<'_> {
     /// Decides the outcome of every group that has a frozen change. Ordinary files get no outcome.
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
         // A name such as `db-wal` implies a group, whereas `db` alone does not.
-        let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
+        let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_indicated_by_name(key));
         for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied_group)) {
             match self.decide_group(&group).await {
                 Ok(Some(outcome)) => _ = self.group_outcomes.insert(group, outcome),
@@ -133,13 +133,13 @@ impl CommitBuilder<'_> {
         let mut number = 0;
         loop {
             number += 1;
-            // `fitting_root` moves the copy to the top folder if a member's path would become too long.
-            let copy_root = their_group.fitting_root(copy_name(group.root(), entry, &author, number));
+            // `shorten_if_too_long` moves the copy to the top folder if a member's path would become too long.
+            let copy_root = their_group.shorten_if_too_long(copy_name(group.root(), entry, &author, number));
             let copied_members = their_group.copied_to(&copy_root);
             let is_used_by_mount = copied_members.keys().any(|key| self.frozen.changes.contains_key(key));
             if !is_used_by_mount && self.vault_tree.is_free(&copy_root).await? {
                 for (key, entry) in copied_members {
-                    self.put_entry(&key, entry).await?;
+                    self.put_or_make_conflict_copy(&key, entry).await?;
                 }
                 self.commit.conflicts.push(Conflict { path: group.root().clone(), copy: copy_root });
                 return Ok(());
@@ -149,7 +149,7 @@ impl CommitBuilder<'_> {
 
     /// Returns a member of the vault's group that differs from what the mount's change was based on, or else the newest
     /// member.
-    fn member_changed_by_other_device<'g>(&self, their_group: &'g GroupState) -> Option<(&'g Bytes, &'g Entry)> {
+    fn member_changed_by_other_device<'g>(&self, their_group: &'g GroupVersion) -> Option<(&'g Bytes, &'g Entry)> {
         let has_changed = |(key, entry): &(&Bytes, &Entry)| {
             self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))
         };

@@ -72,7 +72,7 @@ impl CommitBuilder<'_> {
         // A complete search of the vault has not found the chunks.
         let is_nowhere =
             self.relocated_chunks.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
-        let are_all_nodes_up = || self.session.cluster().unresponsive_nodes().is_empty();
+        let are_all_nodes_up = || self.session.cluster().down_or_failed_nodes().is_empty();
         let path = human::name(key);
         match source {
             SessionError::Source(source) => UploadError::Damaged { path, source },

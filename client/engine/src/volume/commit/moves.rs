@@ -66,7 +66,7 @@ impl CommitBuilder<'_> {
         let mut scan = self.vault_tree.scan_moved();
         while let Some(MovedEntry { key, entry, .. }) = next_readable(self.session, &mut scan, damaged_folders).await? {
             let target_key = storable_key(&key);
-            // This skips the check for a file and a folder with the same name. `place_moved_folders` resolves that.
+            // This skips the check for a file and a folder with the same name. `finish_moved_folders` resolves that.
             self.writer.put_entry_unchecked(target_key.clone(), entry).await?;
             // As with a conflict copy, the user must learn that the file has another name. Once is enough.
             if target_key != key && !has_reported_long_path {
@@ -79,10 +79,10 @@ impl CommitBuilder<'_> {
 
     /// Creates the missing parents of each moved folder that is not empty. A file that is in the way becomes a conflict
     /// copy. Also reports the folders that have become conflict copies themselves.
-    pub(super) async fn place_moved_folders(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn finish_moved_folders(&mut self) -> Result<(), SessionError> {
         let mut checked_folders = HashSet::new();
         for (source, target) in self.vault_tree.moved_folders().clone() {
-            let has_entries = self.writer.has_below(&target).await?;
+            let has_entries = self.writer.has_entries_under(&target).await?;
             if !has_entries {
                 continue;
             }
@@ -113,7 +113,7 @@ async fn next_readable(
             Ok(moved) => return Ok(moved),
             Err(error) => error,
         };
-        let is_lost = is_loss(&error) && session.cluster().unresponsive_nodes().is_empty();
+        let is_lost = is_loss(&error) && session.cluster().down_or_failed_nodes().is_empty();
         if !is_lost || !scan.skip_unreadable() {
             return Err(error);
         }

@@ -78,7 +78,7 @@ impl CommitBuilder<'_> {
     ) -> Result<BTreeMap<Bytes, ConcurrentEdit>, SessionError> {
         let mut edits = BTreeMap::new();
         for (key, step) in steps {
-            if !matches!(step, CommitStep::KeepTheirs) || key.ends_with(b"/") {
+            if !matches!(step, CommitStep::NoChange) || key.ends_with(b"/") {
                 continue;
             }
             let StagedChange { draft: None, base_version: Some(base_version), .. } = self.frozen.changes[key] else {

@@ -72,7 +72,7 @@ impl CommitBuilder<'_> {
     /// others.
     fn keep_needed_records(&mut self, needed_versions: &BTreeSet<ContentVersion>) -> Vec<Bytes> {
         let mut obsolete_record_keys = Vec::new();
-        for (record_key, version) in self.frozen.unpublished() {
+        for (record_key, version) in self.frozen.unpublished_uploads() {
             if needed_versions.contains(&version) {
                 self.commit.unpublished_record_keys.insert(record_key);
             } else {
@@ -99,7 +99,7 @@ impl CommitBuilder<'_> {
         let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
         // The staging remembers the record along with the files' new versions. `unpublished_key` adds a prefix that
         // distinguishes it from a file.
-        self.commit.new_versions.push((unpublished_key(&record.key), version));
+        self.commit.versions_to_record_as_sent.push((unpublished_key(&record.key), version));
         self.commit.unpublished_record_keys.insert(record.key.clone());
         // The origin's path is from before the mount's folder renames, so apply those.
         let original_key = self.vault_tree.shown_key(&draft.origin.key);

@@ -43,12 +43,12 @@ impl CommitBuilder<'_> {
                 // mount's own, and the pseudo-version `ABSENT` is recorded as sent.
                 let is_group_member = self.group_outcome_of(key).is_some();
                 if is_group_member {
-                    self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
+                    self.commit.versions_to_record_as_sent.push((key.clone(), ContentVersion::ABSENT));
                 }
             }
             // Even if the entry stays in the vault, the mount has shown no file here, and later changes are based on
             // that.
-            self.commit.versions.insert(key.clone(), None);
+            self.commit.resulting_versions.insert(key.clone(), None);
         }
         Ok(())
     }
@@ -65,21 +65,21 @@ impl CommitBuilder<'_> {
         for (key, step) in steps {
             match step {
                 CommitStep::Put { entry, has_new_content, conflicting_entry } => {
-                    self.commit.versions.insert(key.clone(), Some(ContentVersion::of(&entry)));
+                    self.commit.resulting_versions.insert(key.clone(), Some(ContentVersion::of(&entry)));
                     if has_new_content {
-                        self.commit.new_versions.push((key.clone(), ContentVersion::of(&entry)));
+                        self.commit.versions_to_record_as_sent.push((key.clone(), ContentVersion::of(&entry)));
                         self.recreate_parents(&key, &mut checked_folders).await?;
                     }
                     if let Some(their_entry) = conflicting_entry {
                         let author = self.author_of(&key, &their_entry).await;
                         self.put_conflict_copy(&key, *their_entry, author).await?;
                     }
-                    self.put_entry(&key, entry).await?;
+                    self.put_or_make_conflict_copy(&key, entry).await?;
                 }
                 // The mount has renamed a file that another device has edited, so that edit goes under the new name. It
                 // is not added to `versions`, because open files and later changes must not be based on it.
-                CommitStep::FollowRename(their_entry) => self.put_entry(&key, their_entry).await?,
-                CommitStep::KeepTheirs | CommitStep::Remove => {}
+                CommitStep::FollowRename(their_entry) => self.put_or_make_conflict_copy(&key, their_entry).await?,
+                CommitStep::NoChange | CommitStep::Remove => {}
             }
         }
         Ok(())
@@ -116,14 +116,14 @@ impl CommitBuilder<'_> {
             if is_missing {
                 let former_entry = history_lookup::deleted_folder_entry(self.writer, &folder).await;
                 let entry = former_entry.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() });
-                self.put_entry(&folder, entry).await?;
+                self.put_or_make_conflict_copy(&folder, entry).await?;
             }
         }
         Ok(())
     }
 
     /// Writes one entry. If a file and a folder collide, the file becomes a conflict copy.
-    pub(super) async fn put_entry(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
+    pub(super) async fn put_or_make_conflict_copy(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
         let key = storable_key(key);
         match self.writer.put_entry(key.clone(), entry.clone()).await {
             Err(SessionError::WrongKind { .. }) => self.put_colliding(&key, entry).await,

@@ -22,7 +22,7 @@ use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, State};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::RenameSearch;
-use crate::vault::tree::GroupState;
+use crate::vault::tree::GroupVersion;
 use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
 use crate::volume::staging::{ContentVersion, Draft, DraftOrigin, StagedChange, StagedPut};
@@ -38,7 +38,7 @@ pub(super) struct ComparedBase<'a> {
 
 impl ComparedBase<'_> {
     /// Returns the pin for an entry of this base: a request to stage it at `key`, unchanged.
-    pub(super) fn pin(&self, key: Bytes, entry: Entry) -> StagedPut {
+    pub(super) fn staged_put_for(&self, key: Bytes, entry: Entry) -> StagedPut {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
         let draft = Draft::of(DraftOrigin { key: stored_key, live_set: self.state.live_set, entry });
         StagedPut::new(key, Some(draft.original_version), Some(Arc::new(draft)))
@@ -115,7 +115,7 @@ impl Comparison<'_> {
     }
 
     /// Decides whether a group needs pins, from its state in the `old` and the `new` base.
-    fn examine(&self, old: &GroupState, new: &GroupState) -> GroupFindings {
+    fn examine(&self, old: &GroupVersion, new: &GroupVersion) -> GroupFindings {
         let view = self.volume.view();
         if !self.is_changed_elsewhere(&view, old, new) {
             return GroupFindings { is_edited_on_both_sides: false, pin_need: PinNeed::No };
@@ -128,15 +128,16 @@ impl Comparison<'_> {
     }
 
     /// Whether another device has changed a group between the `old` and the `new` base in a way that matters here.
-    fn is_changed_elsewhere(&self, view: &View, old: &GroupState, new: &GroupState) -> bool {
-        let version_in =
-            |state: &GroupState, key: &Bytes| state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of);
+    fn is_changed_elsewhere(&self, view: &View, old: &GroupVersion, new: &GroupVersion) -> bool {
+        let version_in = |state: &GroupVersion, key: &Bytes| {
+            state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of)
+        };
         // The new version is another device's, unless one of this mount's own commits has sent it.
         let is_from_other_device = |key: &Bytes| {
             view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version_in(new, key)))
         };
         let cipher_keys = self.new.tree.stored.keys();
-        let differing_paths = old.differing_keys(new, cipher_keys);
+        let differing_paths = old.differing_paths(new, cipher_keys);
         let has_new_data = differing_paths.into_iter().any(is_from_other_device);
         // A program that merely reads the database on another computer may replace or delete an empty journal. That
         // changes no data, but a database that is open here still needs the file.
@@ -147,18 +148,21 @@ impl Comparison<'_> {
 
     /// Whether the staged members may form a real group: one is named like a journal (`db-wal`), or has a size that a
     /// database can have.
-    pub(super) fn may_be_group(&self, group: &FileGroup) -> bool {
+    pub(super) fn may_be_database_or_repository(&self, group: &FileGroup) -> bool {
         group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
-            group.is_implied_by(key) || change.drafts().any(|root| group.allows_root_size(root.size))
+            group.is_indicated_by_name(key) || change.drafts().any(|root| group.allows_root_size(root.size))
         })
     }
 
     /// Plans for a group that cannot be compared. It is marked as uncertain, so that the commit keeps both versions.
     pub(super) async fn assume_conflict(&mut self, group: &FileGroup) {
-        let has_staged_journal_name =
-            group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, _)| group.is_implied_by(key));
+        let has_staged_journal_name = group
+            .members_in(self.volume.view().overlay.changes())
+            .iter()
+            .any(|(key, _)| group.is_indicated_by_name(key));
         let new = self.new.tree.group_state(group).await.ok();
-        let is_real_group = has_staged_journal_name || new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new]));
+        let is_real_group =
+            has_staged_journal_name || new.as_ref().is_some_and(|new| GroupVersion::form_a_group(&[new]));
         if !is_real_group {
             return;
         }
@@ -203,7 +207,7 @@ impl Comparison<'_> {
 }
 
 /// Decides whether a group that another device has changed is more than an ordinary file, and so needs pins.
-fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
+fn pin_need(view: &View, old: &GroupVersion, new: &GroupVersion) -> PinNeed {
     let group = &old.group;
     let changes = view.overlay.changes();
     // The files really form a group if the root has a database's size, and a member is named like a journal. Either may
@@ -212,7 +216,7 @@ fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
     let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
         || old.has_plausible_root()
         || new.has_plausible_root();
-    let has_journal_name = group.members_in(changes).iter().any(|(key, _)| group.is_implied_by(key))
+    let has_journal_name = group.members_in(changes).iter().any(|(key, _)| group.is_indicated_by_name(key))
         || old.has_group_only_name()
         || new.has_group_only_name();
     let is_real_group = has_plausible_root && has_journal_name;
@@ -229,7 +233,7 @@ fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
 }
 
 /// Whether a group's main file has a SQLite header. An unreadable file counts as a database.
-async fn is_database(reader: &Reader, state: &GroupState) -> bool {
+async fn is_database(reader: &Reader, state: &GroupVersion) -> bool {
     let Some(root) = state.members.get(state.group.root()) else { return false };
     match reader.open(root.clone()).read_at(0, SQLITE_HEADER.len()).await {
         Ok(header) => header == SQLITE_HEADER,
@@ -238,9 +242,9 @@ async fn is_database(reader: &Reader, state: &GroupState) -> bool {
 }
 
 /// Returns the pins that preserve the `old` state of a group: its members, and removals of those added in `new`.
-fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<StagedPut> {
+fn pins(base: &ComparedBase<'_>, old: GroupVersion, new: &GroupVersion) -> Vec<StagedPut> {
     let added_keys = new.members.keys().filter(|key| !old.members.contains_key(*key));
     let mut pins = Vec::from_iter(added_keys.map(|key| StagedPut::removal(key.clone(), None)));
-    pins.extend(old.members.into_iter().map(|(key, entry)| base.pin(key, entry)));
+    pins.extend(old.members.into_iter().map(|(key, entry)| base.staged_put_for(key, entry)));
     pins
 }

@@ -69,7 +69,7 @@ impl<'a> ComparedBase<'a> {
             };
             let is_in_new_base = new.tree.get(&item.key).await?.is_some();
             if !is_in_new_base {
-                pins.push(self.pin(item.key, item.entry));
+                pins.push(self.staged_put_for(item.key, item.entry));
             } else if item.entry.kind != EntryKind::Dir {
                 return Ok(Vec::new());
             }
@@ -79,17 +79,17 @@ impl<'a> ComparedBase<'a> {
 
 impl Comparison<'_> {
     /// Pins the contents of each moved folder from which another device has removed all files.
-    pub(super) async fn rescue_removed_folders(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn pin_emptied_folders(&mut self) -> Result<(), SessionError> {
         let Some(old) = &self.old else { return Ok(()) };
         for (source, target) in old.tree.moved_folders() {
             let pins = old.pins_if_emptied(&self.new, source, target).await?;
-            self.plan.rescued_files.extend(pins);
+            self.plan.pins_for_moved_folders.extend(pins);
         }
         Ok(())
     }
 
     /// Keeps another device's edits in a trashed folder under their old names, and reports them as conflicts.
-    pub(super) async fn rescue_from_trash(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn pin_edits_in_trashed_folders(&mut self) -> Result<(), SessionError> {
         let new = &self.new.tree;
         let Some(old) = &self.old else { return Ok(()) };
         let is_trashed = |source: &Bytes, target: &Bytes| is_in_trash(target) && !is_in_trash(source);
@@ -108,10 +108,10 @@ impl Comparison<'_> {
         }
         for group in groups {
             for (key, entry) in new.stored.group_state(&group).await?.members {
-                let draft = self.new.pin(new.shown_key(&key), entry).draft;
+                let draft = self.new.staged_put_for(new.shown_key(&key), entry).draft;
                 // Stage the entry as a new file at its old path, in addition to the one that follows the move.
                 let previous_version = None;
-                self.plan.rescued_files.push(StagedPut::new(key, previous_version, draft));
+                self.plan.pins_for_moved_folders.push(StagedPut::new(key, previous_version, draft));
             }
             // The file in the trash counts as the original, and the pinned one at the old path as its conflict copy.
             let conflict = Conflict { path: new.shown_key(group.root()), copy: group.root().clone() };

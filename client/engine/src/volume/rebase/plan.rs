@@ -22,14 +22,14 @@ pub(in crate::volume) struct RebasePlan {
     pub(super) uncertain_groups: BTreeSet<FileGroup>,
     /// Pins for files that a folder's rename would lose, for example because another device has deleted the folder
     /// under its old name. They are always staged.
-    pub(super) rescued_files: Vec<StagedPut>,
+    pub(super) pins_for_moved_folders: Vec<StagedPut>,
     /// The keys in this plan reflect all folder renames before this offset in the log of staged changes.
     pub(super) position: u64,
 }
 
 impl RebasePlan {
     pub(super) fn is_empty(&self) -> bool {
-        self.pins.is_empty() && self.uncertain_groups.is_empty() && self.rescued_files.is_empty()
+        self.pins.is_empty() && self.uncertain_groups.is_empty() && self.pins_for_moved_folders.is_empty()
     }
 
     /// Updates the keys for the folder moves that have been staged since the plan was made.
@@ -43,7 +43,7 @@ impl RebasePlan {
     }
 
     fn follow_move(&mut self, folder_move: &FolderMove) {
-        for pin in self.pins.values_mut().flatten().chain(&mut self.rescued_files) {
+        for pin in self.pins.values_mut().flatten().chain(&mut self.pins_for_moved_folders) {
             pin.key = folder_move.moved_key(pin.key.clone());
         }
         let pins = std::mem::take(&mut self.pins);
@@ -70,7 +70,7 @@ impl RebasePlan {
                 }
             }
         }
-        pins_to_stage.extend(self.rescued_files.into_iter().map(|pin| (pin.key.clone(), pin)));
+        pins_to_stage.extend(self.pins_for_moved_folders.into_iter().map(|pin| (pin.key.clone(), pin)));
         // A pin must not overwrite a change that is staged already.
         pins_to_stage.retain(|key, _| !view.overlay.changes().contains_key(key));
         view.overlay.stage_pins(pins_to_stage.into_values().collect(), now_ms)?;

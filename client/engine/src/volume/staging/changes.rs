@@ -126,7 +126,7 @@ pub(super) struct NotStagedError;
 pub(super) struct ChangeSet {
     pub(super) by_key: BTreeMap<Bytes, StagedChange>,
     /// The keys that have a draft, as opposed to a removal.
-    pub(super) visible: BTreeSet<Bytes>,
+    pub(super) keys_with_draft: BTreeSet<Bytes>,
     /// The keys of the unfinished files.
     pub(super) unfinished: BTreeSet<Bytes>,
     /// The folder moves, in order. The keys of all changes are those after the last one.
@@ -158,7 +158,7 @@ impl ChangeSet {
             JournalRecord::Base(heads) => self.base = Some(heads),
             JournalRecord::Move(folder_move) => {
                 folder_move.rekey(&mut self.by_key);
-                folder_move.rekey_set(&mut self.visible);
+                folder_move.rekey_set(&mut self.keys_with_draft);
                 folder_move.rekey_set(&mut self.unfinished);
                 self.moves.push(FolderMove { position: frame_position, ..folder_move });
             }
@@ -170,7 +170,7 @@ impl ChangeSet {
                 self.modify_change(&key, frame_position, |change| change.draft = change.unfinished.take())?;
             }
             JournalRecord::SetMetadata(_) | JournalRecord::Write(_) | JournalRecord::Zero(_) => {
-                if !self.visible.contains(&key) {
+                if !self.keys_with_draft.contains(&key) {
                     return Err(NotStagedError);
                 }
                 let data = data.ok_or(NotStagedError)?;
@@ -209,9 +209,9 @@ impl ChangeSet {
     /// Inserts or replaces the change at `key`, and keeps the indexes and totals up to date.
     pub(super) fn insert(&mut self, key: Bytes, change: StagedChange) {
         if change.visible_draft().is_some() {
-            self.visible.insert(key.clone());
+            self.keys_with_draft.insert(key.clone());
         } else {
-            self.visible.remove(&key);
+            self.keys_with_draft.remove(&key);
         }
         if change.unfinished.is_some() {
             self.unfinished.insert(key.clone());

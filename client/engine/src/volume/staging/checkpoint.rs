@@ -54,22 +54,23 @@ impl Staging {
     /// Returns a job that writes a checkpoint and deletes unused segments. Pass its result to
     /// [`Staging::release_segments`]. `record_sent` must not be called in between, since the job may delete the file
     /// `sent`.
-    pub(in crate::volume) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
+    pub(in crate::volume) fn checkpoint_job(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused_segments = self.journal.close_unused_segments();
         // A checkpoint without changes does not say which state of the vault they are based on, so the next
         // operation must record that again.
         if self.changes().is_empty() {
             self.has_base_record = false;
         }
-        let sync_journal = self.sync_without(&unused_segments);
+        let sync_journal = self.sync_job_excluding(&unused_segments);
         let position = self.journal.end;
         let checkpoint = PendingCheckpoint {
             position,
             encoded_changes: format::encode_checkpoint(position, &self.changes),
             done_file: self.changes().is_empty().then(|| format!("{position:016x}{DONE_SUFFIX}")),
-            sent_file_contents: (!self.sent.is_empty()).then(|| format::encode_sent(position, &self.sent)),
+            sent_file_contents: (!self.sent_versions.is_empty())
+                .then(|| format::encode_sent(position, &self.sent_versions)),
             was_journal_truncated: self.torn_bytes() > 0,
-            obsolete_rename_files: self.move_attempts.remove_obsolete(&self.changes.moves),
+            obsolete_rename_files: self.rename_commits.remove_obsolete(&self.changes.moves),
             unused_segments,
         };
         let disk = self.journal.disk.clone();
@@ -81,7 +82,7 @@ impl Staging {
     /// that a recovery or a failed write has skipped. A replay would stop there, and miss all later operations.
     pub(super) fn checkpoint_after_gap(&mut self) -> io::Result<()> {
         if self.checkpoints.last_position.load(Ordering::Acquire) < self.gap_end {
-            let write_checkpoint = self.checkpoint();
+            let write_checkpoint = self.checkpoint_job();
             let deleted_segments = write_checkpoint()?;
             self.release_segments(deleted_segments);
         }

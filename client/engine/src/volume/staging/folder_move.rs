@@ -17,7 +17,7 @@ pub(in crate::volume) struct FolderMove {
     pub(in crate::volume) target: Bytes,
     /// Whether the vault's entries below `source` move too. False if the folder has only ever existed in this mount, so
     /// that another device's folder of that name stays where it is.
-    pub(in crate::volume) moves_stored_entries: bool,
+    pub(in crate::volume) may_have_stored_entries: bool,
     /// In milliseconds since 1970.
     pub(in crate::volume) time_ms: u64,
     /// The offset of this record in the journal, which orders it among the other changes.

@@ -220,7 +220,7 @@ fn decode_change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded
 
 /// Encodes a move without its source and position, which the caller has written.
 fn encode_move(out: &mut Encoder, folder_move: &FolderMove) {
-    out.bytes(&folder_move.target).u8(folder_move.moves_stored_entries.into()).varint(folder_move.time_ms);
+    out.bytes(&folder_move.target).u8(folder_move.may_have_stored_entries.into()).varint(folder_move.time_ms);
 }
 
 fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
@@ -232,7 +232,7 @@ fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded
         source,
         target,
         position,
-        moves_stored_entries: input.u8("move")? != 0,
+        may_have_stored_entries: input.u8("move")? != 0,
         time_ms: input.varint("time")?,
     })
 }

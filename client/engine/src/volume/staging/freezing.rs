@@ -30,7 +30,7 @@ const SEGMENT_END_DIVISOR: u64 = 4;
 
 /// The staged changes just before a new file grew large. They can be committed first, so that a saved document does
 /// not wait for the upload of a video that a program began to write after it.
-pub(super) struct SmallSave {
+pub(super) struct ChangesBeforeLargeFile {
     changes: BTreeMap<Bytes, StagedChange>,
     position: u64,
     /// The key of the growing file. `changes` has only its first part.
@@ -50,7 +50,7 @@ pub(in crate::volume) struct CommitOutcome {
     pub(in crate::volume) groups_won_by_other_device: BTreeSet<FileGroup>,
     /// The keys of databases that a program has open, and for which another device's version has won. Their changes are
     /// dropped, but the mount shows its own version from memory until the database is closed.
-    pub(in crate::volume) retained_keys: BTreeSet<Bytes>,
+    pub(in crate::volume) open_database_keys: BTreeSet<Bytes>,
     /// The keys of the hidden records in the vault that keep the uploaded data of this mount's unfinished files.
     pub(in crate::volume) unpublished_record_keys: BTreeSet<Bytes>,
 }
@@ -88,7 +88,7 @@ impl CommitOutcome {
 impl Staging {
     /// Called before `write_len` bytes are written to `key`. If the write takes the staged bytes past
     /// `SMALL_CHANGES_MAX_BYTES`, remembers the current changes.
-    pub(super) fn remember_small_save(&mut self, key: &Bytes, write_len: u64) {
+    pub(super) fn remember_changes_before_large_file(&mut self, key: &Bytes, write_len: u64) {
         let crosses_limit =
             self.bytes() <= SMALL_CHANGES_MAX_BYTES && self.bytes() + write_len > SMALL_CHANGES_MAX_BYTES;
         if !crosses_limit {
@@ -101,26 +101,28 @@ impl Staging {
             && changes.len() <= SMALL_CHANGES_MAX_COUNT
             && changes.keys().any(is_other_file);
         let position = self.journal.end;
-        self.small_save = is_useful.then(|| SmallSave { changes: changes.clone(), position, growing_key: key.clone() });
+        self.changes_before_large_file =
+            is_useful.then(|| ChangesBeforeLargeFile { changes: changes.clone(), position, growing_key: key.clone() });
     }
 
     /// Whether changes were remembered before a file that has since grown to at least `min_bytes`.
-    pub(in crate::volume) fn has_small_save_before(&self, min_bytes: u64) -> bool {
-        let growing_file = self.small_save.as_ref().and_then(|snapshot| self.changes().get(&snapshot.growing_key));
+    pub(in crate::volume) fn has_changes_before_file_of_size(&self, min_bytes: u64) -> bool {
+        let growing_file =
+            self.changes_before_large_file.as_ref().and_then(|snapshot| self.changes().get(&snapshot.growing_key));
         growing_file.is_some_and(|change| change.bytes() >= min_bytes)
     }
 
     /// Freezes only the changes before a large file, or all changes if none were remembered.
-    pub(in crate::volume) fn freeze_small_save(&mut self, time_ms: u64) -> FrozenChanges {
-        match self.small_save.take() {
-            Some(SmallSave { changes, position, .. }) => self.begin_commit(changes, position, time_ms),
+    pub(in crate::volume) fn freeze_changes_before_large_file(&mut self, time_ms: u64) -> FrozenChanges {
+        match self.changes_before_large_file.take() {
+            Some(ChangesBeforeLargeFile { changes, position, .. }) => self.begin_commit(changes, position, time_ms),
             None => self.freeze(time_ms),
         }
     }
 
     /// Freezes all changes for a commit.
     pub(in crate::volume) fn freeze(&mut self, time_ms: u64) -> FrozenChanges {
-        self.small_save = None;
+        self.changes_before_large_file = None;
         // A file of the journal is only deleted as a whole. Begin a new one, so that later writes do not keep much of
         // the uploaded data on the disk.
         self.journal.end_segment_if_at_least(self.journal.segment_len / SEGMENT_END_DIVISOR);
@@ -130,19 +132,25 @@ impl Staging {
     /// Records that a commit begins, and returns its input: the `changes` as they were at `position`.
     fn begin_commit(&mut self, changes: BTreeMap<Bytes, StagedChange>, position: u64, time_ms: u64) -> FrozenChanges {
         self.has_unsettled_commit = true;
-        FrozenChanges { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
+        FrozenChanges {
+            changes,
+            moves: self.changes.moves.clone(),
+            position,
+            time_ms,
+            sent_versions: self.sent_versions.clone(),
+        }
     }
 
     /// Drops the changes that were committed from `frozen`, and bases the remaining ones on the commit's `outcome`.
     /// Returns the dropped changes.
-    pub(in crate::volume) fn settle(
+    pub(in crate::volume) fn drop_committed_changes(
         &mut self,
         frozen: FrozenChanges,
         outcome: &CommitOutcome,
     ) -> Vec<(Bytes, StagedChange)> {
-        self.small_save = None;
+        self.changes_before_large_file = None;
         self.has_unsettled_commit = false;
-        self.held_memory = 0;
+        self.uncommittable_memory = 0;
         // Empty the set of changes, and insert those again that stay.
         let ChangeSet { by_key, base, mut moves, .. } = std::mem::take(&mut self.changes);
         moves.retain(|folder_move| folder_move.position >= frozen.position);
@@ -156,7 +164,7 @@ impl Staging {
                 continue;
             }
             if is_left_out {
-                self.held_memory += change.memory();
+                self.uncommittable_memory += change.memory();
             } else {
                 outcome.base_on_committed_version(&key, &mut change, &frozen);
             }

@@ -62,6 +62,6 @@ impl Staging {
     /// Discards the copy of the changes that would be committed ahead of a large file. It lacks the protection that is
     /// about to be staged, so committing it could tear a group apart.
     fn forbid_partial_commit(&mut self) {
-        self.small_save = None;
+        self.changes_before_large_file = None;
     }
 }

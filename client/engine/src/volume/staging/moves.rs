@@ -29,7 +29,7 @@ struct MoveAttempt {
 
 impl MoveAttempt {
     fn file_name(&self) -> String {
-        format!("{:x}-{:x}-{:x}{ATTEMPT_SUFFIX}", self.position, self.commit.number, self.commit.counter)
+        format!("{:x}-{:x}-{:x}{ATTEMPT_SUFFIX}", self.position, self.commit.writer_id, self.commit.counter)
     }
 
     /// Parses the result of `file_name`. Returns `None` for any other name.
@@ -37,7 +37,7 @@ impl MoveAttempt {
         let mut fields = name.strip_suffix(ATTEMPT_SUFFIX)?.split('-');
         let mut next_field = || u64::from_str_radix(fields.next()?, 16).ok();
         let position = next_field()?;
-        Some(Self { position, commit: CommitStamp { number: next_field()?, counter: next_field()? } })
+        Some(Self { position, commit: CommitStamp { writer_id: next_field()?, counter: next_field()? } })
     }
 }
 
@@ -75,7 +75,7 @@ impl Staging {
     /// Returns the journal position from which on the staged moves must still be applied to `state`. The earlier moves
     /// are part of a commit that `state` includes.
     pub(in crate::volume) fn first_move_missing_in(&self, state: &State) -> u64 {
-        let attempts = self.move_attempts.0.lock();
+        let attempts = self.rename_commits.0.lock();
         attempts
             .iter()
             .filter(|attempt| state.includes(attempt.commit))
@@ -87,7 +87,7 @@ impl Staging {
     /// Whether there are no moves, or an attempt has been recorded.
     #[cfg(test)]
     pub(in crate::volume) fn has_recorded_move_attempt(&self) -> bool {
-        self.changes.moves.is_empty() || self.move_attempts.last_position().is_some()
+        self.changes.moves.is_empty() || self.rename_commits.last_position().is_some()
     }
 
     /// Whether the vault may already have changes that are still staged, because a commit's outcome is unknown.
@@ -110,9 +110,9 @@ impl Staging {
         self.append(records, &[])?;
         for folder_move in &moves {
             // `sent` lists, by path, the contents that earlier commits have sent.
-            folder_move.rekey(&mut self.sent);
-            // `small_save`, an earlier copy of the changes, has the paths from before the move.
-            self.small_save = None;
+            folder_move.rekey(&mut self.sent_versions);
+            // `changes_before_large_file`, an earlier copy of the changes, has the paths from before the move.
+            self.changes_before_large_file = None;
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ impl Staging {
         frozen: &FrozenChanges,
     ) -> impl Fn(CommitStamp) -> io::Result<()> + Send + Sync + use<> {
         let disk = self.journal.disk.clone();
-        let attempts = self.move_attempts.clone();
+        let attempts = self.rename_commits.clone();
         let position = frozen.position;
         move |commit| {
             let attempt = MoveAttempt { position, commit };

@@ -38,19 +38,19 @@ impl Staging {
         let (replay_end, changes) = load_changes(&journal, path)?;
 
         let sent_file_contents = disk.read(SENT_FILE).map_err(io_error(path))?;
-        let (moves_applied_until, mut sent) = match sent_file_contents {
+        let (moves_applied_until, mut sent_versions) = match sent_file_contents {
             Some(bytes) => format::decode_sent(&bytes).map_err(damage_error(path))?,
             None => (0, SentVersions::new()),
         };
-        let move_attempts = MoveAttempts::read(&*disk).map_err(io_error(path))?;
+        let rename_commits = MoveAttempts::read(&*disk).map_err(io_error(path))?;
 
         let torn_bytes = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
         // Continue after every position that a commit has seen, so that no position is used twice. That can leave a gap
         // in the journal, where a replay would stop. So a checkpoint must precede the next frame.
-        let commit_positions = sent.values().flatten().map(|sent_version| sent_version.commit_position);
-        journal.resume_after(commit_positions.chain(move_attempts.last_position()).fold(replay_end, u64::max));
-        forget_versions_sent_after(&mut sent, replay_end);
+        let commit_positions = sent_versions.values().flatten().map(|sent_version| sent_version.commit_position);
+        journal.resume_after(commit_positions.chain(rename_commits.last_position()).fold(replay_end, u64::max));
+        forget_versions_sent_after(&mut sent_versions, replay_end);
 
         let mut staging = Self {
             folder: path.into(),
@@ -58,17 +58,17 @@ impl Staging {
             has_unsettled_commit: !changes.by_key.is_empty(),
             journal,
             changes,
-            sent,
-            move_attempts,
-            held_memory: 0,
+            sent_versions,
+            rename_commits,
+            uncommittable_memory: 0,
             has_base_record: false,
-            small_save: None,
+            changes_before_large_file: None,
             limit: u64::MAX,
             torn_bytes,
             checkpoints: Arc::default(),
         };
         // The file has the paths as they were when it was written, so apply the later folder renames.
-        staging.rekey_sent(moves_applied_until);
+        staging.apply_moves_to_sent_since(moves_applied_until);
         // A full disk must not prevent the upload that frees space. The next write tries the checkpoint again.
         match staging.checkpoint_after_gap() {
             Err(error) if !is_full(&error) => Err(io_error(path)(error)),

@@ -16,7 +16,7 @@ pub(in crate::volume) enum DraftEdit<'a> {
     Write(RangeUpdate, &'a [u8]),
     Zero(RangeUpdate),
     /// A truncation that begins an unfinished file.
-    Replace(RangeUpdate),
+    TruncateToRewrite(RangeUpdate),
 }
 
 impl<'a> DraftEdit<'a> {
@@ -25,7 +25,7 @@ impl<'a> DraftEdit<'a> {
         match self {
             Self::SetMetadata(metadata) => (JournalRecord::SetMetadata(metadata), &[]),
             Self::Write(update, bytes) => (JournalRecord::Write(update), bytes),
-            Self::Zero(update) | Self::Replace(update) => (JournalRecord::Zero(update), &[]),
+            Self::Zero(update) | Self::TruncateToRewrite(update) => (JournalRecord::Zero(update), &[]),
         }
     }
 }

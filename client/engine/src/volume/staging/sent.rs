@@ -37,7 +37,7 @@ fn commit_position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) 
 impl FrozenChanges {
     /// Whether an earlier commit attempt has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
-        commit_position_of(&self.sent, key, version).is_some()
+        commit_position_of(&self.sent_versions, key, version).is_some()
     }
 
     /// Whether an earlier attempt has sent this version, and `change` has not been modified since that attempt began.
@@ -48,13 +48,13 @@ impl FrozenChanges {
         version: ContentVersion,
     ) -> bool {
         let last_modified_position = change.frame_position;
-        commit_position_of(&self.sent, key, version)
+        commit_position_of(&self.sent_versions, key, version)
             .is_some_and(|commit_position| last_modified_position < commit_position)
     }
 
     /// Returns the keys of the unpublished uploads that this staging has made, each with its version.
-    pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, ContentVersion)> {
-        let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
+    pub(in crate::volume) fn unpublished_uploads(&self) -> impl Iterator<Item = (Bytes, ContentVersion)> {
+        let records = self.sent_versions.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
         records.filter_map(|(key, versions)| {
             let record_key = key.slice(UNPUBLISHED_PREFIX.len()..);
             Some((record_key, versions.first()?.version))
@@ -65,7 +65,7 @@ impl FrozenChanges {
 impl Staging {
     /// Whether a commit whose outcome is not recorded yet has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
-        commit_position_of(&self.sent, key, version).is_some()
+        commit_position_of(&self.sent_versions, key, version).is_some()
     }
 
     /// Adds the `versions` that the commit of `frozen` is about to send. Returns a job that saves the map to the disk.
@@ -77,15 +77,18 @@ impl Staging {
         versions: Vec<(Bytes, ContentVersion)>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
         // `versions` has the paths as they were when the commit began, so start from the copy of that time.
-        self.sent.clone_from(&frozen.sent);
+        self.sent_versions.clone_from(&frozen.sent_versions);
         for (key, version) in versions {
             if !self.has_sent(&key, version) {
-                self.sent.entry(key).or_default().push(SentVersion { version, commit_position: frozen.position });
+                self.sent_versions
+                    .entry(key)
+                    .or_default()
+                    .push(SentVersion { version, commit_position: frozen.position });
             }
         }
         // The file gets those old paths with their position, from which a recovery applies the later folder renames.
-        let bytes = format::encode_sent(frozen.position, &self.sent);
-        self.rekey_sent(frozen.position);
+        let bytes = format::encode_sent(frozen.position, &self.sent_versions);
+        self.apply_moves_to_sent_since(frozen.position);
         let disk = self.journal.disk.clone();
         move || match disk.replace(SENT_FILE, &bytes) {
             Err(error) if is_full(&error) => Ok(()),
@@ -94,12 +97,12 @@ impl Staging {
     }
 
     /// Updates the paths, which were valid at `position`, for the folder renames since then.
-    pub(super) fn rekey_sent(&mut self, position: u64) {
-        let mut sent = std::mem::take(&mut self.sent);
+    pub(super) fn apply_moves_to_sent_since(&mut self, position: u64) {
+        let mut sent = std::mem::take(&mut self.sent_versions);
         for folder_move in self.moves_since(position) {
             folder_move.rekey(&mut sent);
         }
-        self.sent = sent;
+        self.sent_versions = sent;
     }
 
     /// Called after a commit. Forgets all versions, except those of the changes that the commit has left out, and of
@@ -109,7 +112,7 @@ impl Staging {
         left_out_keys: &BTreeSet<Bytes>,
         remaining_record_keys: &BTreeSet<Bytes>,
     ) {
-        self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
+        self.sent_versions.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
             Some(record_key) => remaining_record_keys.contains(record_key),
             None => left_out_keys.contains(key),
         });

@@ -180,10 +180,10 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
     let mut file = files.get(&key).cloned().unwrap_or(b"stored".into());
     let at = rng.random_range(0..200);
     match rng.random_range(0..12) {
-        0 => return staging.sync()().map(|()| true),
+        0 => return staging.sync_job()().map(|()| true),
         1 => {
             // An operation comes between the checkpoint's start and its end.
-            let job = staging.checkpoint();
+            let job = staging.checkpoint_job();
             staging.put(Vec::new(), 2)?;
             staging.release_segments(job()?);
             return Ok(true);
@@ -270,21 +270,21 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
     let key = Bytes::from("a");
     let rng = &mut StdRng::seed_from_u64(1);
     let mut staging = disk.staging().unwrap();
-    write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync()()).unwrap();
+    write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync_job()()).unwrap();
     disk.disk_state().is_full = true;
     let mut staging = disk.staging().unwrap();
     assert_eq!(staging.pending_changes().bytes, 6);
     assert!(is_full(&write(&mut staging, &key, 6, b"!").unwrap_err()));
     disk.disk_state().is_full = false;
-    write(&mut staging, &key, 6, b" later").and_then(|()| staging.sync()()).unwrap();
+    write(&mut staging, &key, 6, b" later").and_then(|()| staging.sync_job()()).unwrap();
 
     disk.disk_state().is_full = true;
     let mut staging = disk.staging().unwrap();
     assert_eq!(files_of(&staging)[&key], b"staged later");
     let frozen = staging.freeze(0);
     staging.record_sent(&frozen, vec![(key.clone(), ContentVersion(7))])().unwrap();
-    drop(staging.settle(frozen, &CommitOutcome::default()));
-    staging.checkpoint()().unwrap();
+    drop(staging.drop_committed_changes(frozen, &CommitOutcome::default()));
+    staging.checkpoint_job()().unwrap();
     assert!(!disk.names().unwrap().iter().any(|name| name.ends_with(".log")));
     disk.cut_power(rng);
     let mut staging = disk.staging().unwrap();
@@ -317,7 +317,7 @@ fn a_failed_sync_never_succeeds_later() {
     write(&mut staging, &"a".into(), 0, b"x").unwrap();
     for calls_left in [Some(1), None] {
         disk.disk_state().calls_left = calls_left;
-        assert!(staging.sync()().is_err());
+        assert!(staging.sync_job()().is_err());
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) struct ContentUploader<'a> {
     /// Whether the user has agreed to zeros in the place of bytes that cannot be found.
     accepts_loss: bool,
     /// An event for each file in which missing bytes were replaced by zeros.
-    pub(super) zeroed: Vec<VolumeEvent>,
+    pub(super) zeroed_file_events: Vec<VolumeEvent>,
 }
 
 /// A file's spans, after its stored ranges have been copied from the cache into a temporary file.
@@ -57,7 +57,7 @@ struct SpooledFile {
 impl<'a> ContentUploader<'a> {
     pub(super) fn new(takeover: &'a Takeover, new_vault: &'a Reader, scope: UploadScope) -> Self {
         let mut old_keys_by_content = BTreeMap::<_, Vec<_>>::new();
-        for (key, entry) in &takeover.replaced {
+        for (key, entry) in &takeover.replaced_base_entries {
             old_keys_by_content.entry(ContentVersion::of(entry)).or_default().push(key);
         }
         Self {
@@ -65,7 +65,7 @@ impl<'a> ContentUploader<'a> {
             new_vault,
             old_keys_by_content,
             accepts_loss: scope == UploadScope::AcceptLoss,
-            zeroed: Vec::new(),
+            zeroed_file_events: Vec::new(),
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> ContentUploader<'a> {
             if !self.accepts_loss {
                 return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
             }
-            self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost_bytes));
+            self.zeroed_file_events.push(VolumeEvent::Zeroed(human::name(key), spooled.lost_bytes));
         }
         Ok(Some(spooled.spans))
     }

@@ -117,7 +117,7 @@ async fn a_change_that_cannot_be_completed_is_kept_and_named_and_holds_back_no_o
         let why = mount.flush().await.unwrap_err();
         assert!(matches!(&why, UploadError::Pruned { path } if path == "file"), "{why}");
         assert_eq!((stored(&setup.device).await, mount.pending_changes().changes), (expected.clone(), 1));
-        assert_eq!(mount.unhandled_position(), None);
+        assert_eq!(mount.unattempted_position(), None);
     }
     mount.flush_scope(UploadScope::AcceptLoss).await.unwrap();
     expected.insert("file".into(), [&vec![0; len][..], b"ours"].concat());

@@ -29,7 +29,7 @@ async fn a_file_is_published_at_its_last_close_or_an_fsync() {
     assert_eq!(texts(&setup.device).await, "old=complete");
     assert_eq!(mount.pending_changes().open_files, ["new", "old"]);
     assert_eq!(mount.pending_changes().bytes, 0, "their data is on the nodes");
-    assert_eq!(mount.unhandled_position(), None, "no further upload is due");
+    assert_eq!(mount.unattempted_position(), None, "no further upload is due");
 
     mount.file("old").await;
     mount.close(old, 0, OpenMode::Write);
@@ -48,7 +48,7 @@ async fn only_a_new_file_is_published_by_time_alone() {
     let begun_ms = mount.pending_changes().since_ms.unwrap();
     for (minutes, published) in [(45, "old=complete"), (55, "new=part old=complete"), (99_000, "new=part old=complete")]
     {
-        mount.view().overlay.finish_overdue(begun_ms + minutes * 60_000).unwrap();
+        mount.view().overlay.make_long_open_files_committable(begun_ms + minutes * 60_000).unwrap();
         mount.flush().await.unwrap();
         assert_eq!(texts(&setup.device).await, published);
     }

@@ -113,8 +113,8 @@ impl UploadAttempt<'_> {
         let has_committed = error.is_none() || is_partial_failure;
         // The delay is as long as the failures have lasted, so it doubles with each attempt.
         let retry_at = now + (now - failing_since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
-        uploads.handled_position = has_committed.then_some(position);
-        uploads.held =
+        uploads.attempted_position = has_committed.then_some(position);
+        uploads.partial_failure =
             if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry_at }) };
         uploads.is_out_of_space = error.is_some_and(UploadError::is_out_of_space);
     }
@@ -123,7 +123,7 @@ impl UploadAttempt<'_> {
     /// cannot go first: each commit shows one point in time, and they may depend on the large file, as a Git branch on
     /// its pack.
     async fn upload_in_order(&self, scope: UploadScope) -> Result<UploadOutcome, UploadError> {
-        let precedes_large_file = |staging: &Staging| staging.has_small_save_before(LARGE_BACKLOG_BYTES);
+        let precedes_large_file = |staging: &Staging| staging.has_changes_before_file_of_size(LARGE_BACKLOG_BYTES);
         let has_changes_before_large_file =
             self.volume.view().overlay.staging.as_ref().is_some_and(precedes_large_file);
         if has_changes_before_large_file {
@@ -147,7 +147,7 @@ impl UploadAttempt<'_> {
         let Some(staging) = &mut view.overlay.staging else { return Ok(None) };
         let mut frozen = match batch {
             Batch::All => staging.freeze(self.volume.session.now_ms()),
-            Batch::BeforeLargeFile => staging.freeze_small_save(self.volume.session.now_ms()),
+            Batch::BeforeLargeFile => staging.freeze_changes_before_large_file(self.volume.session.now_ms()),
         };
         // Leave out the folder renames that an earlier attempt has already committed.
         let first_missing = staging.first_move_missing_in(commit_parent);
@@ -189,7 +189,7 @@ impl UploadAttempt<'_> {
             }
             let mut prepared = self.upload_data(&mut writer, &frozen, scope).await?;
 
-            self.record_versions(&frozen, std::mem::take(&mut prepared.new_versions)).await?;
+            self.record_versions(&frozen, std::mem::take(&mut prepared.versions_to_record_as_sent)).await?;
             let committed_files_id = writer.files_id().await?;
             let committed = writer.commit().await?;
             self.report_conflicts_and_losses(&mut prepared, committed.conflicts);

@@ -68,14 +68,14 @@ impl Volume {
 impl UploadScheduler<'_> {
     /// Whether enough data is staged to start an upload immediately. Held changes do not count.
     fn has_large_backlog(&self) -> bool {
-        let held = self.volume.uploads.lock().held.as_ref().map_or(0, |held| held.bytes);
+        let held = self.volume.uploads.lock().partial_failure.as_ref().map_or(0, |held| held.bytes);
         self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.bytes() >= held + LARGE_BACKLOG_BYTES)
     }
 
     /// Commits leave out a new file until it is closed. This lets them include one that has long been open, such as a
     /// log.
     fn make_long_open_files_committable(&self) {
-        let finished = self.volume.view().overlay.finish_overdue(self.volume.session.now_ms());
+        let finished = self.volume.view().overlay.make_long_open_files_committable(self.volume.session.now_ms());
         if let Err(error) = finished {
             self.volume.notifier.disk_failed(&error);
         }
@@ -119,7 +119,7 @@ impl UploadScheduler<'_> {
     /// Runs an upload, and returns whether it has failed without committing anything.
     async fn upload_fails_entirely(&self) -> bool {
         let has_failed = self.volume.flush().await.is_err();
-        has_failed && self.volume.uploads.lock().held.is_none()
+        has_failed && self.volume.uploads.lock().partial_failure.is_none()
     }
 
     /// Waits until an upload is due. While no change is waiting, it deletes the journal's unused files.
@@ -131,7 +131,7 @@ impl UploadScheduler<'_> {
                 tokio::time::timeout(POLL_INTERVAL, self.volume.upload_requested.notified()).await.is_ok();
             self.make_long_open_files_committable();
             // This is `None` if no change is waiting, apart from the held ones.
-            let position = self.volume.unhandled_position();
+            let position = self.volume.unattempted_position();
             let now = Instant::now();
             if self.is_retry_of_held_changes_due(now) {
                 return;
@@ -146,13 +146,13 @@ impl UploadScheduler<'_> {
     }
 
     fn is_retry_of_held_changes_due(&self, now: Instant) -> bool {
-        self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry_at)
+        self.volume.uploads.lock().partial_failure.as_ref().is_some_and(|held| now >= held.retry_at)
     }
 
     /// Deletes the journal's unused files. That needs a checkpoint, so that a recovery does not have to replay them. A
     /// failure only delays the deletion.
     async fn collect_garbage(&self) {
-        if self.volume.has_unused_segments()
+        if self.volume.has_unused_journal_files()
             && let Err(error) = self.volume.checkpoint().await
         {
             self.volume.notifier.disk_failed(&error);

@@ -65,7 +65,7 @@ pub struct TreeNodes {
     lost: Vec<UnloadedNode>,
     /// The history was loaded for this request. It then counts as current, even if the vault changes during the
     /// request.
-    pub(in crate::volume) has_history: bool,
+    pub(in crate::volume) is_history_fresh: bool,
 }
 
 /// A folder that shows a snapshot or an earlier version of the live files.
@@ -135,7 +135,7 @@ impl BaseState {
     }
 
     /// Whether a listing of this folder would be incomplete.
-    pub(super) fn lacks_names_in(&self, folder: &[u8]) -> bool {
+    pub(super) fn is_listing_incomplete(&self, folder: &[u8]) -> bool {
         match folder {
             SNAPSHOTS_KEY => self.listed_snapshot_tree != self.state.snapshots,
             HISTORY_KEY => self.history.as_ref().is_some_and(|history| history.lacks_some),
@@ -145,7 +145,7 @@ impl BaseState {
 
     /// For a mount of one snapshot, whose `state.root` is that snapshot's tree: goes back to the `previous` base. Only
     /// the list of snapshots is new, and the location of that tree, which a prune may have moved.
-    pub(in crate::volume) fn keep_files_of(&mut self, previous: &Self) {
+    pub(in crate::volume) fn keep_showing_snapshot_of(&mut self, previous: &Self) {
         let root = self.current_location_of(&previous.state.root).clone();
         let snapshots = self.state.snapshots.take();
         self.reader = previous.reader.clone();
@@ -185,7 +185,7 @@ impl BaseState {
     }
 
     fn is_history_current(&self, nodes: &TreeNodes) -> bool {
-        nodes.has_history || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state))
+        nodes.is_history_fresh || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state))
     }
 
     /// Returns the first virtual folder whose key is at least `from`.

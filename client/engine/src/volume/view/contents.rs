@@ -57,7 +57,7 @@ impl View {
     ///
     /// Returns whether the handle should bypass the kernel's page cache and read-ahead.
     pub fn open(&mut self, ino: u64, access: OpenMode) -> Result<bool, Interruption> {
-        let (key, draft) = self.resolve(ino)?;
+        let (key, draft) = self.resolve_or_detach(ino)?;
         let is_in_snapshot = self.is_in_snapshot(ino, key.as_deref());
         let is_writer = access != OpenMode::Read;
         if is_writer && (is_in_snapshot || self.overlay.staging.is_none()) {
@@ -129,7 +129,7 @@ impl View {
         ino: u64,
         range: Range<u64>,
     ) -> Result<(Vec<FileSpan<JournalData>>, Arc<DraftOrigin>), Interruption> {
-        let (_, draft) = self.resolve(ino)?;
+        let (_, draft) = self.resolve_or_detach(ino)?;
         if let Some(inode) = self.inodes.get(ino) {
             inode.needs_kernel_cache |= range.end > CHUNK_FIRST as u64;
         }
@@ -142,7 +142,7 @@ impl View {
         ino: u64,
         make_edit: impl FnOnce(&Self, &Draft) -> Result<Option<DraftEdit<'a>>, VolumeError>,
     ) -> Result<(), Interruption> {
-        let (mut key, mut draft) = self.resolve(ino)?;
+        let (mut key, mut draft) = self.resolve_or_detach(ino)?;
         if self.overlay.staging.is_none() || self.is_in_snapshot(ino, key.as_deref()) {
             return Err(VolumeError::ReadOnly.into());
         }
@@ -152,7 +152,7 @@ impl View {
         if let Some(current_key) = &key
             && self.overlay.stage_retained(current_key)?
         {
-            (key, draft) = self.resolve(ino)?;
+            (key, draft) = self.resolve_or_detach(ino)?;
         }
         // Another device has replaced or removed this open file. Give it a name again, so that the write is not lost.
         let changes_content = !matches!(edit, DraftEdit::SetMetadata(_));
@@ -209,8 +209,8 @@ impl View {
         let past_new_end = size..u64::MAX;
         let update = RangeUpdate { range: past_new_end, size, now_ns };
         self.edit(ino, |view, draft| {
-            let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
-            Ok(Some(if begins_version { DraftEdit::Replace(update) } else { DraftEdit::Zero(update) }))
+            let begins_version = (size < draft.size || size == 0) && view.is_open_for_rewriting(ino);
+            Ok(Some(if begins_version { DraftEdit::TruncateToRewrite(update) } else { DraftEdit::Zero(update) }))
         })
     }
 

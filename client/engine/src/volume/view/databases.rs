@@ -75,7 +75,7 @@ impl View {
             return;
         }
         // The vault's files may appear in ranges of keys that were cached as empty.
-        self.overlay.empty_ranges = EmptyRanges::default();
+        self.overlay.ranges_without_entries = EmptyRanges::default();
         let is_still_open = |key: &Bytes| FileGroup::of(key).is_some_and(|group| self.is_open_group(&group));
         let closed_keys = Vec::from_iter(self.overlay.retained.keys().filter(|key| !is_still_open(key)).cloned());
         for key in closed_keys {

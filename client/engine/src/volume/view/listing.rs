@@ -140,9 +140,9 @@ impl View {
         let mut cursor = self.cursors.remove(&handle).unwrap_or_default();
         if is_new_listing {
             cursor = ListCursor::default();
-            self.full_listings_left = self.full_listings_left.saturating_sub(1);
+            self.long_readdirplus_budget = self.long_readdirplus_budget.saturating_sub(1);
         }
-        cursor.is_incomplete |= self.overlay.base.lacks_names_in(&folder);
+        cursor.is_incomplete |= self.overlay.base.is_listing_incomplete(&folder);
         let point = cursor.point_before(returned_offset);
         let result = self.list_children(&folder, listing, &mut cursor, point, template_stat, add);
         self.cursors.insert(handle, cursor);
@@ -196,7 +196,7 @@ impl View {
     /// Returns how many names a reply may have. It is short if its attributes are probably wasted.
     fn max_names(&self, listing: &ListRequest) -> u64 {
         let is_first_readdirplus = listing.with_attributes && listing.start_offset == 0;
-        let has_recent_lookup = self.full_listings_left > 0;
+        let has_recent_lookup = self.long_readdirplus_budget > 0;
         if is_first_readdirplus && !has_recent_lookup { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY }
     }
 
@@ -229,7 +229,7 @@ impl Overlay {
             };
             let child = child_containing(folder, &key);
             // A subfolder need not have an entry of its own.
-            let item = if child == key { item } else { ScanItem::Staged(implied_folder()) };
+            let item = if child == key { item } else { ScanItem::Local(implied_folder()) };
             let relative_key = &child[folder.len()..];
             *from = key_after_child(relative_key);
             if is_valid_name(path::name(relative_key)) && visible_kind(item.kind()).is_some() && !self.is_hidden(&child)

@@ -50,7 +50,7 @@ fn removal((key, draft): &KeyedDraft) -> StagedPut {
 impl View {
     /// Resolves a folder whose entries are about to change. Fails if it is in a snapshot or has been removed.
     fn parent(&mut self, ino: u64) -> Result<KeyedDraft, Interruption> {
-        match self.resolve(ino)? {
+        match self.resolve_or_detach(ino)? {
             (Some(key), _) if key.starts_with(SNAPSHOTS_KEY) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
             // An inode without a key has been removed.
@@ -70,8 +70,8 @@ impl View {
             // its journals from memory. They are only valid together, so all must be staged before one of them changes.
             self.overlay.stage_retained(&put.key)?;
             // The key gets a file, so it must leave the cache of key ranges that are known to have no entries.
-            if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
-                self.overlay.empty_ranges.remove(put.key.clone()..next_key(&put.key));
+            if !self.overlay.ranges_without_entries.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
+                self.overlay.ranges_without_entries.remove(put.key.clone()..next_key(&put.key));
             }
         }
         let now_ms = self.overlay.now_ms();

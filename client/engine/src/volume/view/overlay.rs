@@ -33,7 +33,7 @@ const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 /// An entry that a scan has found. A plain listing needs no draft, so a stored entry's is only built on demand.
 #[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
 pub(super) enum ScanItem {
-    Staged(Arc<Draft>),
+    Local(Arc<Draft>),
     /// An entry of the base, with its stored key.
     Stored(DraftOrigin),
 }
@@ -41,14 +41,14 @@ pub(super) enum ScanItem {
 impl ScanItem {
     pub(super) fn kind(&self) -> EntryKind {
         match self {
-            Self::Staged(draft) => draft.kind(),
+            Self::Local(draft) => draft.kind(),
             Self::Stored(origin) => origin.entry.kind,
         }
     }
 
     pub(super) fn into_draft(self) -> Arc<Draft> {
         match self {
-            Self::Staged(draft) => draft,
+            Self::Local(draft) => draft,
             Self::Stored(origin) => Arc::new(Draft::of(origin)),
         }
     }
@@ -76,7 +76,7 @@ impl MergeStep {
             };
             if is_local_first {
                 return match draft {
-                    Some(draft) => Self::Entry(local_key, ScanItem::Staged(draft)),
+                    Some(draft) => Self::Entry(local_key, ScanItem::Local(draft)),
                     None => Self::Removed(local_key),
                 };
             }
@@ -107,7 +107,7 @@ pub(in crate::volume) struct Overlay {
     /// both.
     pub(super) retained: BTreeMap<Bytes, StagedPut>,
     /// A cache of the key ranges in which nothing is visible.
-    pub(super) empty_ranges: EmptyRanges,
+    pub(super) ranges_without_entries: EmptyRanges,
     moves: AppliedMoves,
 }
 
@@ -121,7 +121,7 @@ impl Overlay {
             nodes: TreeNodes::default(),
             now_ns: 0,
             retained: BTreeMap::new(),
-            empty_ranges: EmptyRanges::default(),
+            ranges_without_entries: EmptyRanges::default(),
             moves: AppliedMoves::starting_at(first_move_position),
         }
     }
@@ -130,7 +130,7 @@ impl Overlay {
     /// that remain are newer than the commit, so all of them apply to its base.
     pub(super) fn reset_caches(&mut self) {
         self.moves = AppliedMoves::default();
-        self.empty_ranges = EmptyRanges::default();
+        self.ranges_without_entries = EmptyRanges::default();
     }
 
     pub(in crate::volume) fn changes(&self) -> &BTreeMap<Bytes, StagedChange> {
@@ -170,7 +170,7 @@ impl Overlay {
         let mut from = start.clone();
         let result = self.merge_next(folder, &mut from, detail);
         // Remember the keys that were skipped, so that the next search need not step over them again.
-        self.empty_ranges.insert(start..from);
+        self.ranges_without_entries.insert(start..from);
         result
     }
 
@@ -183,7 +183,7 @@ impl Overlay {
         detail: EntryDetail,
     ) -> Result<Option<(Bytes, ScanItem)>, Interruption> {
         while from.starts_with(folder) {
-            if let Some(end) = self.empty_ranges.end_of(from) {
+            if let Some(end) = self.ranges_without_entries.end_of(from) {
                 *from = end.clone();
                 continue;
             }
@@ -204,7 +204,10 @@ impl Overlay {
     }
 
     /// Returns the entry that the base stores at exactly this key, ignoring staged moves.
-    pub(in crate::volume) fn base_entry(&mut self, key: &[u8]) -> Result<Option<DraftOrigin>, Interruption> {
+    pub(in crate::volume) fn base_entry_ignoring_moves(
+        &mut self,
+        key: &[u8],
+    ) -> Result<Option<DraftOrigin>, Interruption> {
         Ok(self.base.seek(&mut self.nodes, key, EntryDetail::Whole)?.filter(|origin| origin.key == key))
     }
 
@@ -275,7 +278,7 @@ impl Overlay {
     /// some of them.
     pub(in crate::volume) fn stage_pins(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if !pins.is_empty() {
-            self.empty_ranges = EmptyRanges::default();
+            self.ranges_without_entries = EmptyRanges::default();
         }
         self.staging.as_mut().map_or(Ok(()), |staging| staging.pin(pins, now_ms))
     }
@@ -290,7 +293,7 @@ impl Overlay {
         }
         if base.state.files_id() != self.base.state.files_id() || first_move_position != self.moves.first_position {
             self.moves = AppliedMoves::starting_at(first_move_position);
-            self.empty_ranges = EmptyRanges::default();
+            self.ranges_without_entries = EmptyRanges::default();
         }
         self.base = Arc::new(base);
     }

@@ -170,7 +170,7 @@ impl View {
 
     /// Returns an inode's attributes.
     pub fn stat(&mut self, ino: u64) -> Result<Stat, Interruption> {
-        let (key, draft) = self.resolve(ino)?;
+        let (key, draft) = self.resolve_or_detach(ino)?;
         Ok(self.stat_of(ino, key.as_deref(), &draft))
     }
 
@@ -235,14 +235,14 @@ impl View {
         if !is_supported(name) {
             return Err(VolumeError::Unsupported.into());
         }
-        let (_, draft) = self.resolve(ino)?;
+        let (_, draft) = self.resolve_or_detach(ino)?;
         let found = draft.metadata.attributes.xattrs.iter().find(|(existing, _)| existing == name);
         Ok(found.ok_or(VolumeError::NoXattr)?.1.clone())
     }
 
     /// Returns the names of the extended attributes, each followed by a zero byte.
     pub fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Interruption> {
-        let (_, draft) = self.resolve(ino)?;
+        let (_, draft) = self.resolve_or_detach(ino)?;
         let shown = draft.metadata.attributes.xattrs.iter().filter(|(name, _)| is_supported(name));
         Ok(shown.flat_map(|(name, _)| name.iter().copied().chain([0])).collect())
     }

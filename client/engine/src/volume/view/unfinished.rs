@@ -29,7 +29,7 @@ impl View {
     ///
     /// It does not for SQLite's files. SQLite need not sync them after shrinking them, and they are valid at every
     /// moment.
-    pub(super) fn is_being_replaced(&self, ino: u64) -> bool {
+    pub(super) fn is_open_for_rewriting(&self, ino: u64) -> bool {
         self.open_files.get(&ino).is_some_and(|open_file| open_file.writers > 0 && !open_file.is_database)
     }
 
@@ -71,7 +71,7 @@ impl View {
                 StagedPut::new(copy.clone(), None, change.unfinished),
             ];
             let _ = staging.put_or_keep_in_memory(puts, now_ms);
-            self.overlay.empty_ranges = EmptyRanges::default();
+            self.overlay.ranges_without_entries = EmptyRanges::default();
             if let Some((ino, parent)) = self.inodes.at(&key).zip(self.inodes.at(path::parent(&key))) {
                 self.inodes.rename(ino, parent, path::name(&copy));
             }
@@ -103,7 +103,7 @@ impl View {
 
 impl Overlay {
     /// Finishes the new files that have been open for longer than `PUBLISHED_AFTER_MS`.
-    pub(in crate::volume) fn finish_overdue(&mut self, now_ms: u64) -> io::Result<()> {
+    pub(in crate::volume) fn make_long_open_files_committable(&mut self, now_ms: u64) -> io::Result<()> {
         let Some(staging) = &mut self.staging else { return Ok(()) };
         let overdue = staging.new_files_unfinished_since(now_ms.saturating_sub(PUBLISHED_AFTER_MS));
         overdue.into_iter().try_for_each(|key| staging.finish(key))

@@ -181,7 +181,7 @@ impl BackupArgs {
     }
 
     /// Reads the options from a section of a profile.
-    pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
+    pub(crate) fn from_profile(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         let concurrency = section.one("read-concurrency", parse_up_to::<_, CONCURRENCY_LIMIT>)?;
         Ok(Self {
             paths: section.all("paths", ProfileSection::path)?,

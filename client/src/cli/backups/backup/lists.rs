@@ -59,10 +59,10 @@ fn parse_line(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
     if let Some(existing) = literal.into_iter().find(|path| disks.hung_target(path).is_some() || exists(path)) {
         return Some(existing);
     }
-    if line.bytes.starts_with(b"#") {
+    if line.trimmed.starts_with(b"#") {
         return None;
     }
-    let unquoted = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
+    let unquoted = line.as_str().map_or(line.trimmed, |line| text::unquoted(line).as_bytes());
     Some(resolve_typed_path(&path(unquoted), disks))
 }
 

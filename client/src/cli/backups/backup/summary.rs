@@ -117,7 +117,7 @@ fn warn_of_vault_problems(context: &CommandContext<'_>, session: &Session, done:
 /// Warns about the files that the snapshot lacks.
 fn warn_of_gaps(context: &CommandContext<'_>, stats: &BackupStats) {
     let screen = context.screen;
-    let without_space = stats.gaps.totals().get(&GapKind::Room).copied();
+    let without_space = stats.gaps.totals().get(&GapKind::OutOfSpace).copied();
     let unreadable = stats.left_out.saturating_sub(without_space.map_or(0, |(files, _)| files));
     if unreadable > 0 {
         screen.warn(format!("{} could not be read completely", human::count(unreadable, "path")));
@@ -138,7 +138,7 @@ fn warn_of_gaps(context: &CommandContext<'_>, stats: &BackupStats) {
     for database in stats.gaps.open().filter(|gap| gap.kind == GapKind::Database) {
         screen.warn(format!("{}. See 'potluck gaps'", gaps::format_gap(database)));
     }
-    for remark in stats.gaps.auto_accepted().all() {
+    for remark in stats.gaps.to_notify_once().all() {
         screen.note(gaps::format_gap(remark));
     }
     for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {

@@ -16,7 +16,7 @@ use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::erase::{EraseArgs, erase};
-use super::{row, snapshot_table};
+use super::{snapshot_row, snapshot_table};
 use crate::cli::backups::selection::FilterFlags;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
@@ -216,7 +216,7 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     let mut code = outcome.exit;
     if args.prune {
         let mut prune_options = PruneOptions::default();
-        prune_options.accept_loss.clone_from(&args.accept_loss);
+        prune_options.accepted_losses.clone_from(&args.accept_loss);
         code = code.max(prune::prune_vault(context, &session, &prune_options).await?);
     }
     session.close().await;
@@ -238,7 +238,7 @@ fn print_decisions(screen: &Screen, outcome: &ForgetOutcome, dry_run: bool) -> s
             } else {
                 reasons.join(", ").into()
             };
-            table.row(row(snapshot, decision));
+            table.row(snapshot_row(snapshot, decision));
         }
         screen.line(table.render(screen))?;
     }

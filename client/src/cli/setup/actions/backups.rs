@@ -27,7 +27,7 @@ use crate::system::elevation;
 pub(super) async fn erase(ui: &FormDialogue<'_>, tree_path: &[u8]) -> anyhow::Result<()> {
     let session = ui.session().await?;
     ensure!(
-        session.may_remove().is_ok(),
+        session.require_prune_right().is_ok(),
         Message::plain("this computer may not delete backups without your passphrase")
     );
     let path = [b"/", tree_path.strip_suffix(b"/").unwrap_or(tree_path)].concat();
@@ -183,7 +183,7 @@ async fn run_remedy(ui: &FormDialogue<'_>, problem: &Problem, title: &str, args:
             ask_phrase(form)?;
             show_recovery_sheet(ui).await
         }
-        Remedy::Retire { .. } | Remedy::AcceptLoss => {
+        Remedy::RevokeDevice { .. } | Remedy::AcceptLoss => {
             ask_phrase(form)?;
             run_command(ui, args)
         }
@@ -220,15 +220,15 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     })?;
     let screen = ui.context.screen;
     let options = PruneOptions { ends_grace_period: true, ..PruneOptions::default() };
-    let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
+    let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.drop_accepted_losses().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;
     // `unmoved` counts the chunks that could not be read for repacking, so their stripes are not freed yet.
-    let needs_offline_nodes = pruned.unmoved.is_some();
+    let needs_offline_nodes = pruned.unreadable_chunks.is_some();
     ui.show(if needs_offline_nodes {
         Form::result("A part of the room is free")
             .paragraph("The rest needs machines that do not answer now. Try again when they are on.")
-    } else if pruned.done {
+    } else if pruned.have_nodes_finished {
         Form::result("The room is free").paragraph("You can use it for new backups now.")
     } else {
         Form::result("The room is being freed").paragraph("The machines are still at work on it.")

@@ -8,7 +8,7 @@ use potluck_engine::human;
 use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{GiftCode, ReceivedGift, Recipient};
-use potluck_proto::text::bare;
+use potluck_proto::text::strip_blanks_and_quotes;
 
 use super::form::{Form, FormDialogue};
 use crate::cli::backups::gifts::{IRREVOCABLE_NOTE, SearchScope, check_target, create_gift, fetch};
@@ -20,7 +20,7 @@ use crate::system::awake::StayAwake;
 pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
     let session = ui.session().await?;
     ensure!(
-        session.may_remove().is_ok(),
+        session.require_prune_right().is_ok(),
         Message::plain("this computer may not give files away without your passphrase")
     );
     let members = Recipient::all(&session);
@@ -58,7 +58,7 @@ pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         .paragraph("Nothing is overwritten. If this is interrupted, paste the message again for the rest.")
         .field("Into this folder", expanded(Path::new("~").join("Gifts")).display().to_string());
     let target = ui.ask(form, |answer| {
-        let target = expanded(bare(&answer.text).into());
+        let target = expanded(strip_blanks_and_quotes(&answer.text).into());
         ensure!(target.is_absolute(), Message::plain("type the folder’s whole path"));
         check_target(&target).map(|()| target)
     })?;

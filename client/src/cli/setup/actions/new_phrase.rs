@@ -46,7 +46,7 @@ pub(crate) async fn move_to_new_phrase(ui: &FormDialogue<'_>) -> anyhow::Result<
     let move_exit_code = Box::pin(move_into(context, new_folder.name())).await?;
     set_up_locked(ui, &new_folder, new_phrase).await?;
     // Back up now, because this computer's new key has made no backup yet.
-    AgentFolder::of(&context.home).request_backup(&new_folder)?;
+    AgentFolder::of(&context.home).request_run(&new_folder)?;
     show_result(ui, move_exit_code)
 }
 
@@ -119,7 +119,7 @@ async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: Vaul
 
 /// Shows the last form, which warns of whatever the old recovery phrase can still open.
 fn show_result(ui: &FormDialogue<'_>, move_exit_code: ExitCode) -> anyhow::Result<()> {
-    let has_copies = !RegisteredCopies::of(&ui.context.vault_folder()?).all.is_empty();
+    let has_copies = !RegisteredCopies::of(&ui.context.vault_folder()?).by_path.is_empty();
     let copy_warning =
         "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";
     let undeleted_warning =

@@ -1,8 +1,8 @@
 //! The web UI's actions on the local node: its address, its capacity, its disk, and leaving the cluster.
 //!
 //! Each action is a sequence of forms. `ui.show` waits for the form's button, and fails if the user cancels, so it also
-//! serves as a confirmation. A `Join` describes how this computer is set up, and can change that. To *drain* a node is
-//! to move its shards to the other nodes. In the texts, "club" means the cluster.
+//! serves as a confirmation. A `LocalSetup` describes how this computer is set up, and can change that. To *drain* a
+//! node is to move its shards to the other nodes. In the texts, "club" means the cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::operations::setup::{SetupMode, SetupOptions};
 use crate::operations::space::SpaceChange;
 use crate::operations::{setup, space};
 use crate::system::agent::LocalAgent;
-use crate::system::join::{Admission, Join, JoinOptions};
+use crate::system::join::{Admission, JoinOptions, LocalSetup};
 use crate::system::{SystemError, copies};
 
 /// The time between two updates of the progress bar while the node is drained.
@@ -40,18 +40,18 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
 
 /// Inspects this computer, and fails unless it has a node.
-pub(crate) fn inspect_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result<Join<'a>> {
+pub(crate) fn inspect_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result<LocalSetup<'a>> {
     // These two options apply only to a new node.
     let data_dir = None;
     let no_service = false;
-    let local_setup = Join::survey(host_context(ui.context), Admission::AlreadyMember, data_dir, no_service)?;
+    let local_setup = LocalSetup::survey(host_context(ui.context), Admission::AlreadyMember, data_dir, no_service)?;
     let has_node = local_setup.existing_node().is_some();
     ensure!(has_node, Message::plain("this computer gives no space"));
     Ok(local_setup)
 }
 
 /// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
-pub(crate) fn ask_address(ui: &FormDialogue<'_>, local_setup: &Join<'_>, form: Form) -> anyhow::Result<bool> {
+pub(crate) fn ask_address(ui: &FormDialogue<'_>, local_setup: &LocalSetup<'_>, form: Form) -> anyhow::Result<bool> {
     let node_info = local_setup.existing_node().ok_or(SystemError::NoNode)?;
     let port = node_info.listen.port();
     let form = form
@@ -96,7 +96,7 @@ pub(crate) fn restart_node(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 }
 
 /// Returns the node's configured capacity. Fails if it has none.
-fn offered_space(local_setup: &Join<'_>) -> anyhow::Result<ByteSize> {
+fn offered_space(local_setup: &LocalSetup<'_>) -> anyhow::Result<ByteSize> {
     local_setup.current_capacity().map(ByteSize).context(Message::plain("first choose how much space you give"))
 }
 
@@ -169,7 +169,7 @@ pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let (mode, cluster_key) = ui.ask(form, |answer| {
         // An invite begins with `potluck1`. From a founder, any other text is taken as an attempt at the key.
         let is_key =
-            phrase::read(&answer.text).is_ok() || (may_be_founder && !has_token_prefix(&answer.text, "potluck1"));
+            phrase::parse(&answer.text).is_ok() || (may_be_founder && !has_token_prefix(&answer.text, "potluck1"));
         if !is_key {
             return Ok((SetupMode::Invited(parse_invitation(&answer.text)?), None));
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use potluck_engine::human;
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::recovery::{LostComputer, Recovery, RecoveryPlan};
+use potluck_engine::recovery::{BackedUpComputer, Recovery, RecoveryPlan};
 use potluck_engine::session::Session;
 
 use super::Recover;
@@ -20,7 +20,7 @@ use crate::system::SystemError;
 const STATE_FOLDER: &str = "potluck-recovery.unfinished";
 
 /// Returns the computer that `--computer` or `--backup` names, or else the only one.
-fn choose_computer<'a>(computers: &'a [LostComputer], args: &Recover) -> anyhow::Result<&'a LostComputer> {
+fn choose_computer<'a>(computers: &'a [BackedUpComputer], args: &Recover) -> anyhow::Result<&'a BackedUpComputer> {
     anyhow::ensure!(
         !computers.is_empty(),
         NotFoundError("the copy has no backup of a computer: 'potluck ls --from' shows its files".into())
@@ -46,7 +46,7 @@ pub(super) async fn recover(
     );
     let must_be_newest = false;
     let state = context.read_state_checked(session, must_be_newest).await?;
-    let computers = LostComputer::all(session, &state, &context.list_snapshots(session, &state).await?).await?;
+    let computers = BackedUpComputer::all(session, &state, &context.list_snapshots(session, &state).await?).await?;
     // Take the computer as it was at the backup that `--backup` names, or else at its last one.
     let computer = as_of(session, &state, choose_computer(&computers, args)?, args.backup.as_deref()).await?;
     let target = create_target(args)?;
@@ -59,7 +59,7 @@ pub(super) async fn recover(
     ))
     .await?;
     // If files were deleted en masse before this backup, do not offer an earlier backup, but report them as missing.
-    plan.accept_losses_unasked();
+    plan.accept_losses_without_asking();
 
     // This stands in for the vault folder, in which a recovery normally saves its progress.
     let state_folder = Home::at(target.clone()).vault(STATE_FOLDER)?;
@@ -91,7 +91,7 @@ fn create_target(args: &Recover) -> anyhow::Result<PathBuf> {
 /// a new one with `new_plan`.
 fn resume_or_start(
     state_folder: &VaultFolder,
-    computer: &LostComputer,
+    computer: &BackedUpComputer,
     target: &Path,
     new_plan: RecoveryPlan,
 ) -> Recovery {

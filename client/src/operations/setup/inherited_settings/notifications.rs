@@ -4,7 +4,7 @@
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::AgentSettings;
-use potluck_engine::recovery::LostComputer;
+use potluck_engine::recovery::BackedUpComputer;
 use potluck_engine::tasks::waiting;
 
 use super::describe_targets;
@@ -37,7 +37,7 @@ async fn try_copy_notification_targets(
     let session = host.open(vault, passphrase).await?;
     let listing = async {
         let state = session.state().await?;
-        LostComputer::all(&session, &state, &readable_snapshots(&session, &state, host.observer).await?).await
+        BackedUpComputer::all(&session, &state, &readable_snapshots(&session, &state, host.observer).await?).await
     };
     let computers = listing.await;
     session.close().await;
@@ -54,7 +54,7 @@ async fn try_copy_notification_targets(
 }
 
 /// Returns the agent's settings that a computer's backup carries, if they can be parsed.
-fn recorded_agent_settings(computer: &LostComputer) -> Option<AgentSettings> {
+fn recorded_agent_settings(computer: &BackedUpComputer) -> Option<AgentSettings> {
     let (setup_record, _) = computer.setup.as_ref()?;
     setup_record.agent_toml.as_ref()?.parse().ok()
 }

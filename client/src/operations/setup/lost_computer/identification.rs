@@ -5,11 +5,11 @@
 
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::recovery::{LostComputer, Recovery};
+use potluck_engine::recovery::{BackedUpComputer, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, State};
 use potluck_engine::tasks::waiting;
 use potluck_engine::{dates, human};
-use potluck_proto::text::{bare, same_name};
+use potluck_proto::text::{same_name, strip_blanks_and_quotes};
 
 use super::NO_COMPUTER;
 use crate::operations::setup::RecoveryOptions;
@@ -24,7 +24,7 @@ pub(super) async fn list_computers(
     host: HostContext<'_>,
     session: &Session,
     state: &State,
-) -> Result<Vec<LostComputer>, SystemError> {
+) -> Result<Vec<BackedUpComputer>, SystemError> {
     let listing = Box::pin(async {
         let existing = readable_snapshots(session, state, host.observer).await?;
         let device_of = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
@@ -33,7 +33,7 @@ pub(super) async fn list_computers(
         let mut snapshots = session.history().past().await.forgotten_snapshots(state).await.unwrap_or_default();
         snapshots.retain(|deleted| existing.iter().all(|listed| device_of(listed) != device_of(deleted)));
         snapshots.extend(existing);
-        LostComputer::all(session, state, &snapshots).await
+        BackedUpComputer::all(session, state, &snapshots).await
     });
     Ok(waiting(host.observer, "the list of your backups", listing).await?)
 }
@@ -46,9 +46,9 @@ pub(super) async fn before_theft(
     host: HostContext<'_>,
     session: &Session,
     state: &State,
-    stolen: &LostComputer,
+    stolen: &BackedUpComputer,
     last_safe_ms: Option<u64>,
-) -> Result<(LostComputer, bool), SystemError> {
+) -> Result<(BackedUpComputer, bool), SystemError> {
     let mut snapshots = readable_snapshots(session, state, host.observer).await?;
     let mut is_trusted = false;
     if let Some(last_safe_ms) = last_safe_ms {
@@ -60,16 +60,16 @@ pub(super) async fn before_theft(
             is_trusted = true;
         }
     }
-    let is_stolen_computer = |computer: &LostComputer| {
+    let is_stolen_computer = |computer: &BackedUpComputer| {
         // A shared key does not tell twins apart, so a twin is recognized by its backups alone.
         let has_stolen_key = !computer.devices.is_disjoint(&stolen.devices) && !computer.has_twin;
         has_stolen_key || stolen.backups.iter().any(|backup| backup.id == computer.last_backup().id)
     };
-    let computer = LostComputer::all(session, state, &snapshots).await?.into_iter().find(is_stolen_computer);
-    Ok((computer.ok_or(SystemError::NoBackupBefore)?, is_trusted))
+    let computer = BackedUpComputer::all(session, state, &snapshots).await?.into_iter().find(is_stolen_computer);
+    Ok((computer.ok_or(SystemError::NoBackupBeforeTheft)?, is_trusted))
 }
 
-fn summarize(computer: &LostComputer) -> ComputerSummary {
+fn summarize(computer: &BackedUpComputer) -> ComputerSummary {
     ComputerSummary {
         name: human::name(computer.host().as_bytes()),
         snapshot: human::short_id(&computer.last_backup().id).into(),
@@ -77,16 +77,16 @@ fn summarize(computer: &LostComputer) -> ComputerSummary {
         bytes: computer.main_backup().snapshot.size(),
         folders: computer.main_backup().snapshot.paths.iter().map(|path| human::name(path)).collect(),
         remark: match computer {
-            LostComputer { is_revoked: true, .. } => Some("shut out already"),
-            LostComputer { has_twin: true, .. } => Some("shares its key with another one"),
-            LostComputer { belongs_to_owner: false, .. } => Some("added with a code, perhaps for somebody else"),
+            BackedUpComputer { is_revoked: true, .. } => Some("shut out already"),
+            BackedUpComputer { has_twin: true, .. } => Some("shares its key with another one"),
+            BackedUpComputer { belongs_to_owner: false, .. } => Some("added with a code, perhaps for somebody else"),
             _ => None,
         },
     }
 }
 
 /// Returns the error that asks the user to name one of `computers`.
-pub(crate) fn ambiguous_computer_error(computers: &[LostComputer]) -> SystemError {
+pub(crate) fn ambiguous_computer_error(computers: &[BackedUpComputer]) -> SystemError {
     let line = |summary: ComputerSummary| {
         let remark = summary.remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
         format!(
@@ -97,11 +97,11 @@ pub(crate) fn ambiguous_computer_error(computers: &[LostComputer]) -> SystemErro
             human::size(summary.bytes)
         )
     };
-    SystemError::WhichComputer(computers.iter().map(summarize).map(line).collect())
+    SystemError::AmbiguousComputer(computers.iter().map(summarize).map(line).collect())
 }
 
 /// Returns the index of the only computer that has this name, or a backup with this id prefix.
-pub(crate) fn find_computer(computers: &[LostComputer], name: &str) -> Option<usize> {
+pub(crate) fn find_computer(computers: &[BackedUpComputer], name: &str) -> Option<usize> {
     let is_match =
         |index: &usize| computers[*index].backup(name).is_some() || same_name(computers[*index].host(), name);
     let [only] = Vec::from_iter((0..computers.len()).filter(is_match))[..] else { return None };
@@ -119,15 +119,16 @@ enum ComputerChoice {
 
 impl ComputerChoice {
     /// Finds the computer that the options name, directly or through one of its backups.
-    fn from_options(computers: &[LostComputer], options: &RecoveryOptions) -> Result<Self, SystemError> {
-        match options.computer.as_deref().map(bare) {
+    fn from_options(computers: &[BackedUpComputer], options: &RecoveryOptions) -> Result<Self, SystemError> {
+        match options.computer.as_deref().map(strip_blanks_and_quotes) {
             Some(name) if name.eq_ignore_ascii_case(NO_COMPUTER) => Ok(Self::NoComputer),
             Some(name) => {
                 find_computer(computers, name).map(Self::Computer).ok_or_else(|| ambiguous_computer_error(computers))
             }
             None if computers.is_empty() => Ok(Self::NoComputer),
             None => {
-                let index = options.backup.as_ref().and_then(|id| find_computer(computers, bare(id)));
+                let index =
+                    options.backup.as_ref().and_then(|id| find_computer(computers, strip_blanks_and_quotes(id)));
                 Ok(index.map_or(Self::Undecided, Self::Computer))
             }
         }
@@ -137,10 +138,10 @@ impl ComputerChoice {
 /// Determines which computer is lost, if any, and completes `options` with the user's answers about a theft.
 pub(super) fn identify_lost_computer<P: Prompter>(
     wizard: &Wizard<'_, P>,
-    computers: &[LostComputer],
+    computers: &[BackedUpComputer],
     options: &RecoveryOptions,
     vault: &VaultFolder,
-) -> Result<(Option<LostComputer>, RecoveryOptions), P::Error> {
+) -> Result<(Option<BackedUpComputer>, RecoveryOptions), P::Error> {
     let choice = ComputerChoice::from_options(computers, options)?;
     let asks_which = choice == ComputerChoice::Undecided;
     let is_theft_undecided = !options.is_stolen && choice != ComputerChoice::NoComputer;
@@ -166,9 +167,9 @@ pub(super) fn identify_lost_computer<P: Prompter>(
 fn validate_answer(
     answer: LostComputerAnswer,
     choice: ComputerChoice,
-    computers: &[LostComputer],
+    computers: &[BackedUpComputer],
     options: &RecoveryOptions,
-) -> Result<(Option<LostComputer>, RecoveryOptions), SystemError> {
+) -> Result<(Option<BackedUpComputer>, RecoveryOptions), SystemError> {
     let typed_time = answer.last_safe_at.trim();
     let has_time = answer.was_stolen && !typed_time.is_empty();
     let typed_ms = if has_time { Some(dates::parse(typed_time).or_else(reject)?) } else { None };
@@ -187,9 +188,9 @@ fn validate_answer(
 
 /// Picks the lost computer when nobody can be asked: the one of an unfinished recovery, or else the only one.
 fn infer_lost_computer<'a>(
-    computers: &'a [LostComputer],
+    computers: &'a [BackedUpComputer],
     vault: &VaultFolder,
-) -> Result<&'a LostComputer, SystemError> {
+) -> Result<&'a BackedUpComputer, SystemError> {
     if let Some(recovery) = Recovery::unfinished(vault)
         && let Some(computer) = computers.iter().find(|computer| recovery.plan.is_for(computer))
     {

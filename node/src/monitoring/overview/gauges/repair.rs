@@ -28,7 +28,8 @@ pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview) -> String {
 fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
     let Some(worst) = stripes.shortfalls.first() else {
         // For some seconds after a node has gone down, the counts are from before that.
-        let is_done = is_known && stripes.unsurveyed == 0 && stripes.whole == stripes.total();
+        let is_done =
+            is_known && stripes.unsurveyed_node_count == 0 && stripes.whole == stripes.confirmed_stripe_count();
         return if is_done {
             (RepairStage::Done, "It is done".into())
         } else {
@@ -37,12 +38,14 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
     };
     let is_running = stripes.shortfalls.iter().any(|short| short.reason() == Reason::Repairing);
     let lack = match worst.reason() {
-        Reason::Repairing => return (RepairStage::Pending, format!("Within {}", at_most(stripes.repairing_ms))),
+        Reason::Repairing => {
+            return (RepairStage::Pending, format!("Within {}", at_most(stripes.unblocked_repair_left_ms)));
+        }
         Reason::Away => {
             let what = if is_running { "The rest begins" } else { "It begins" };
             return (RepairStage::Pending, format!("{what} within {}", at_most(worst.wait_ms)));
         }
-        Reason::TooFewShards if stripes.silent == 0 => "Too many pieces are lost",
+        Reason::TooFewShards if stripes.silent_node_count == 0 => "Too many pieces are lost",
         Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
         Reason::Full | Reason::Quota => "It lacks room",
         Reason::Malformed => "Some files must be stored again",
@@ -75,7 +78,7 @@ mod tests {
             let shortfalls =
                 |reason: &Reason| Shortfall { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
             let shortfalls = shortfall::sum(&Vec::from_iter(reasons.iter().map(shortfalls)));
-            outlook(&StripeTotals { shortfalls, repairing_ms: 700_000, ..StripeTotals::default() }, true).1
+            outlook(&StripeTotals { shortfalls, unblocked_repair_left_ms: 700_000, ..StripeTotals::default() }, true).1
         };
         assert_eq!(words(&[]), "It is done");
         assert_eq!(words(&[Reason::Repairing]), "Within 20 minutes");
@@ -84,6 +87,9 @@ mod tests {
         assert_eq!(words(&[Reason::Away, Reason::Full]), "It lacks room");
         assert_eq!(words(&[Reason::TooFewShards]), "Too many pieces are lost");
         assert_eq!(outlook(&StripeTotals::default(), false).1, "Still counting");
-        assert_eq!(outlook(&StripeTotals { unsurveyed: 1, ..StripeTotals::default() }, true).1, "Still counting");
+        assert_eq!(
+            outlook(&StripeTotals { unsurveyed_node_count: 1, ..StripeTotals::default() }, true).1,
+            "Still counting"
+        );
     }
 }

@@ -28,7 +28,9 @@ use crate::repair::policy::census::{Census, CensusBatch, HeadReference, repair_c
 use crate::repair::policy::context::RepairContext;
 use crate::repair::policy::locations::StripeSummary;
 use crate::repair::policy::moves::AssessedBatch;
-use crate::repair::policy::plan::{RepairObstacle, RepairPlan, StripeCondition, StripeFacts, holders, plan};
+use crate::repair::policy::plan::{
+    RepairObstacle, RepairPlan, StripeCondition, StripeFacts, one_holder_per_index, plan,
+};
 use crate::repair::policy::reason::Deficit;
 use crate::repair::policy::{grace, refusals};
 
@@ -45,13 +47,13 @@ pub(super) struct Shortage {
     /// When the stripe was last assessed.
     pub(super) assessed_at: Instant,
     /// The first pass over the local stripes after this time assesses the stripe again.
-    pub(super) recheck_at: Instant,
+    pub(super) reassess_at: Instant,
     /// Bytes that its repair will move, if this node is the first leader.
-    pub(super) bytes: u64,
+    pub(super) repair_bytes: u64,
     /// Why it still lacks shards, if this node is the first leader.
     pub(super) deficit: Option<Deficit>,
     /// The number of consecutive repairs that failed.
-    failures: u32,
+    failure_count: u32,
     /// The end of the pause after the last failure.
     pub(super) retry_at: Option<Instant>,
 }
@@ -68,7 +70,7 @@ impl Shortage {
     }
 
     /// Returns whether the stripe is at risk, or its repair is stuck for lack of nodes.
-    pub(super) fn needs_arrivals(&self) -> bool {
+    pub(super) fn waits_for_more_nodes(&self) -> bool {
         matches!(self.summary.condition, StripeCondition::AtRisk | StripeCondition::Unreadable)
             || self.deficit.is_some_and(|deficit| matches!(deficit.reason, Reason::CutOff | Reason::TooFewNodes))
     }
@@ -93,7 +95,7 @@ struct Assessment<'a> {
     answered: BTreeSet<NodeId>,
     unanswered: BTreeSet<NodeId>,
     /// The nodes that are up, are not excluded for failing audits, and have not failed to answer.
-    up: BTreeSet<NodeId>,
+    usable_nodes: BTreeSet<NodeId>,
     /// The same nodes, in the form that filters a preference list.
     present: PresentNodes,
     /// The peers that are not fully trusted.
@@ -112,10 +114,10 @@ impl<'a> Assessment<'a> {
         // A node that has answered has also sent the id of its store, its lineage.
         let (answered, unanswered) = answers.lineages.keys().partition(|node| answers.lineages[node].is_some());
         let responsive = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
-        let up = &responsive - &context.scores.excluded();
+        let usable_nodes = &responsive - &context.scores.excluded();
         let members = || view.table.members().map(|record| record.node());
         Self {
-            present: view.ring.present(|node| up.contains(node)),
+            present: view.ring.present(|node| usable_nodes.contains(node)),
             distrusted: context.scores.distrusted(),
             has_unresponsive_member: grace::is_any_unresponsive(
                 members(),
@@ -130,7 +132,7 @@ impl<'a> Assessment<'a> {
             answers,
             answered,
             unanswered,
-            up,
+            usable_nodes,
         }
     }
 }
@@ -142,7 +144,7 @@ struct ShortStripe<'a> {
     plan: RepairPlan,
     summary: StripeSummary,
     /// This node's position among the leaders.
-    turn: Option<usize>,
+    leader_position: Option<usize>,
     /// Whether the stripe was never seen whole, so that its upload may still be running.
     may_be_uploading: bool,
     is_over_quota: bool,
@@ -150,7 +152,7 @@ struct ShortStripe<'a> {
 
 impl ShortStripe<'_> {
     /// Returns the bytes that its repair is charged to the background rate limit.
-    fn cost(&self) -> u64 {
+    fn repair_bytes(&self) -> u64 {
         repair_cost(self.census, self.plan.steps.len())
     }
 }
@@ -191,7 +193,7 @@ impl RepairLedger {
                 plans.push((*stripe, short.plan));
             }
         }
-        AssessedBatch { view: context.view.clone(), up: assessment.up, stripes: answers.stripes, plans }
+        AssessedBatch { view: context.view.clone(), up: assessment.usable_nodes, stripes: answers.stripes, plans }
     }
 
     /// Plans a stripe and caches its holders. Returns the stripe if it lacks shards, unless more nodes must be searched
@@ -205,17 +207,21 @@ impl RepairLedger {
         let context = assessment.context;
         let scheme = census.scheme;
         let preference_list = context.preference_list(&stripe, scheme);
-        let refusing = context.refusals.refusing_nodes(census.vault, census.len, context.now);
+        let refusing = context.refusals.refusing_nodes(census.vault, census.shard_len, context.now);
         let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
         let mut fallbacks: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
         fallbacks.sort_by_key(|node| assessment.distrusted.contains_key(node));
         // Whether k shards are known to have existed, which shows that the upload got far enough.
-        let complete = census.complete || self.locations.was_whole(&stripe);
-        let facts = StripeFacts { fallbacks: &fallbacks, complete, ..census.facts(&preference_list, &assessment.up) };
+        let was_ever_readable = census.was_ever_readable || self.locations.was_whole(&stripe);
+        let facts = StripeFacts {
+            rebuild_targets: &fallbacks,
+            was_ever_readable,
+            ..census.facts(&preference_list, &assessment.usable_nodes)
+        };
         let mut plan = plan(&facts);
 
         // The vault is being deleted, and other nodes have already deleted their shards. So this is no loss.
-        if plan.condition == StripeCondition::Unreadable && census.is_ending {
+        if plan.condition == StripeCondition::Unreadable && census.is_vault_being_deleted {
             self.end_shortage(&stripe);
             return None;
         }
@@ -224,8 +230,8 @@ impl RepairLedger {
             return None;
         }
 
-        self.cache_holders(assessment, stripe, census.len, &facts);
-        let may_be_uploading = !complete;
+        self.cache_holders(assessment, stripe, census.shard_len, &facts);
+        let may_be_uploading = !was_ever_readable;
         if lacks_only_unplaceable_extra(context, scheme, &plan) {
             plan.condition = StripeCondition::Whole;
         } else if may_be_uploading && self.is_abandoned_upload(context, &stripe, census, plan.reachable) {
@@ -233,10 +239,10 @@ impl RepairLedger {
             plan.condition = StripeCondition::Unconfirmed;
         }
 
-        let turn = plan.leaders.iter().position(|node| *node == context.view.me);
+        let leader_position = plan.leaders.iter().position(|node| *node == context.view.me);
         let summary = summarize(&plan, scheme, context.view.me);
-        let is_awaited_by_pass = self.pass.pending.remove(&stripe);
-        if is_awaited_by_pass && turn == Some(0) {
+        let is_awaited_by_pass = self.pass.awaiting_answers.remove(&stripe);
+        if is_awaited_by_pass && leader_position == Some(0) {
             self.add_to_counts(context, &stripe, summary);
         }
         if plan.condition.needs_no_repair() {
@@ -244,7 +250,15 @@ impl RepairLedger {
             self.end_shortage(&stripe);
             return None;
         }
-        Some(ShortStripe { stripe, census, plan, summary, turn, may_be_uploading, is_over_quota: refusing.over_quota })
+        Some(ShortStripe {
+            stripe,
+            census,
+            plan,
+            summary,
+            leader_position,
+            may_be_uploading,
+            is_over_quota: refusing.over_quota,
+        })
     }
 
     /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted upload: no head
@@ -258,11 +272,11 @@ impl RepairLedger {
     ) -> bool {
         let min_acknowledged_shards = census.scheme.degraded_minimum();
         match census.head_reference {
-            HeadReference::NotListed => reachable < min_acknowledged_shards,
-            HeadReference::NotSeen => {
+            HeadReference::Unreferenced => reachable < min_acknowledged_shards,
+            HeadReference::InventoryIncomplete => {
                 reachable + self.possibly_unreachable_shards(context, stripe, census.scheme) < min_acknowledged_shards
             }
-            HeadReference::Unknown => false,
+            HeadReference::NoInventory => false,
         }
     }
 
@@ -290,7 +304,13 @@ impl RepairLedger {
         let locations = &mut self.locations;
         let n = facts.scheme.n();
         let position = |node: &NodeId| crate::repair::policy::plan::leader_rank(facts.preference_list, node);
-        locations.record_assessment(stripe, (facts.scheme, len), &holders(facts), &assessment.answered, position);
+        locations.record_assessment(
+            stripe,
+            (facts.scheme, len),
+            &one_holder_per_index(facts),
+            &assessment.answered,
+            position,
+        );
 
         // An unresponsive holder is asked again. Otherwise the next pass would count its shard from memory. While some
         // shard's holder is unknown, it may be any unresponsive node.
@@ -318,7 +338,7 @@ impl RepairLedger {
         let mut unclaimed_indices: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
         for (position_in_list, home) in facts.preference_list.iter().take(n).enumerate() {
             if !context.view.is_up(home)
-                && !locations.has_reported(home)
+                && !locations.has_reported_lineage(home)
                 && let Some(index) = unclaimed_indices.take(&position_in_list).or_else(|| unclaimed_indices.pop_first())
             {
                 let generation = context.view.table.record(home).map(|record| record.generation);
@@ -364,14 +384,14 @@ impl RepairLedger {
         has_placed_shard: bool,
     ) {
         let Some(shortage) = self.shortages.get_mut(&stripe) else { return };
-        shortage.recheck_at = context.now;
+        shortage.reassess_at = context.now;
         match outcome {
             RepairOutcome::Repaired => self.end_shortage(&stripe),
             RepairOutcome::Incomplete => {
                 // A repair that made progress starts the backoff afresh.
-                shortage.failures = if has_placed_shard { 1 } else { shortage.failures + 1 };
+                shortage.failure_count = if has_placed_shard { 1 } else { shortage.failure_count + 1 };
                 shortage.retry_at =
-                    Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
+                    Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failure_count));
             }
             RepairOutcome::Malformed => _ = self.malformed.insert(stripe),
         }
@@ -387,7 +407,7 @@ fn lacks_only_unplaceable_extra(context: &RepairContext<'_>, scheme: Scheme, pla
 /// Returns what the ledger remembers of a plan. Without a reachable holder, `me` is the leader.
 fn summarize(plan: &RepairPlan, scheme: Scheme, me: NodeId) -> StripeSummary {
     let leader = plan.leaders.first().copied().unwrap_or(me);
-    StripeSummary { condition: plan.condition, leader, spare: plan.reachable.saturating_sub(scheme.k()) }
+    StripeSummary { condition: plan.condition, leader, spare_shards: plan.reachable.saturating_sub(scheme.k()) }
 }
 /// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is a complete
 /// stripe's first assessment, and its likely holders do not account for all shards.
@@ -400,8 +420,9 @@ fn needs_wider_search(
 ) -> bool {
     let n = facts.scheme.n();
     // A home that has been absent since this node started may have a shard.
-    let is_unreported = |home: &&NodeId| !assessment.context.view.is_up(home) && !ledger.locations.has_reported(home);
+    let is_unreported =
+        |home: &&NodeId| !assessment.context.view.is_up(home) && !ledger.locations.has_reported_lineage(home);
     let unreported_home_count = facts.preference_list.iter().take(n).filter(is_unreported).count();
     let is_first_assessment = !assessment.cause.searches() && ledger.locations.scheme(stripe).is_none();
-    is_first_assessment && facts.complete && reachable + unreported_home_count < n
+    is_first_assessment && facts.was_ever_readable && reachable + unreported_home_count < n
 }

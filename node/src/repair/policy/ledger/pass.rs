@@ -31,8 +31,8 @@ impl RepairLedger {
     pub(crate) fn begin_pass(&mut self, context: &RepairContext<'_>) -> bool {
         // A node that was excluded for failing audits arrives when the exclusion ends, since its shards were ignored.
         let up = &context.view.up.keys().copied().collect::<BTreeSet<_>>() - &context.scores.excluded();
-        let arrived = if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up };
-        let departed = &self.up - &up;
+        let arrived = if self.usable_nodes.is_empty() { BTreeSet::new() } else { &up - &self.usable_nodes };
+        let departed = &self.usable_nodes - &up;
 
         let may_unblock_repairs = has_new_repair_targets(context, &self.pass_view, &up) || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
@@ -40,7 +40,7 @@ impl RepairLedger {
                 shortage.retry_at = None;
             }
             if may_unblock_repairs || departed.iter().any(|node| self.locations.holds(node, stripe)) {
-                shortage.recheck_at = context.now;
+                shortage.reassess_at = context.now;
             }
         }
 
@@ -49,9 +49,9 @@ impl RepairLedger {
         self.window.nodes_with_space =
             up.iter().copied().filter(|node| context.view.table.takes_shards(node)).collect();
         self.arrivals.extend(arrived);
-        self.refresh.advance(context.now, context.config.lost_after, context.config.survey_interval);
+        self.periodic_checks.advance(context.now, context.config.lost_after, context.config.survey_interval);
         self.pass_view = context.view.clone();
-        self.up = up;
+        self.usable_nodes = up;
         self.pass = Pass::default();
         may_unblock_repairs
     }
@@ -70,8 +70,8 @@ impl RepairLedger {
             && !has_reached_limit
         {
             self.agenda.add(stripe, context.now, cause);
-            self.pass.pending.insert(stripe);
-            if self.pass.pending.len() == MAX_ASSESSED_PER_PASS {
+            self.pass.awaiting_answers.insert(stripe);
+            if self.pass.awaiting_answers.len() == MAX_ASSESSED_PER_PASS {
                 self.pass.resume_after = Some(stripe);
             }
             return;
@@ -86,7 +86,7 @@ impl RepairLedger {
 
     /// Adds a stripe that this node leads to the pass's counts.
     pub(super) fn add_to_counts(&mut self, context: &RepairContext<'_>, stripe: &StripeId, summary: StripeSummary) {
-        self.pass.counts.count(summary.condition, summary.spare);
+        self.pass.counts.count(summary.condition, summary.spare_shards);
         // A `Waiting` stripe lacks only shards on absent nodes that repair still waits for.
         if summary.condition == StripeCondition::Waiting
             && let Some(deficit) =
@@ -101,7 +101,7 @@ impl RepairLedger {
         // Without a majority no shard was moved to its home, so the next pass must treat the same homes as new.
         if self.pass_view.has_majority() {
             self.unassessed_count = stripes_left_to_assess(self);
-            self.balanced_ring = Some(self.pass_view.ring.clone());
+            self.last_majority_ring = Some(self.pass_view.ring.clone());
             self.arrivals.clear();
         }
 
@@ -142,7 +142,7 @@ fn stripes_left_to_assess(ledger: &RepairLedger) -> usize {
         return 0;
     }
     // A new ring may affect every stripe.
-    let is_new_ring = !ledger.has_seen_ring(&ledger.pass_view);
+    let is_new_ring = !ledger.is_last_majority_ring(&ledger.pass_view);
     let count_before_pass = if is_new_ring { ledger.pass.visited_count } else { ledger.unassessed_count };
     count_before_pass.saturating_sub(MAX_ASSESSED_PER_PASS)
 }
@@ -150,7 +150,7 @@ fn stripes_left_to_assess(ledger: &RepairLedger) -> usize {
 fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> Option<StripeSummary> {
     match ledger.shortages.get(stripe) {
         Some(_) if ledger.needs_recheck(&context.view, stripe) => None,
-        Some(shortage) => (shortage.recheck_at > context.now).then_some(shortage.summary),
+        Some(shortage) => (shortage.reassess_at > context.now).then_some(shortage.summary),
         None => ledger.locations.summarize(stripe, context.config.repair_lazy_after, context.now),
     }
 }
@@ -169,7 +169,7 @@ fn cause_to_assess(
     let is_responsible = || {
         summary.is_some_and(|summary| summary.leader == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)
     };
-    let is_periodic_check_due = context.leaving || ledger.refresh.is_due(stripe, is_responsible);
+    let is_periodic_check_due = context.leaving || ledger.periodic_checks.is_due(stripe, is_responsible);
 
     if let Some(shortage) = ledger.shortages.get(stripe) {
         let was_unreadable_or_worse = shortage.summary.condition >= StripeCondition::Unreadable;
@@ -187,7 +187,7 @@ fn cause_to_assess(
 /// Marks for a recheck the stripe's homes that have just arrived or become homes, and are not known to hold a shard
 /// of it. Returns whether there are any.
 fn recheck_new_homes(ledger: &mut RepairLedger, view: &View, stripe: &StripeId) -> bool {
-    let old_ring = ledger.balanced_ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
+    let old_ring = ledger.last_majority_ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
     if ledger.arrivals.is_empty() && old_ring.is_none() {
         return false;
     }

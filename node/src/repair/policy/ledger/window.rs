@@ -47,7 +47,7 @@ pub(crate) struct InventoriedStripe {
     /// One of its local shards. Its flag `complete` is also set if the inventory lists the stripe.
     pub(crate) local_shard: ShardInfo,
     /// Whether a shard is known to be lost.
-    pub(crate) has_lost: bool,
+    pub(crate) has_lost_shard: bool,
     /// Each live shard's holder and index.
     pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
     /// The nodes that claim further shards, and have failed to prove them.
@@ -89,15 +89,15 @@ struct Rank {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Tally {
     condition: StripeCondition,
-    spare: usize,
+    spare_shards: usize,
     /// Bytes of the shards that it lacks.
     missing_bytes: u64,
     /// The cost of repairing it now.
-    cost: u64,
+    repair_bytes: u64,
     /// Why no node can take the missing shards.
     stuck_reason: Option<Reason>,
     /// When repair stops waiting for the first of its absent holders.
-    until: Option<Instant>,
+    absence_deadline: Option<Instant>,
 }
 
 /// The candidates for one kind of work, during one pass.
@@ -249,7 +249,7 @@ impl RepairLedger {
         };
 
         let lane = &mut self.window.lanes[work as usize];
-        let needs_rebuild = triage.tally.cost > 0;
+        let needs_rebuild = triage.tally.repair_bytes > 0;
         let only_needs_move = work == Work::Move && !needs_rebuild;
         let keeps_its_place = is_tracked && !lane.is_refilling && (is_short || only_needs_move);
         if keeps_its_place {
@@ -270,7 +270,7 @@ impl RepairLedger {
         let id_bits = u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default());
         let is_unreadable_or_worse = tally.condition >= StripeCondition::Unreadable;
         let candidate = Candidate {
-            rank: Rank { spare_shards: tally.spare, is_led_by_peer: !is_leader },
+            rank: Rank { spare_shards: tally.spare_shards, is_led_by_peer: !is_leader },
             tiebreak: (id_bits ^ self.window.salt).wrapping_mul(HASH_MULTIPLIER),
             stripe,
             can_be_helped: work != Work::Wait || is_unreadable_or_worse,
@@ -311,7 +311,7 @@ impl RepairLedger {
         // `Change` asks only the nodes whose shards may have changed, while `Verify` asks all holders.
         let cause = if is_inventory_enough { AssessmentCause::Change } else { AssessmentCause::Verify };
         self.agenda.add(stripe, context.now, cause);
-        self.pass.pending.insert(stripe);
+        self.pass.awaiting_answers.insert(stripe);
         self.pass.visited_count += 1;
     }
 
@@ -323,7 +323,7 @@ impl RepairLedger {
         inventoried: InventoriedStripe,
         is_store_full: bool,
     ) -> bool {
-        let InventoriedStripe { stripe, local_shard: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
+        let InventoriedStripe { stripe, local_shard: ShardInfo { scheme, len, .. }, has_lost_shard, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
         let InventoryFindings { preference_list, picked_holders, work, is_one_to_one, .. } =
             self.classify(context, inventoried, is_store_full);
@@ -332,7 +332,7 @@ impl RepairLedger {
         // home.
         let homes = &preference_list[..scheme.n().min(preference_list.len())];
         let absent_home_count =
-            homes.iter().filter(|home| !has_lost && !context.view.is_up(home) && !holders.contains(home)).count();
+            homes.iter().filter(|home| !has_lost_shard && !context.view.is_up(home) && !holders.contains(home)).count();
         let possibly_absent =
             absent_home_count.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
         self.locations.insert_from_inventory(stripe, scheme, len, picked_holders, possibly_absent, &preference_list);
@@ -349,21 +349,24 @@ impl RepairLedger {
     }
 
     /// Adds a stripe outside the ledger to the pass's counts.
-    fn count_untracked(&mut self, Tally { condition, spare, missing_bytes, cost, stuck_reason, until }: Tally) {
-        self.pass.counts.count(condition, spare);
+    fn count_untracked(
+        &mut self,
+        Tally { condition, spare_shards, missing_bytes, repair_bytes, stuck_reason, absence_deadline }: Tally,
+    ) {
+        self.pass.counts.count(condition, spare_shards);
         let reason = match condition {
             StripeCondition::Whole | StripeCondition::Unconfirmed => return,
-            StripeCondition::Unreadable if until.is_none() => Reason::TooFewShards,
+            StripeCondition::Unreadable if absence_deadline.is_none() => Reason::TooFewShards,
             // There is nothing to rebuild yet, so the missing shards are on absent nodes.
-            _ if cost == 0 => Reason::Away,
+            _ if repair_bytes == 0 => Reason::Away,
             _ => stuck_reason.or(self.window.assumed_reason).unwrap_or(Reason::Repairing),
         };
         self.window.untracked_short_count += usize::from(!condition.needs_no_repair());
-        self.window.untracked_repair_cost += if reason == Reason::Repairing { cost } else { 0 };
+        self.window.untracked_repair_cost += if reason == Reason::Repairing { repair_bytes } else { 0 };
         self.pass.counts.add_deficit(&Deficit {
             reason,
             bytes: missing_bytes,
-            until: until.filter(|_| reason == Reason::Away),
+            until: absence_deadline.filter(|_| reason == Reason::Away),
         });
     }
 }

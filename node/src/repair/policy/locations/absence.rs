@@ -35,7 +35,7 @@ impl LocationCache {
         // A holder that has just restarted counts as up, or each restart could begin a rebuild.
         let up = self
             .holders_of(stripe)
-            .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::Unreported));
+            .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::AssumedAndBack));
         let count_shards = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
         self.scheme(stripe).map_or(max_grace, |scheme| grace::absence_grace(scheme, max_grace, count_shards))
     }
@@ -56,7 +56,7 @@ impl LocationCache {
         let current_end = self.deficit_within_grace(stripe, current_grace, now)?.until?;
         let mut earliest_end = current_end;
         for (_, holder) in self.holders_of(stripe) {
-            if let HolderStatus::Away(since) = holder.status
+            if let HolderStatus::AbsentSince(since) = holder.status
                 && let Some(shrinks_at) = since.checked_add(max_grace / grace::AT_RISK_DIVISOR)
                 && shrinks_at > now
             {
@@ -80,11 +80,11 @@ impl LocationCache {
     ) -> Option<Deficit> {
         let absent = || self.holders_of(stripe).filter(|(_, holder)| holder.is_within_grace(grace_period, now));
         let since = absent().filter_map(|(_, holder)| match holder.status {
-            HolderStatus::Away(since) => Some(since),
-            HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
+            HolderStatus::AbsentSince(since) => Some(since),
+            HolderStatus::Up | HolderStatus::Lost | HolderStatus::AssumedAndBack => None,
         });
         let until = since.min()?.checked_add(grace_period);
-        let len = self.stripes.get(stripe).map_or(0, |cached| cached.len);
+        let len = self.stripes.get(stripe).map_or(0, |cached| cached.shard_len);
         Some(Deficit { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
     }
 
@@ -98,7 +98,8 @@ impl LocationCache {
         let last_lost_holder =
             self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.last_lost_holder)));
         let holders = self.holders_of(stripe).map(|(_, holder)| holder);
-        let absent = holders.filter(|holder| matches!(holder.status, HolderStatus::Away(_) | HolderStatus::Lost));
+        let absent =
+            holders.filter(|holder| matches!(holder.status, HolderStatus::AbsentSince(_) | HolderStatus::Lost));
         absent
             .filter(move |holder| !holder.is_within_grace(grace_period, now))
             .chain(last_lost_holder)

@@ -1,7 +1,8 @@
 //! Fills repair's cache of shard locations from the inventory, so that no node has to be asked for them.
 //!
 //! The cache refers to each holder by a number. A `ShardSlot` pairs a shard's index with such a number, or with
-//! `UNKNOWN` or `GONE` if it has no holder. Repair counts on the holders that are `Up`, and waits for the absent ones.
+//! `HOLDER_UNKNOWN` or `SHARD_LOST` if it has no holder. Repair counts on the holders that are `Up`, and waits for the
+//! absent ones.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::{GONE, Holder, HolderStatus, LocatedStripe, LocationCache, ShardSlot, UNKNOWN};
+use super::{HOLDER_UNKNOWN, Holder, HolderStatus, LocatedStripe, LocationCache, SHARD_LOST, ShardSlot};
 use crate::repair::policy::plan::leader_rank;
 
 /// A stripe's holders according to the inventory, with at most one holder for each shard.
@@ -56,7 +57,7 @@ impl LocationCache {
             node,
             lineage: not_yet_reported,
             up_since: absent_since,
-            status: HolderStatus::Away(absent_since),
+            status: HolderStatus::AbsentSince(absent_since),
         };
         if let Some(number) = self.add_holder(holder) {
             self.holder_numbers.insert(node, number);
@@ -80,8 +81,8 @@ impl LocationCache {
             let slot = ShardSlot::new(*number, *index);
             match self.holders[usize::from(*number)].status {
                 HolderStatus::Up if picked.try_add(slot) => picked.reachable += 1,
-                HolderStatus::Away(since) => absent.push((slot, since)),
-                HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => {}
+                HolderStatus::AbsentSince(since) => absent.push((slot, since)),
+                HolderStatus::Up | HolderStatus::Lost | HolderStatus::AssumedAndBack => {}
             }
         }
         // Of two absent holders of the same shard, repair waits for the one that went down last.
@@ -101,7 +102,7 @@ impl LocationCache {
         &mut self,
         stripe: StripeId,
         scheme: Scheme,
-        len: u32,
+        shard_len: u32,
         picked: InventoryHolders,
         possibly_absent_count: usize,
         preference_list: &[NodeId],
@@ -113,13 +114,16 @@ impl LocationCache {
             (0..scheme.n()).filter(|index| slots.iter().all(|slot| usize::from(slot.index) != *index)).collect();
         // Only the number of shards that may be on absent nodes is known, so the first indices stand for them.
         for (position, index) in missing_indices.into_iter().enumerate() {
-            let holder = if position < possibly_absent_count { UNKNOWN } else { GONE };
+            let holder = if position < possibly_absent_count { HOLDER_UNKNOWN } else { SHARD_LOST };
             slots.push(ShardSlot::new(holder, index));
         }
         // The new entry has no history: it was never seen whole, no holder has lost a shard, and no node must be asked
         // again.
         self.rechecks.remove(&stripe);
-        self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, last_lost_holder: UNKNOWN, slots });
+        self.stripes.insert(
+            stripe,
+            LocatedStripe { scheme, shard_len, was_whole: false, last_lost_holder: HOLDER_UNKNOWN, slots },
+        );
     }
 
     /// Removes a stripe from the cache.

@@ -45,7 +45,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     let at = |seconds| begin + Duration::from_secs(seconds);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, begin),
-        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare_shards: 4 })
     );
     assert_eq!(locations.summarize(&StripeId([8; 32]), LAZY, begin), None, "never seen");
     assert_eq!(locations.scheme(&STRIPE), Some(Scheme::new(4, 4).unwrap()));
@@ -54,7 +54,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     assert_eq!(locations.apply_view(&up, |_| false, at(10)), []);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, at(10)),
-        Some(StripeSummary { condition: StripeCondition::Waiting, leader: node(2), spare: 3 })
+        Some(StripeSummary { condition: StripeCondition::Waiting, leader: node(2), spare_shards: 3 })
     );
     assert!(locations.within_grace(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
     let lack = Deficit { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
@@ -75,7 +75,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     assert_eq!(locations.apply_view(&up, |_| false, at(961)), []);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, at(961)),
-        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare_shards: 4 })
     );
 }
 
@@ -92,7 +92,7 @@ fn a_home_that_never_reported_is_assumed_to_have_its_shard_until_it_returns() {
     // It is unknown which of the two has which index.
     young.assume_holder(&STRIPE, 7, node(7), begin);
     young.assume_holder(&STRIPE, 6, node(8), begin);
-    let waits = StripeSummary { condition: StripeCondition::Waiting, leader: node(1), spare: 2 };
+    let waits = StripeSummary { condition: StripeCondition::Waiting, leader: node(1), spare_shards: 2 };
     assert_eq!((young.summarize(&STRIPE, LAZY, at(10)), young.summarize(&STRIPE, LAZY, at(910))), (Some(waits), None));
     assert!(young.holds(&node(7), &STRIPE) && !young.has_unknown_holder(&STRIPE));
     up.insert(node(7), at(20));
@@ -105,7 +105,7 @@ fn a_home_that_never_reported_is_assumed_to_have_its_shard_until_it_returns() {
     learn(&mut young, &up);
     assert!(young.unknown_indices(&STRIPE).eq([7]), "what is still missing nobody was heard to have");
     young.assume_holder(&STRIPE, 7, node(8), begin);
-    assert_eq!(young.summarize(&STRIPE, LAZY, at(30)), Some(StripeSummary { spare: 3, ..waits }));
+    assert_eq!(young.summarize(&STRIPE, LAZY, at(30)), Some(StripeSummary { spare_shards: 3, ..waits }));
     young.apply_view(&up, |gone| *gone == node(8), at(40));
     assert_eq!(young.summarize(&STRIPE, LAZY, at(40)), None);
     learn(&mut young, &up);
@@ -123,7 +123,7 @@ fn a_lost_shard_is_not_attributed_to_absent_nodes() {
     up.remove(&node(8));
     up.iter().for_each(|(node, since)| _ = young.record_lineage(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &up);
-    assert!(young.has_reported(&node(1)) && !young.has_reported(&node(8)));
+    assert!(young.has_reported_lineage(&node(1)) && !young.has_reported_lineage(&node(8)));
     // The third node has lost its shard, which explains the alert.
     let all = up.keys().copied().collect();
     let without = |lost: u8| up.keys().filter(move |id| **id != node(lost)).map(|id| (*id, usize::from(id.0[0]) - 1));
@@ -165,7 +165,7 @@ fn another_disk_is_another_holder() {
     learn(&mut locations, &up);
     assert_eq!(
         locations.summarize(&STRIPE, LAZY, begin),
-        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare: 4 })
+        Some(StripeSummary { condition: StripeCondition::Whole, leader: node(1), spare_shards: 4 })
     );
     locations.mark_for_recheck(STRIPE, [node(3)]);
     assert_eq!(locations.nodes_to_recheck(&STRIPE), Some(BTreeSet::from([node(3)])));

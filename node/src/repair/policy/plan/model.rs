@@ -4,7 +4,7 @@
 //! There are three nodes and one stripe with two shards, whose homes are the first two nodes of its preference list.
 //! The invariant: a shard is gone only if a disk lost its last copy.
 //!
-//! As in the real node, the moves come from [`super::surplus`] and [`shed_action`], and rest on the peers' last
+//! As in the real node, the moves come from [`super::moves_to_homes`] and [`shed_action`], and rest on the peers' last
 //! `Answers`, which may be stale. A move either sends a shard to its home, or *releases* it: trashes the local copy
 //! once the home has *proved*, by reading it, that it has one too. An overfull node *sheds* shards in the same two
 //! ways.
@@ -16,7 +16,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::stripe::Scheme;
 use stateright::{Checker, Model, Property};
 
-use super::{StripeFacts, Surplus, surplus};
+use super::{ShardMove, StripeFacts, moves_to_homes};
 use crate::repair::policy::excess::{ShedAction, shed_action};
 
 const NODES: usize = 3;
@@ -86,7 +86,7 @@ enum Action {
     /// A node polls all peers.
     Ask(usize),
     /// A node sends a shard home, or has its home prove it.
-    Move { node: usize, index: usize, shard_move: Surplus },
+    Move { node: usize, index: usize, shard_move: ShardMove },
     /// A node trashes a proved shard, however old the proof.
     Trash(usize),
     /// A node deletes an expired copy after a peer proves its own. This is one step: the deletion follows the proof
@@ -129,8 +129,8 @@ impl State {
     }
 
     /// Returns a node's possible moves, from a cache.
-    fn moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
-        thread_local!(static MOVE_CACHE: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
+    fn moves(&self, me: usize, variant: Variant) -> Vec<(usize, ShardMove)> {
+        thread_local!(static MOVE_CACHE: RefCell<HashMap<Knowledge, Vec<(usize, ShardMove)>>> = RefCell::default());
         let own_claims = [0, 1].map(|index| self.claims(me, index));
         let knowledge = Knowledge {
             node: me,
@@ -145,7 +145,7 @@ impl State {
 
     /// Returns the moves of `me` if all peers are up. If nodes can go down, adds the moves for each peer that may be
     /// down and each shard that it may be believed to have.
-    fn find_moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
+    fn find_moves(&self, me: usize, variant: Variant) -> Vec<(usize, ShardMove)> {
         let is_overfull = variant == Variant::OverfullNode && me == OVERFULL_NODE;
         let mut moves = self.moves_given_absent(me, &BTreeMap::new(), is_overfull);
         if variant == Variant::NodesGoDown {
@@ -167,7 +167,7 @@ impl State {
         me: usize,
         absent: &BTreeMap<NodeId, BTreeSet<usize>>,
         is_overfull: bool,
-    ) -> Vec<(usize, Surplus)> {
+    ) -> Vec<(usize, ShardMove)> {
         let Some(Answers { claims, is_home: homes }) = &self.answers[me] else { return Vec::new() };
         let preference_list = PREFERENCE_LISTS[self.ring_versions[me]].map(id);
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
@@ -182,24 +182,25 @@ impl State {
         let facts = StripeFacts {
             scheme,
             preference_list: &preference_list,
-            fallbacks: &preference_list,
+            rebuild_targets: &preference_list,
             up: &up,
             live: &live,
             absent,
             trash: &none,
             uncounted: &none,
-            complete: true,
+            was_ever_readable: true,
         };
         let considers_itself_home = |home: &NodeId| homes[usize::from(home.0[0])];
-        let moves = surplus(&facts, id(me)).into_iter();
-        let moves = moves
-            .filter(|(_, shard_move)| !matches!(shard_move, Surplus::Release { home } if !considers_itself_home(home)));
+        let moves = moves_to_homes(&facts, id(me)).into_iter();
+        let moves = moves.filter(
+            |(_, shard_move)| !matches!(shard_move, ShardMove::Release { home } if !considers_itself_home(home)),
+        );
         let shed_moves = (0..SHARDS).filter(|index| is_overfull && self.claims(me, *index)).filter_map(|index| {
             let no_zone = |_: &NodeId| "";
             let shard_move = match shed_action(&facts, id(me), index, no_zone)? {
-                ShedAction::Drop { keeper } => Surplus::Release { home: keeper },
+                ShedAction::Drop { keeper } => ShardMove::Release { home: keeper },
                 ShedAction::SendFromFallback { targets } | ShedAction::SendFromHome { targets } => {
-                    Surplus::Send { home: targets[0] }
+                    ShardMove::Send { home: targets[0] }
                 }
             };
             Some((index, shard_move))
@@ -282,13 +283,13 @@ impl Model for RebalanceModel {
                 });
                 next.answers[node] = Some(Answers { claims, is_home: homes });
             }
-            Action::Move { node, index, shard_move: Surplus::Send { home } } => {
+            Action::Move { node, index, shard_move: ShardMove::Send { home } } => {
                 // A shard is verified before it is sent.
                 if next.read_shard(node, index) {
                     next.copies[usize::from(home.0[0])][index] = ShardCopy::Live;
                 }
             }
-            Action::Move { node, index, shard_move: Surplus::Release { home } } => {
+            Action::Move { node, index, shard_move: ShardMove::Release { home } } => {
                 if self.verify_claim(&mut next, usize::from(home.0[0]), index) {
                     next.proved[node] = Some(index);
                     if self.variant == Variant::NodesGoDown {

@@ -45,13 +45,13 @@ impl World {
         StripeFacts {
             scheme: self.scheme,
             preference_list: &self.walk,
-            fallbacks: &self.walk,
+            rebuild_targets: &self.walk,
             up: &self.up,
             live: &self.live,
             absent: &self.asleep,
             trash: &self.trash,
             uncounted: &self.evicted,
-            complete: self.complete,
+            was_ever_readable: self.complete,
         }
     }
 
@@ -70,10 +70,10 @@ impl World {
 #[test]
 fn fallback_nodes_are_tried_in_their_order() {
     let world = World::new(9, 2, 3).down(&[2]);
-    let plan = |fallbacks: &[NodeId]| plan(&StripeFacts { fallbacks, ..world.facts() }).steps;
+    let plan = |rebuild_targets: &[NodeId]| plan(&StripeFacts { rebuild_targets, ..world.facts() }).steps;
     let targets = nodes([8, 6, 7]);
-    let fallbacks = nodes([1, 8, 3, 2, 4, 5, 6, 7]);
-    assert_eq!(plan(&fallbacks), [RepairStep::Rebuild { index: 1, targets }]);
+    let rebuild_targets = nodes([1, 8, 3, 2, 4, 5, 6, 7]);
+    assert_eq!(plan(&rebuild_targets), [RepairStep::Rebuild { index: 1, targets }]);
     assert_eq!(plan(&[]), []);
 }
 
@@ -85,7 +85,7 @@ fn a_plan_without_steps_names_its_obstacle() {
     assert_eq!(hindrance(&World::new(4, 2, 2).down(&[1])), (0, 1, Some(RepairObstacle::TooFewNodes)));
     assert_eq!(hindrance(&World::new(6, 2, 2).down(&[1, 2, 3])), (0, 3, Some(RepairObstacle::TooFewShards)));
     let world = World::new(6, 2, 2).down(&[1]);
-    let plan = plan(&StripeFacts { fallbacks: &[], ..world.facts() });
+    let plan = plan(&StripeFacts { rebuild_targets: &[], ..world.facts() });
     assert_eq!((plan.steps.len(), plan.obstacle), (0, Some(RepairObstacle::NoSpace)));
     let mut world = World::new(9, 2, 4).down(&[1]);
     world.asleep.insert(node(1), BTreeSet::from([0]));
@@ -101,10 +101,10 @@ fn no_copy_is_dropped_that_would_be_rebuilt() {
     world.live.remove(&node(4));
     assert!(matches!(&world.plan().steps[..], [RepairStep::Rebuild { targets, .. }] if *targets == [node(5)]));
     world.live.insert(node(5), BTreeSet::from([2]));
-    assert_eq!((world.plan().condition, surplus(&world.facts(), node(5))), (StripeCondition::Whole, Vec::new()));
+    assert_eq!((world.plan().condition, moves_to_homes(&world.facts(), node(5))), (StripeCondition::Whole, Vec::new()));
     world.up.insert(node(4));
     world.live.insert(node(4), BTreeSet::from([3]));
-    assert_eq!(surplus(&world.facts(), node(5)), [(2, Surplus::Release { home: node(3) })]);
+    assert_eq!(moves_to_homes(&world.facts(), node(5)), [(2, ShardMove::Release { home: node(3) })]);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn as_many_holders_are_remembered_as_count() {
     world.live.insert(node(1), BTreeSet::from([0, 2]));
     world.live.insert(node(3), BTreeSet::from([0]));
     assert_eq!(world.plan().condition, StripeCondition::Whole);
-    let holders: BTreeMap<NodeId, usize> = holders(&world.facts()).into_iter().collect();
+    let holders: BTreeMap<NodeId, usize> = one_holder_per_index(&world.facts()).into_iter().collect();
     assert_eq!(holders, BTreeMap::from([(node(1), 2), (node(2), 1), (node(3), 0)]));
 }
 
@@ -253,12 +253,12 @@ fn surplus_goes_home_and_is_handed_over() {
     let mut world = World::new(12, 5, 3);
     world.live.remove(&node(3));
     world.live.insert(node(9), BTreeSet::from([2]));
-    assert_eq!(surplus(&world.facts(), node(9)), [(2, Surplus::Send { home: node(3) })]);
+    assert_eq!(moves_to_homes(&world.facts(), node(9)), [(2, ShardMove::Send { home: node(3) })]);
     world.live.insert(node(3), BTreeSet::from([2]));
-    assert_eq!(surplus(&world.facts(), node(9)), [(2, Surplus::Release { home: node(3) })]);
-    assert_eq!(surplus(&world.facts(), node(3)), []);
+    assert_eq!(moves_to_homes(&world.facts(), node(9)), [(2, ShardMove::Release { home: node(3) })]);
+    assert_eq!(moves_to_homes(&world.facts(), node(3)), []);
     world.up.remove(&node(3));
-    assert_eq!(surplus(&world.facts(), node(9)), []);
+    assert_eq!(moves_to_homes(&world.facts(), node(9)), []);
 }
 
 #[test]
@@ -271,15 +271,15 @@ fn a_new_home_gets_its_shard_while_others_are_absent() {
         let held = world.live.remove(&node(number)).unwrap();
         world.asleep.insert(node(number), held);
     }
-    assert_eq!(surplus(&world.facts(), node(8)), [(7, Surplus::Send { home: node(20) })]);
+    assert_eq!(moves_to_homes(&world.facts(), node(8)), [(7, ShardMove::Send { home: node(20) })]);
 }
 
 #[test]
 fn a_node_off_the_ring_hands_all_over() {
     let mut world = World::new(12, 5, 3);
     world.walk.remove(0);
-    let expected = [(0, Surplus::Send { home: node(9) })];
-    assert_eq!(surplus(&world.facts(), node(1)), expected);
+    let expected = [(0, ShardMove::Send { home: node(9) })];
+    assert_eq!(moves_to_homes(&world.facts(), node(1)), expected);
 }
 
 proptest! {
@@ -336,8 +336,8 @@ fn a_leaving_node_relies_on_single_shard_holders_and_finds_free_nodes() {
     world.up.insert(me);
     world.live.insert(me, BTreeSet::from([1, 3]));
     world.live.insert(node(4), BTreeSet::from([0, 3]));
-    assert!(keepers(&world.facts(), me, 1).eq([node(2)]));
-    assert_eq!(keepers(&world.facts(), me, 3).next(), None, "its holder counts for another");
+    assert!(sole_holders_of(&world.facts(), me, 1).eq([node(2)]));
+    assert_eq!(sole_holders_of(&world.facts(), me, 3).next(), None, "its holder counts for another");
     assert!(free_nodes(&world.facts(), me).eq([node(5), node(7)]));
 }
 
@@ -349,7 +349,7 @@ proptest! {
         world.walk.reverse();
         let held = held.map(|(one, other)| BTreeSet::from([usize::from(one % 4), usize::from(other % 4)]));
         world.live = world.walk.iter().copied().zip(held).collect();
-        let (plan, holders) = (world.plan(), BTreeMap::from_iter(holders(&world.facts())));
+        let (plan, holders) = (world.plan(), BTreeMap::from_iter(one_holder_per_index(&world.facts())));
         prop_assert!(holders.contains_key(&plan.leaders[0]));
         prop_assert!(holders.iter().all(|(node, index)| world.live[node].contains(index)));
         prop_assert_eq!(BTreeSet::from_iter(holders.values()).len(), 4 - plan.missing);

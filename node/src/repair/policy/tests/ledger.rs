@@ -237,7 +237,7 @@ fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::CutOff]);
     let mut table = (*world.view.table).clone();
     let lost = RemovalReason::Lost { generation: 1 };
-    assert!(table.add_statement(RemovalStatement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
+    assert!(table.add_removal(RemovalStatement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
     world.view = Arc::new(View::new(world.view.me, &table, Arc::new(table.ring()), world.view.up.clone()));
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::repair::policy::moves::{Handoff, STEADY_AFTER};
-use crate::repair::policy::plan::Surplus;
+use crate::repair::policy::plan::ShardMove;
 use crate::repair::policy::refusals::RefusalReason;
 
 /// This node, the ninth of the preference list, is the fallback for the home of shard 4.
@@ -14,7 +14,7 @@ fn as_fallback() -> (World, RepairLedger) {
     (world, ledger)
 }
 
-fn moves(world: &mut World, ledger: &mut RepairLedger, cause: AssessmentCause, is_full: bool) -> Vec<Surplus> {
+fn moves(world: &mut World, ledger: &mut RepairLedger, cause: AssessmentCause, is_full: bool) -> Vec<ShardMove> {
     let found = world.look(ledger, cause);
     ledger.plan_moves(&world.at(), &found, cause, is_full).into_iter().map(|(.., what)| what).collect()
 }
@@ -46,7 +46,10 @@ fn a_shard_goes_home_only_after_all_holders_were_asked() {
     let (mut world, mut ledger) = as_fallback();
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Change, false), []);
     assert_eq!(ledger.agenda.take(world.now), Some((AssessmentCause::Verify, vec![STRIPE])));
-    assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, false), [Surplus::Send { home: world.walk[4] }]);
+    assert_eq!(
+        moves(&mut world, &mut ledger, AssessmentCause::Verify, false),
+        [ShardMove::Send { home: world.walk[4] }]
+    );
     refuse(&world, 4);
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, false), []);
 }
@@ -55,7 +58,7 @@ fn a_shard_goes_home_only_after_all_holders_were_asked() {
 fn a_copy_stays_until_its_home_is_steady_or_the_disk_is_full() {
     let (mut world, mut ledger) = as_fallback();
     world.held.insert(4, 4);
-    let hand = [Surplus::Release { home: world.walk[4] }];
+    let hand = [ShardMove::Release { home: world.walk[4] }];
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, false), []);
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, true), hand);
     world.now += STEADY_AFTER;
@@ -68,7 +71,7 @@ fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
     let (mut world, mut ledger) = as_fallback();
     world.held.insert(4, 4);
     world.now += STEADY_AFTER;
-    let hand = [Surplus::Release { home: world.walk[4] }];
+    let hand = [ShardMove::Release { home: world.walk[4] }];
     (0..200).for_each(|hour| world.scores.sample_uptime([(world.walk[4], hour > 80)], hour * 3_600_000));
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, false), []);
     assert_eq!(moves(&mut world, &mut ledger, AssessmentCause::Verify, true), hand);
@@ -118,9 +121,9 @@ fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
     let key_at = |place: usize| keys.iter().find(|key| world.walk[place] == key.public().into()).unwrap();
     let mut table = table_without(&world, 4);
     // Only a delegate's guest is new.
-    table.merge(&table.delegations().sign_delegation(&keys[0], world.walk[0]));
+    table.merge(&table.delegations().sign_permission(&keys[0], world.walk[0]));
     let delegate =
-        potluck_proto::cert::Issuer { key: key_at(0), delegation: table.delegations().delegation(&world.walk[0]) };
+        potluck_proto::cert::Issuer { key: key_at(0), delegation: table.delegations().permission(&world.walk[0]) };
     let cert = MemberCert::issue(delegate, world.walk[4], "", 0, 0);
     let guest = MemberRecord { cert, ..MemberRecord::clone(world.view.table.record(&world.walk[4]).unwrap()) };
     assert!(table.add_record(guest.sign(key_at(4))));
@@ -133,7 +136,7 @@ fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
         .remove(0)
         .1;
     let takers = [6, 7, 9].map(|place| world.walk[place]).into();
-    assert_eq!(handoff, Handoff::DropAfterVettedCopy { keeper: world.walk[4], takers });
+    assert_eq!(handoff, Handoff::CopyThenDrop { keeper: world.walk[4], takers });
 }
 
 #[test]

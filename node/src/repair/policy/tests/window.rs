@@ -21,7 +21,7 @@ impl World {
         let shards: Vec<_> = homes.filter(|(home, _)| !lacking.contains(&self.place(home))).collect();
         let (_, index) = *shards.iter().find(|(home, _)| *home == self.view.me)?;
         let local_shard = ShardInfo { index, ..self.mine() };
-        Some(InventoriedStripe { stripe, local_shard, has_lost: true, shards: shards.into(), unproved: vec![] })
+        Some(InventoriedStripe { stripe, local_shard, has_lost_shard: true, shards: shards.into(), unproved: vec![] })
     }
 
     /// Runs a pass up to its assessments. Returns the stripes that were admitted to the window.
@@ -83,8 +83,13 @@ fn a_fallback_shard_is_assessed_only_while_its_home_can_take_it() {
         world.set_up(&[5], is_up);
         world.triage(&mut ledger, |_| (0..8).collect());
         let shards = world.held.iter().map(|(place, index)| (world.walk[*place], *index as usize)).collect();
-        let known =
-            InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known = InventoriedStripe {
+            stripe: STRIPE,
+            local_shard: world.mine(),
+            has_lost_shard: false,
+            shards,
+            unproved: vec![],
+        };
         ledger.triage(&world.at(), known, false);
         assert_eq!(ledger.select_candidates().len(), usize::from(is_up));
     }
@@ -92,14 +97,14 @@ fn a_fallback_shard_is_assessed_only_while_its_home_can_take_it() {
 
 #[test]
 fn a_lost_shard_is_not_assumed_to_be_on_an_absent_home() {
-    for has_lost in [true, false] {
+    for has_lost_shard in [true, false] {
         let (mut world, mut ledger) = World::new(8, 0);
         world.set_up(&[5], false);
         world.held.remove(&5);
         world.triage(&mut ledger, |_| (0..8).collect());
-        ledger.admit(&world.at(), InventoriedStripe { has_lost, ..world.known(STRIPE, &[5]).unwrap() }, false);
+        ledger.admit(&world.at(), InventoriedStripe { has_lost_shard, ..world.known(STRIPE, &[5]).unwrap() }, false);
         world.look(&mut ledger, AssessmentCause::Change);
-        assert_eq!(ledger.queue.is_empty(), !has_lost);
+        assert_eq!(ledger.queue.is_empty(), !has_lost_shard);
     }
 }
 
@@ -123,8 +128,13 @@ fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
         let (world, mut ledger) = World::new(6, me);
         world.triage(&mut ledger, |_| (0..6).collect());
         let shards = [(world.walk[0], 5)].into_iter().chain(world.walk.iter().copied().zip(0..)).collect();
-        let known =
-            InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: false, shards, unproved: vec![] };
+        let known = InventoriedStripe {
+            stripe: STRIPE,
+            local_shard: world.mine(),
+            has_lost_shard: false,
+            shards,
+            unproved: vec![],
+        };
         ledger.triage(&world.at(), known, false);
         ledger.end_pass(|_| true).whole
     });
@@ -139,7 +149,8 @@ fn only_a_whole_stripe_is_left_to_a_holder_that_has_failed_an_audit() {
         world.triage(&mut ledger, |_| (0..7).collect());
         let shards = (1..7).map(|place| (world.walk[place], place % 6)).collect();
         let unproved = vec![world.walk[0]];
-        let known = InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost: true, shards, unproved };
+        let known =
+            InventoriedStripe { stripe: STRIPE, local_shard: world.mine(), has_lost_shard: true, shards, unproved };
         ledger.triage(&world.at(), known, false);
         let counts = ledger.end_pass(|_| true);
         assert_eq!((counts.whole, counts.waiting), (0, asleep.len() as u64));

@@ -10,7 +10,7 @@ use crate::store::segments::table::LogTable;
 use crate::store::segments::tests::{Stripe, key, options, put, stripe};
 use crate::store::{StoreError, VerifyBy};
 
-const SEGMENTS: usize = 2 * UNLISTED_SEGMENTS + SEGMENTS_PER_STEP;
+const SEGMENTS: usize = 2 * NEWEST_SEGMENTS_SKIPPED + SEGMENTS_PER_STEP;
 
 fn open(disk: &FaultyDisk) -> SegmentStore {
     SegmentStore::open(Arc::new(disk.clone()), options(2 * BLOCK as u64)).unwrap()
@@ -21,7 +21,7 @@ fn write(store: &SegmentStore) {
 }
 
 fn verify(store: &SegmentStore) {
-    while Checkpointer::new(store).verify_lists(7).unwrap() > 0 {}
+    while Checkpointer::new(store).verify_some_segments(7).unwrap() > 0 {}
 }
 
 /// A disk with a checkpoint, and with the segments 1, 2 and so on for these stripes.
@@ -47,8 +47,8 @@ fn a_start_opens_only_the_newest_segments() {
     let (disk, stripes) = filled();
     let before = disk.reads();
     let store = open(&disk);
-    assert_eq!(store.recovery_report().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
-    assert!(disk.reads() - before <= 3 * UNLISTED_SEGMENTS as u64 + 4, "{} reads", disk.reads() - before);
+    assert_eq!(store.recovery_report().cached_segments as usize, SEGMENTS - NEWEST_SEGMENTS_SKIPPED);
+    assert!(disk.reads() - before <= 3 * NEWEST_SEGMENTS_SKIPPED as u64 + 4, "{} reads", disk.reads() - before);
     assert_eq!(store.with_table(LogTable::clone), from_segments(&disk));
     verify(&store);
     assert_eq!((store.lost_count(), Checkpointer::new(&store).write_step().unwrap()), (0, 0));
@@ -116,9 +116,9 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
     let (disk, _) = filled();
     let store = open(&disk);
     disk.limit_handles(0);
-    assert!(Checkpointer::new(&store).verify_lists(7).is_err() && store.lost_count() == 0);
+    assert!(Checkpointer::new(&store).verify_some_segments(7).is_err() && store.lost_count() == 0);
     disk.limit_handles(9);
-    assert_eq!(Checkpointer::new(&store).verify_lists(usize::MAX).unwrap(), SEGMENTS - UNLISTED_SEGMENTS);
+    assert_eq!(Checkpointer::new(&store).verify_some_segments(usize::MAX).unwrap(), SEGMENTS - NEWEST_SEGMENTS_SKIPPED);
 }
 
 #[test]
@@ -133,13 +133,13 @@ fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
         assert!(disk.corrupt_byte(&name, offset));
         let store = open(&disk);
         assert_eq!(
-            (store.recovery_report().indexed, &store.with_table(LogTable::clone)),
+            (store.recovery_report().cached_segments, &store.with_table(LogTable::clone)),
             (0, &expected),
             "at {offset}"
         );
         if offset == 0 {
             write(&store);
-            assert_eq!(open(&disk).recovery_report().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
+            assert_eq!(open(&disk).recovery_report().cached_segments as usize, SEGMENTS - NEWEST_SEGMENTS_SKIPPED);
         }
     }
 }

@@ -105,7 +105,7 @@ impl<'a> RecordCopier<'a> {
         let (shard, needed_tombstone) = {
             let table = lock(&self.store.table);
             let shard =
-                table.entry(&key).map(|entry| StoredShard { key, entry, is_uncertain: table.is_uncertain(&key) });
+                table.entry(&key).map(|entry| StoredShard { key, entry, is_uncertain: table.has_failed_write(&key) });
             (shard, table.tombstones.needed_in(&key, self.segment))
         };
 

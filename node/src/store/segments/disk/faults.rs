@@ -342,14 +342,14 @@ impl State {
     }
 
     /// Whether a fault happens now. A zero chance consumes no randomness.
-    fn strikes(&mut self, chance: f64) -> bool {
+    fn fault_occurs(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.random_bool(chance)
     }
 
     /// Begins a call that changes names, and fails it if a fault strikes.
     fn begin_name_change(&mut self) -> io::Result<()> {
         self.check_powered()?;
-        if self.strikes(self.faults.names) { Err(disk_error()) } else { Ok(()) }
+        if self.fault_occurs(self.faults.names) { Err(disk_error()) } else { Ok(()) }
     }
 
     /// Fails if opening this file would exceed the limit on handles.
@@ -367,7 +367,7 @@ impl State {
     }
 
     /// Counts a sync, and decides whether the power fails at it.
-    fn count_sync(&mut self) -> PowerCut {
+    fn count_sync_and_check_power_cut(&mut self) -> PowerCut {
         self.syncs += 1;
         if self.power_cut_at_sync != Some(self.syncs) {
             PowerCut::None
@@ -415,7 +415,7 @@ impl Disk for FaultyDisk {
         state.check_handle_limit(name)?;
         let number = *state.names.get(name).ok_or_else(no_such_file)?;
         let chance = state.faults.read;
-        if state.strikes(chance) {
+        if state.fault_occurs(chance) {
             return Err(disk_error());
         }
         if let Some(contents) = state.files.get_mut(&number) {
@@ -456,7 +456,7 @@ impl Disk for FaultyDisk {
     fn sync_folder(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin_name_change()?;
-        let power_cut = state.count_sync();
+        let power_cut = state.count_sync_and_check_power_cut();
         if power_cut != PowerCut::BeforeSync {
             state.synced_names = state.names.clone();
             state.name_changes.clear();

@@ -87,7 +87,7 @@ impl<'a> PendingRecord<'a> {
 
     /// Like [`PendingRecord::new`], but holds a reference to a long, block-aligned payload instead of copying it.
     #[must_use]
-    pub(crate) fn sharing(
+    pub(crate) fn without_copying_payload(
         disk: &dyn Disk,
         header: RecordHeader,
         stripe_header: &'a [u8],

@@ -67,15 +67,15 @@ impl<'a> Quarantine<'a> {
         store.losses.add(key);
         // If the segment (log file) differs from what the checkpoint said at startup, the table may lack an intact copy
         // of the shard. A tombstone would delete that copy too, so the shard is only dropped from the table.
-        if !Checkpointer::new(store).verify_list(location.segment).unwrap_or(false) {
-            return lock(&store.table).forget(key, location);
+        if !Checkpointer::new(store).matches_checkpoint(location.segment).unwrap_or(false) {
+            return lock(&store.table).remove_until_restart(key, location);
         }
         let tombstone = damaged_tombstone(key, &entry.info);
         if let Err(error) = store.log.append(PendingRecord::header_only(&*store.disk, tombstone)) {
             tracing::error!(%error, "a damaged shard could not be recorded: the next start finds it again");
             // Change the table as the tombstone would have.
             let mut table = lock(&store.table);
-            table.forget(key, location);
+            table.remove_until_restart(key, location);
             table.keep_damaged(key, entry);
         }
     }

@@ -119,7 +119,7 @@ impl LogTable {
 
     /// Applies a shard record that failed verification at startup. It may be a torn write, so any earlier record of the
     /// shard is preferred.
-    pub(in crate::store) fn apply_unverified(&mut self, header: &RecordHeader) {
+    pub(in crate::store) fn apply_corrupt_record(&mut self, header: &RecordHeader) {
         let key = header.shard_key();
         self.sizes.add_record(header);
         if self.damaged_entry(&key).is_some() {

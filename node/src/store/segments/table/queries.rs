@@ -47,7 +47,7 @@ impl LogTable {
 
     /// Returns whether a failed write may have left a conflicting record of the shard.
     #[must_use]
-    pub(crate) fn is_uncertain(&self, key: &ShardKey) -> bool {
+    pub(crate) fn has_failed_write(&self, key: &ShardKey) -> bool {
         self.uncertain.contains(key)
     }
 
@@ -55,13 +55,13 @@ impl LogTable {
     /// be written even if it looks redundant. That is so after a failed write, and if recovery has presumed a trashed
     /// shard to be live because records were lost.
     #[must_use]
-    pub fn needs_rewrite(&self, key: &ShardKey) -> bool {
-        self.is_uncertain(key) || self.presumed_live.contains(key)
+    pub fn may_differ_from_log(&self, key: &ShardKey) -> bool {
+        self.has_failed_write(key) || self.presumed_live.contains(key)
     }
 
-    /// Returns whether `needs_rewrite` is true for any shard.
+    /// Returns whether `may_differ_from_log` is true for any shard.
     #[must_use]
-    pub(crate) fn needs_any_rewrite(&self) -> bool {
+    pub(crate) fn may_any_differ_from_log(&self) -> bool {
         !self.uncertain.is_empty() || !self.presumed_live.is_empty()
     }
 
@@ -125,7 +125,7 @@ impl LogTable {
 
     /// Returns up to `limit` shards after `after` that were trashed at `cutoff_ms` or before.
     #[must_use]
-    pub(crate) fn trashed_by(&self, cutoff_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+    pub(crate) fn trashed_until(&self, cutoff_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let trash = self.trash.range((from, Bound::Unbounded)).filter(|(_, since)| **since <= cutoff_ms);
         let is_readable = |key: &ShardKey| self.shards.get(key).is_some_and(|shard| shard.is_readable());

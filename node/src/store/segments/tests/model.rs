@@ -117,7 +117,7 @@ impl World {
             let found = held.map(|held| (held.state, held.complete));
             let known = self.known.entry(key).or_default().clone();
             // After a loss, a trashed shard counts as live until its state is written again.
-            let doubted = self.store().with_table(|table| table.needs_rewrite(&key));
+            let doubted = self.store().with_table(|table| table.may_differ_from_log(&key));
             let wanted = |word: Word| (ShardState::Live, word.1);
             let likely = |word: Option<Word>| word == found || doubted && word.map(wanted) == found;
             let possible = likely(known.now) || known.perhaps.iter().any(|word| likely(*word));
@@ -165,7 +165,7 @@ impl World {
         let rebuilt = self.store().with_table(LogTable::clone);
         // Only a new state record settles an uncertain state; a restart does not.
         assert!(
-            rebuilt == kept || kept.needs_any_rewrite(),
+            rebuilt == kept || kept.may_any_differ_from_log(),
             "seed {}: rebuilt\n{rebuilt:#?}\nkept\n{kept:#?}",
             self.seed
         );
@@ -338,8 +338,8 @@ fn the_log_overrides_a_damaged_or_stale_index() {
                 world.reopen();
             }
             world.rebuilt_equals_kept();
-            indexed += world.store().recovery_report().indexed;
-            read += world.store().recovery_report().segments - world.store().recovery_report().indexed;
+            indexed += world.store().recovery_report().cached_segments;
+            read += world.store().recovery_report().segments - world.store().recovery_report().cached_segments;
         }
     }
     assert!(indexed > 50 && read > 50, "{indexed} segments were known, {read} were read");

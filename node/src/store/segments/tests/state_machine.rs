@@ -271,7 +271,7 @@ impl Pair {
                 let after = key_of(after);
                 let expected: Vec<_> =
                     self.expired(now_ms).into_iter().filter(|key| *key > after).take(limit).collect();
-                assert_eq!(self.store().trashed_by(now_ms, Some(after), limit), expected);
+                assert_eq!(self.store().trashed_until(now_ms, Some(after), limit), expected);
             }
             Call::Keep(vault, value, len) => {
                 let payload = vec![value; len];
@@ -280,7 +280,7 @@ impl Pair {
             }
             Call::Compact => while self.store().compact().unwrap().is_some() {},
             Call::Checkpoint(newest, at_once) => {
-                Checkpointer::new(self.store()).verify_lists(at_once).unwrap();
+                Checkpointer::new(self.store()).verify_some_segments(at_once).unwrap();
                 while Checkpointer::new(self.store()).write_step_with(newest, at_once).unwrap() > 0 {}
             }
             Call::Reopen => self.open(),
@@ -308,7 +308,7 @@ impl Pair {
         let mut stripes: Vec<StripeId> = self.shards.keys().map(|key| key.stripe).collect();
         stripes.dedup();
         assert_eq!(store.stripes(None, usize::MAX), stripes);
-        assert_eq!(store.trashed_by(TIMES, None, usize::MAX), self.expired(TIMES));
+        assert_eq!(store.trashed_until(TIMES, None, usize::MAX), self.expired(TIMES));
         let live = self.shards.values().filter(|held| held.state == ShardState::Live).count();
         assert_eq!((store.usage().shards, store.usage().damaged == 0), (live as u64, self.damaged.is_empty()));
         assert_eq!(store.impaired_keys(None, usize::MAX), Vec::from_iter(self.damaged.keys().copied()));

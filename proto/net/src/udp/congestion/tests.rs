@@ -197,7 +197,7 @@ fn used_beside(out: u64, return_delay: u64, drift: f64) -> f64 {
         now += ms((controller.window() / RATE).max(RTT + return_delay) + out);
         let clock = (now - begun - ms(RTT / 2 + return_delay)).mul_f64(1.0 + drift) + ms(123_456);
         (0..2).for_each(|_| {
-            controller.shared.stamps.lock().add(now, timestamps::decode(&timestamps::encode(clock)).unwrap())
+            controller.shared.peer_timestamps.lock().add(now, timestamps::decode(&timestamps::encode(clock)).unwrap())
         });
         bytes += controller.window();
         for _ in 0..controller.window() / PACKET / 2 {
@@ -222,7 +222,7 @@ fn no_timestamp_lowers_the_rtt_below_its_minimum() {
     let now = Instant::now();
     let mut controller = CongestionFactory::default().controller(now, PACKET as u16);
     for (step, micros) in (1..).zip([u64::MAX, u64::MAX, 0, 0, u64::MAX, 1]) {
-        controller.shared.stamps.lock().add(now + ms(step * 100), Duration::from_micros(micros));
+        controller.shared.peer_timestamps.lock().add(now + ms(step * 100), Duration::from_micros(micros));
         controller.ack = Ack { newest_sent_at: Some(now), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
         controller.on_end_acks(now + ms(step * 100), 0, false, None);
         assert!((ms(100)..=ms(step * 100)).contains(&controller.delay_window.unloaded_rtt()));

@@ -56,7 +56,7 @@ impl History<'_> {
         for member in &mut self.model.members {
             member.account.stored_bytes = taken.get(member.zone.as_ref().unwrap()).copied().unwrap_or(0.0) as u64;
         }
-        let disks = self.model.disks();
+        let disks = self.model.usable_space();
         let part = taken.values().sum::<f64>() / disks.total() as f64;
         for (node, machine) in &mut self.model.nodes {
             machine.stored_bytes = (part * disks.usable(node) as f64) as u64;

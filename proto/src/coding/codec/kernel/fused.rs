@@ -103,9 +103,9 @@ fn multiply_blocks<
     while start < len {
         let mut remaining_outputs = &mut outputs[..];
         for group in &matrix.groups {
-            let (group_outputs, later_outputs) = remaining_outputs.split_at_mut(group.outputs);
+            let (group_outputs, later_outputs) = remaining_outputs.split_at_mut(group.output_count);
             let block = InputBlock { inputs, start, end: end.min(len) };
-            match group.outputs {
+            match group.output_count {
                 1 => block.multiply_group::<V, 1, VECTORS_PER_STEP>(cpu, group, group_outputs),
                 2 if MAX_OUTPUTS >= 2 => block.multiply_group::<V, 2, VECTORS_PER_STEP>(cpu, group, group_outputs),
                 3 if MAX_OUTPUTS >= 3 => block.multiply_group::<V, 3, VECTORS_PER_STEP>(cpu, group, group_outputs),

@@ -74,7 +74,7 @@ pub(super) async fn process_path(
 ) -> Result<(), SessionError> {
     let key = Bytes::from(local.key.clone());
     if let Err(error) = check_key(&key) {
-        if pass.recorder.record_gap(GapKind::Unreadable, &local.path, local.size(), StandIn::Missing).is_open() {
+        if pass.recorder.record_gap(GapKind::Unreadable, &local.path, local.size(), StandIn::Missing).is_unaccepted() {
             pass.recorder.report_left_out(&local.path, FileError::Session(error.into()));
         }
         return Ok(());
@@ -143,7 +143,9 @@ async fn screen_location(
     if is_folder && Box::pin(check_disk_identity(pass, parent, local, old_entry)).await? == DiskAction::Skip {
         return Ok(Screening::Skip);
     }
-    if local.is_tagged && Box::pin(pass.handle_tagged_folder(parent, local)).await? == TaggedFolder::KeepStoredVersion {
+    if local.has_cache_tag
+        && Box::pin(pass.handle_tagged_folder(parent, local)).await? == TaggedFolder::KeepStoredVersion
+    {
         return Ok(Screening::Skip);
     }
     Ok(Screening::Proceed)
@@ -266,7 +268,7 @@ async fn store_path(
         Progress::add(&pass.backup.progress.bytes_read, local.size());
     } else if !must_read {
         queue_without_reading(pass, path, plan);
-    } else if pass.admit_file(local, writer, parent_reader).await? {
+    } else if pass.try_reserve_space(local, writer, parent_reader).await? {
         start_reading(pass, writer, path, plan);
     } else {
         pass.recorder.record_no_space(local);

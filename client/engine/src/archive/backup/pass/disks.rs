@@ -3,7 +3,7 @@
 //! The disk's identity (such as its UUID) decides. If none was recorded, the disk's files are compared with the
 //! backup's. A different disk causes one of two kinds of gap, until the user confirms the disk by accepting the gap:
 //!
-//! - `Exchanged`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
+//! - `DiskReplaced`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
 //! - `Cloned`: it has most of them, so it may be an outdated clone. It is read, and the files that it lacks are kept.
 //!
 //! The *parent* is the last snapshot of the same paths. A mount point's entry stores the identity in
@@ -49,7 +49,7 @@ const MAX_SAMPLED_PATHS: usize = 10_000;
 const IDENTITY_LEN: usize = 16;
 
 /// Accepting a gap of these kinds confirms the disk.
-const UNCONFIRMED_DISK_GAPS: [GapKind; 2] = [GapKind::Exchanged, GapKind::Cloned];
+const UNCONFIRMED_DISK_GAPS: [GapKind; 2] = [GapKind::DiskReplaced, GapKind::Cloned];
 
 /// Counts how many of the files that the last backup had below a mount point are on the current disk.
 #[derive(Debug, Default)]
@@ -90,7 +90,7 @@ impl FileCensus {
     fn gap_for_other_identity(&self) -> Option<GapKind> {
         let has_half_of_files = 2 * self.with_same_size >= self.stored;
         if !has_half_of_files {
-            return Some(GapKind::Exchanged);
+            return Some(GapKind::DiskReplaced);
         }
         let is_outdated = self.with_same_name < self.stored || self.older > 0;
         is_outdated.then_some(GapKind::Cloned)
@@ -100,7 +100,7 @@ impl FileCensus {
     fn gap_without_identity(&self) -> Option<GapKind> {
         let is_proven_same = self.with_same_size >= MATCHES_FOR_PROOF;
         let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_DIVISOR * self.with_same_name < self.stored;
-        (!is_proven_same && lacks_most_files).then_some(GapKind::Exchanged)
+        (!is_proven_same && lacks_most_files).then_some(GapKind::DiskReplaced)
     }
 }
 
@@ -264,7 +264,7 @@ impl BackupPass<'_> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
         let potluck_dir = potluck_sys::os::canonical(vault.shared_dir())?;
-        let is_disk_gap = |gap: &Gap| gap.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&gap.kind);
+        let is_disk_gap = |gap: &Gap| gap.kind == GapKind::DiskMissing || UNCONFIRMED_DISK_GAPS.contains(&gap.kind);
         let gaps = self.recorder.stats.gaps.all();
         disks::change_known_disks(vault, |known_disks| {
             for folder in source.roots.iter().chain(&source.filter.nested_named_paths) {

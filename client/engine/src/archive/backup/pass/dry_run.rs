@@ -57,7 +57,7 @@ async fn count_path(
         return Ok(());
     }
     // A folder is tagged if it has a `CACHEDIR.TAG` file.
-    if local.is_tagged && pass.handle_tagged_folder(parent, &local).await? == TaggedFolder::KeepStoredVersion {
+    if local.has_cache_tag && pass.handle_tagged_folder(parent, &local).await? == TaggedFolder::KeepStoredVersion {
         return Ok(());
     }
     let matches_parent = old_entry.is_some_and(|entry| pass.is_entry_current(entry, &local));

@@ -66,7 +66,7 @@ fn read_attributes(pass: &mut BackupPass<'_>, local: &WalkEntry) -> io::Result<A
     let xattr_error = if local.is_ancestor { None } else { xattrs.error };
     let lacks_xattrs = xattr_error.is_some();
     if let Some(error) = xattr_error
-        && pass.recorder.record_path_gap(GapKind::Attributes, &local.path).is_open()
+        && pass.recorder.record_path_gap(GapKind::Attributes, &local.path).is_unaccepted()
     {
         pass.recorder.report_left_out(&local.path, error);
     }
@@ -108,8 +108,8 @@ fn read_xattrs(backup: &Backup<'_>, local: &WalkEntry) -> io::Result<XattrsRead>
     }
 }
 
-/// Returns a file system's number within this backup, which is the position of its `device` in `seen_file_systems`, counted
-/// from 1. Device numbers are not stored, as they may change at reboot.
+/// Returns a file system's number within this backup, which is the position of its `device` in `seen_file_systems`,
+/// counted from 1. Device numbers are not stored, as they may change at reboot.
 fn file_system_number(seen_file_systems: &mut Vec<u64>, device: u64) -> u64 {
     if let Some(index) = seen_file_systems.iter().position(|seen| *seen == device) {
         return index as u64 + 1;

@@ -31,7 +31,7 @@ use crate::vault::path;
 
 /// The gaps for a damaged or possibly damaged file, and for a different or cloned disk. Accepting one applies only to
 /// the current state of the file or disk, not to a later incident.
-const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::Exchanged, GapKind::Cloned];
+const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::DiskReplaced, GapKind::Cloned];
 
 /// The gap of a path that was not read, and whose stand-in has not been looked up yet.
 pub(super) struct PendingGap {
@@ -62,7 +62,7 @@ pub(super) enum GapStatus {
 }
 
 impl GapStatus {
-    pub(super) fn is_open(self) -> bool {
+    pub(super) fn is_unaccepted(self) -> bool {
         self == Self::Open
     }
 }
@@ -127,18 +127,18 @@ impl<'a> GapRecorder<'a> {
     }
 
     /// Returns a gap for this path, marked as accepted if the user has accepted it. Nothing is recorded.
-    pub(super) fn gap_at(&self, kind: GapKind, path: &Path) -> Gap {
-        self.choices.apply_to_gap(bare_gap(kind, &names::stored(path)))
+    pub(super) fn build_gap(&self, kind: GapKind, path: &Path) -> Gap {
+        self.choices.mark_if_accepted(bare_gap(kind, &names::stored(path)))
     }
 
     /// Returns whether the user has accepted a gap of this kind at this path.
     pub(super) fn is_accepted(&self, kind: GapKind, path: &Path) -> bool {
-        self.gap_at(kind, path).accepted
+        self.build_gap(kind, path).accepted
     }
 
     /// Records a gap for a path that has this many `bytes`.
     pub(super) fn record_gap(&mut self, kind: GapKind, path: &Path, bytes: u64, stand_in: StandIn) -> GapStatus {
-        let gap = self.choices.apply_to_gap(Gap::new(kind, &names::stored(path), bytes, stand_in == StandIn::Kept));
+        let gap = self.choices.mark_if_accepted(Gap::new(kind, &names::stored(path), bytes, stand_in == StandIn::Kept));
         let status = if gap.accepted { GapStatus::Accepted } else { GapStatus::Open };
         self.stats.gaps.add(gap);
         status
@@ -152,7 +152,7 @@ impl<'a> GapRecorder<'a> {
     /// Records a remark, unless the user has already accepted this gap. Returns the status from before the call, so
     /// `Accepted` means that nothing was recorded.
     pub(super) fn record_remark(&mut self, kind: GapKind, path: &Path) -> GapStatus {
-        let gap = self.gap_at(kind, path);
+        let gap = self.build_gap(kind, path);
         if gap.accepted {
             return GapStatus::Accepted;
         }
@@ -168,10 +168,10 @@ impl<'a> GapRecorder<'a> {
     /// backup.
     pub(in crate::archive::backup) fn expire_acceptances(&self) -> io::Result<()> {
         UserChoices::change(self.backup.session.folder(), |saved_choices| {
-            for acceptance in &self.choices.accepted {
+            for acceptance in &self.choices.accepted_gaps {
                 let (kind, path) = acceptance;
                 if ACCEPTED_ONCE.contains(kind) && self.overlaps_source(&bare_gap(*kind, path.as_bytes())) {
-                    saved_choices.accepted.remove(acceptance);
+                    saved_choices.accepted_gaps.remove(acceptance);
                 }
             }
         })
@@ -205,7 +205,7 @@ impl<'a> GapRecorder<'a> {
     pub(super) fn record_unrecovered(&mut self) {
         for gap in recovery::unrecovered(self.backup.session.folder()).all() {
             if self.backup.is_scheduled() || self.overlaps_source(gap) {
-                self.stats.gaps.add(self.choices.apply_to_gap(gap.clone()));
+                self.stats.gaps.add(self.choices.mark_if_accepted(gap.clone()));
             }
         }
     }
@@ -231,9 +231,9 @@ impl<'a> GapRecorder<'a> {
             return self.record_cloud_only(path, None);
         }
         let is_absent = error.kind() == ErrorKind::TimedOut || (is_named && error.kind() == ErrorKind::NotFound);
-        // `GapKind::Disk` is the gap for an absent disk.
-        let kind = if is_absent { GapKind::Disk } else { GapKind::Unreadable };
-        if self.queue_gap(kind, path, None).is_open() {
+        // `GapKind::DiskMissing` is the gap for an absent disk.
+        let kind = if is_absent { GapKind::DiskMissing } else { GapKind::Unreadable };
+        if self.queue_gap(kind, path, None).is_unaccepted() {
             self.stats.lacks_named_path_or_disk |= is_named || is_absent;
             self.report_left_out(path, FileError::Read(error));
         }
@@ -241,7 +241,7 @@ impl<'a> GapRecorder<'a> {
 
     /// Records that the disk at this mount point is absent.
     pub(super) fn record_absent_disk(&mut self, mount_point: &Path) {
-        if self.queue_gap(GapKind::Disk, mount_point, None).is_open() {
+        if self.queue_gap(GapKind::DiskMissing, mount_point, None).is_unaccepted() {
             self.stats.lacks_named_path_or_disk = true;
             self.report_left_out(mount_point, FileError::Unmounted);
         }
@@ -256,7 +256,7 @@ impl<'a> GapRecorder<'a> {
             return;
         }
         let kind = if is_locked { GapKind::Locked } else { GapKind::Unreadable };
-        if !self.queue_gap(kind, &file.path, Some(file.size())).is_open() {
+        if !self.queue_gap(kind, &file.path, Some(file.size())).is_unaccepted() {
             return;
         }
         let was_locked_in_last_backup = is_locked && old_entry.is_some() && self.skipped.record_locked(&file.path);
@@ -280,7 +280,7 @@ impl<'a> GapRecorder<'a> {
 
     /// Records a file for which the quota or the cluster has no space.
     pub(super) fn record_no_space(&mut self, file: &WalkEntry) {
-        if self.queue_gap(GapKind::Room, &file.path, Some(file.size())).is_open() {
+        if self.queue_gap(GapKind::OutOfSpace, &file.path, Some(file.size())).is_unaccepted() {
             let limit = if self.stats.is_limited_by_nodes { "the cluster" } else { "the vault's share or quota" };
             self.report_left_out(&file.path, FileError::Unsupported(format!("{limit} has no room for it")));
         }
@@ -297,7 +297,7 @@ impl<'a> GapRecorder<'a> {
     }
 
     fn record_cloud_only(&mut self, path: &Path, size: Option<u64>) {
-        if self.queue_gap(GapKind::Cloud, path, size).is_open() {
+        if self.queue_gap(GapKind::Cloud, path, size).is_unaccepted() {
             self.skipped.placeholder_count += 1;
             self.stats.left_out += 1;
         }

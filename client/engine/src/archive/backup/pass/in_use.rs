@@ -120,7 +120,7 @@ pub(super) async fn store_database(
     }
 
     for member in &group.members {
-        if current_metadata(&member.file).is_some() && !pass.admit_file(&member.file, writer, parent).await? {
+        if current_metadata(&member.file).is_some() && !pass.try_reserve_space(&member.file, writer, parent).await? {
             pass.recorder.record_no_space(file);
             return Ok(DatabaseOutcome::Handled);
         }
@@ -333,8 +333,8 @@ fn mark_changed_while_read(pass: &mut BackupPass<'_>, member: &GroupMember, entr
     Attributes::mark_changed_while_read(entry, has_consistent_version);
     let file = &member.file;
     let stand_in = StandIn::kept_if(has_consistent_version);
-    let status = pass.recorder.record_gap(GapKind::Changed, &file.path, file.size(), stand_in);
-    if status.is_open() {
+    let status = pass.recorder.record_gap(GapKind::ChangedWhileRead, &file.path, file.size(), stand_in);
+    if status.is_unaccepted() {
         pass.recorder.stats.left_out += 1;
         pass.reporter.report(Event::ChangedWhileRead(&file.path));
     }

@@ -13,7 +13,7 @@ use crate::archive::backup::parent_scan::{ParentScan, is_transient};
 use crate::archive::backup::stat::birth_ns;
 use crate::archive::filter::CACHE_TAG_FILE;
 use crate::archive::walk::{Walk, WalkEntry, key_of};
-use crate::known_paths::{PathKind, is_expendable, is_precious};
+use crate::known_paths::{PathKind, is_expendable, is_photo_or_document};
 use crate::local::lineage::ComputerLineage;
 use crate::local::omissions::Omissions;
 use crate::os::metadata::lstat;
@@ -73,7 +73,7 @@ fn looks_like_project(folder: &Path) -> bool {
 fn has_photo_or_document(folder: &Path, levels: usize) -> bool {
     folder.read_dir().into_iter().flatten().flatten().take(MAX_EXAMINED_NAMES).any(|entry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => levels > 1 && has_photo_or_document(&entry.path(), levels - 1),
-        _ => is_precious(entry.file_name().as_bytes()),
+        _ => is_photo_or_document(entry.file_name().as_bytes()),
     })
 }
 
@@ -135,7 +135,7 @@ impl BackupPass<'_> {
         parent: &mut ParentScan<'_>,
         folder: &WalkEntry,
     ) -> Result<TaggedFolder, SessionError> {
-        let gap = self.recorder.gap_at(GapKind::Cache, &folder.path);
+        let gap = self.recorder.build_gap(GapKind::Cache, &folder.path);
         let file_system_root = b"";
         let is_well_known_cache = is_expendable(&folder.key, file_system_root);
         if gap.accepted || is_well_known_cache {
@@ -198,7 +198,9 @@ impl BackupPass<'_> {
         for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
             // `excluded` has the local paths that `--erase` has excluded from future backups.
-            for path in erased.excluded.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root))) {
+            for path in
+                erased.added_exclusions.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root)))
+            {
                 let Ok(metadata) = lstat(path) else { continue };
                 let key = key_of(path, metadata.is_dir());
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));

@@ -157,7 +157,7 @@ impl SpaceCheck {
         let scheme = session.scheme_choice().effective();
         Self::Unchecked(FreeSpace {
             in_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
-            on_nodes: session.capacity().free_with_reduced_parity(node_replies),
+            on_nodes: session.capacity().free_file_bytes_with_reduced_parity(node_replies),
             quota_reserve: quota.map_or(0, |quota| quota.small_file_reserve(scheme)),
         })
     }
@@ -185,7 +185,7 @@ fn unchecked_threshold(free: FreeSpace, parent: &Reader) -> u64 {
 impl BackupPass<'_> {
     /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read. If
     /// so, the file is counted against that space.
-    pub(super) async fn admit_file(
+    pub(super) async fn try_reserve_space(
         &mut self,
         file: &WalkEntry,
         writer: &Writer,
@@ -238,7 +238,8 @@ impl BackupPass<'_> {
         let total_bytes = remaining_bytes.saturating_add(self.unchecked_bytes);
         // The nodes are asked for their exact free space only if the backup may exceed it. It is the limit if it is
         // lower than the quota's.
-        let node_limit = session.capacity().free_if_tight(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
+        let node_limit =
+            session.capacity().free_file_bytes_unless_ample(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
         let free_bytes = node_limit.unwrap_or(free.in_quota).saturating_sub(self.unchecked_bytes);
         self.space = SpaceCheck::Enough;
         if remaining_bytes <= free_bytes {
@@ -288,7 +289,7 @@ impl BackupPass<'_> {
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         // An interrupted run may have recorded a total size that fits.
-        let fitting_size_id = cache.note_key(&[b"fits"]);
+        let fitting_size_id = cache.key_for(&[b"fits"]);
         if cache.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
             return Ok(false);
         }

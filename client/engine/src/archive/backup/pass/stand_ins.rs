@@ -137,8 +137,8 @@ async fn keep_folder(
 /// would otherwise see it again whenever the folder's disk returns.
 fn keep_auto_accepted_gaps(pass: &mut BackupPass<'_>, folder: &Path) {
     let folder = String::from_utf8_lossy(&names::stored(folder)).into_owned();
-    // `auto_accepted` returns copies whose flag `accepted` is cleared for display, so the flag is set again.
-    let copies = pass.recorder.parent_gaps.auto_accepted();
+    // `to_notify_once` returns copies whose flag `accepted` is cleared for display, so the flag is set again.
+    let copies = pass.recorder.parent_gaps.to_notify_once();
     for gap in copies.open().filter(|gap| is_within(&gap.path, &folder)) {
         pass.recorder.stats.gaps.add(Gap { accepted: true, ..gap.clone() });
     }

@@ -38,11 +38,11 @@ impl BackupPass<'_> {
         writer: &mut Writer,
         snapshot: &mut SnapshotInProgress,
     ) -> Result<(), SessionError> {
-        self.drain_queue(writer, snapshot, 0).await
+        self.apply_queue_down_to(writer, snapshot, 0).await
     }
 
     /// Applies queued changes to the draft, in order, until at most `max_reading` files are still being read.
-    pub(super) async fn drain_queue(
+    pub(super) async fn apply_queue_down_to(
         &mut self,
         writer: &mut Writer,
         snapshot: &mut SnapshotInProgress,

@@ -117,7 +117,7 @@ fn update_altered_mark(
 
 /// Marks a file as altered and notifies the user once, unless the user has accepted the file as it is.
 fn set_altered_mark(pass: &mut BackupPass<'_>, file: &mut WalkEntry, altered_ns: i64) {
-    if pass.recorder.record_remark(GapKind::Altered, &file.path).is_open() {
+    if pass.recorder.record_remark(GapKind::Altered, &file.path).is_unaccepted() {
         file.provenance.altered_ns = Some(altered_ns);
     }
 }
@@ -137,7 +137,7 @@ fn apply_recheck(
         RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::ByMetadata,
         RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
         RecheckResult::Damaged => {
-            if !pass.recorder.record_damaged(file).is_open() {
+            if !pass.recorder.record_damaged(file).is_unaccepted() {
                 // The user has accepted the damaged file.
                 return ContentSource::Disk;
             }
@@ -168,7 +168,7 @@ async fn find_outside_parent(
     if let Some((reader, entry)) = pass.related.preferred_version(&file.key, is_in_parent).await {
         return Some((reader.clone(), entry));
     }
-    for former_key in pass.rechecker.damaged_keys_like(file) {
+    for former_key in pass.rechecker.damaged_keys_with_same_size_and_mtime(file) {
         for reader in [parent].into_iter().chain(pass.related.last_own_backup()) {
             if let Ok(Some(intact)) = reader.get(former_key.as_bytes()).await
                 && pass.rechecker.adopt_damage_if_moved(&former_key, reader, &intact, file).await

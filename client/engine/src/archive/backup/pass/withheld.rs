@@ -181,7 +181,7 @@ impl BackupPass<'_> {
 
 /// Records the gap for a withheld file, and counts the file as left out unless the user has accepted that gap.
 fn record_secret_gap(pass: &mut BackupPass<'_>, file: &WalkEntry, stand_in: StandIn) {
-    if pass.recorder.record_gap(GapKind::Secret, &file.path, file.size(), stand_in).is_open() {
+    if pass.recorder.record_gap(GapKind::Secret, &file.path, file.size(), stand_in).is_unaccepted() {
         pass.recorder.stats.left_out += 1;
     }
 }

@@ -96,7 +96,7 @@ impl Rechecker<'_> {
     }
 
     /// Returns the keys of the damaged files that have this file's size and time. It may be one of them after a move.
-    pub(in crate::archive::backup) fn damaged_keys_like(&self, file: &WalkEntry) -> Vec<String> {
+    pub(in crate::archive::backup) fn damaged_keys_with_same_size_and_mtime(&self, file: &WalkEntry) -> Vec<String> {
         let is_alike = |damage: &KnownDamage| damage.size == file.size() && damage.mtime_ns == file.metadata.mtime_ns();
         self.loaded_record.damaged.iter().filter(|(_, damage)| is_alike(damage)).map(|(key, _)| key.clone()).collect()
     }

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::RecheckResult;
-use crate::known_paths::{is_expendable, is_precious};
+use crate::known_paths::{is_expendable, is_photo_or_document};
 use crate::vault::path;
 
 /// The number of bytes on each side of a difference that are tested for being compressed data.
@@ -37,7 +37,7 @@ pub(super) fn classify_difference(evidence: WriteEvidence, looks_like_damage: bo
         WriteEvidence::RuledOut => RecheckResult::Damaged,
         WriteEvidence::Likely if !looks_like_damage => RecheckResult::Edited,
         // An encrypted container legitimately changes in this way, but a photo never does.
-        _ if looks_like_damage && is_precious(path::name(key)) => RecheckResult::Damaged,
+        _ if looks_like_damage && is_photo_or_document(path::name(key)) => RecheckResult::Damaged,
         // Nobody misses the earlier version of a file in a cache or the trash.
         _ if is_expendable(key, b"") => RecheckResult::Edited,
         _ => RecheckResult::Altered,

@@ -10,7 +10,7 @@ use crate::archive::error::FileError;
 use crate::archive::restore::files::PrepareOutcome;
 use crate::archive::restore::queue::{OrderedFiles, RestoreItem};
 use crate::archive::restore::renamer::WaitFor;
-use crate::archive::restore::target_tree::completes_markers;
+use crate::archive::restore::target_tree::makes_folder_look_in_use;
 use crate::vault::entry::{Content, EntryKind};
 
 /// Which name of a file an entry is.
@@ -26,7 +26,7 @@ impl RestoreDriver<'_> {
     pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
         // A restore refuses to write into a folder that has the files of a vault or a node. If this file completes that
         // set, finish all earlier files first. After a crash, they could no longer be restored.
-        if completes_markers(&item.local_path) {
+        if makes_folder_look_in_use(&item.local_path) {
             self.flush_queue().await?;
         }
         // Look up the companions of a SQLite database. After an error, the file is created on its own, which repeats
@@ -43,14 +43,14 @@ impl RestoreDriver<'_> {
             self.deferred.links.push(item);
         } else if self.register_hard_link(&item) == LinkRole::FurtherName {
             // The item waits until the download queue is flushed, so it counts towards that queue's memory limit.
-            self.queue.count_memory(&item);
+            self.download_queue.count_memory(&item);
             self.further_hard_links.push(item);
         } else if has_no_companions {
             self.create_or_queue_file(item).await?;
         } else {
             self.create_sequentially(item).await?;
         }
-        if self.queue.is_full() {
+        if self.download_queue.is_full() {
             self.flush_queue().await?;
         }
         Ok(())
@@ -58,28 +58,28 @@ impl RestoreDriver<'_> {
 
     /// Remembers a file that has hard links, and returns whether one of its other names came first.
     fn register_hard_link(&mut self, item: &RestoreItem) -> LinkRole {
-        let Some(link_group) = self.files.link_group(&item.entry) else { return LinkRole::FirstName };
+        let Some(link_group) = self.file_restorer.link_group(&item.entry) else { return LinkRole::FirstName };
         let is_first_name = self.link_groups.insert(link_group);
         if is_first_name { LinkRole::FirstName } else { LinkRole::FurtherName }
     }
     /// Restores a file without companions. It is queued unless it needs no download, or is better downloaded alone.
     async fn create_or_queue_file(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        let outcome = self.files.prepare(&item).await;
+        let outcome = self.file_restorer.create_unless_download_needed(&item).await;
         if !matches!(outcome, Ok(PrepareOutcome::NeedsContent)) {
             self.record_outcome(item, outcome)?;
-            return self.collect_renamed(WaitFor::SpaceInBatch).await;
+            return self.record_finished_files(WaitFor::SpaceInBatch).await;
         }
         // Inline content is in the entry itself, and local chunks need not be downloaded.
-        if matches!(item.entry.content, Content::Inline(_)) || self.files.has_local_chunks(&item) {
+        if matches!(item.entry.content, Content::Inline(_)) || self.file_restorer.has_local_chunks(&item) {
             return self.download(item, None).await;
         }
-        self.queue.push(item);
+        self.download_queue.push(item);
         Ok(())
     }
 
     /// Creates everything that is queued, and waits until it is durable.
     pub(super) async fn flush_queue(&mut self) -> Result<(), FileError> {
-        let mut ordered = std::mem::take(&mut self.queue).into_ordered(self.reader).await;
+        let mut ordered = std::mem::take(&mut self.download_queue).into_ordered(self.reader).await;
         while let Some(item) = ordered.next_file().await {
             tokio::task::consume_budget().await;
             match self.target.check_ancestors(&item.local_path) {
@@ -87,7 +87,7 @@ impl RestoreDriver<'_> {
                 Err(error) => self.leave_out(&item.key, error)?,
             }
         }
-        self.collect_renamed(WaitFor::AllFiles).await?;
+        self.record_finished_files(WaitFor::AllFiles).await?;
         self.link_groups.clear();
         for item in std::mem::take(&mut self.further_hard_links) {
             self.create_deferred(item).await?;
@@ -98,23 +98,23 @@ impl RestoreDriver<'_> {
     /// Downloads a file, from the stream that the download queue shares among its files, or else alone. On a full disk,
     /// it tries to free space and then retries.
     async fn download(&mut self, item: RestoreItem, shared_stream: Option<&mut OrderedFiles>) -> Result<(), FileError> {
-        let mut result = self.files.download_and_queue(&item, shared_stream).await;
+        let mut result = self.file_restorer.download_and_queue(&item, shared_stream).await;
         // A replaced file frees its space only when the new one is renamed over it.
-        if is_disk_full(&result) && !self.files.is_idle() {
-            self.collect_renamed(WaitFor::AllFiles).await?;
-            result = self.files.download_and_queue(&item, None).await;
+        if is_disk_full(&result) && !self.file_restorer.is_idle() {
+            self.record_finished_files(WaitFor::AllFiles).await?;
+            result = self.file_restorer.download_and_queue(&item, None).await;
         }
-        if is_disk_full(&result) && self.files.delete_to_make_space(&item.local_path, item.entry.size) {
-            result = self.files.download_and_queue(&item, None).await;
+        if is_disk_full(&result) && self.file_restorer.delete_to_make_space(&item.local_path, item.entry.size) {
+            result = self.file_restorer.download_and_queue(&item, None).await;
         }
         self.record_outcome(item, result.map(|()| PrepareOutcome::Done))?;
-        self.collect_renamed(WaitFor::SpaceInBatch).await
+        self.record_finished_files(WaitFor::SpaceInBatch).await
     }
 
     /// Records the outcomes of the files that the renaming thread has finished. It waits either for all files, or only
     /// until that thread can take another one.
-    pub(super) async fn collect_renamed(&mut self, wait_for: WaitFor) -> Result<(), FileError> {
-        for (item, result) in self.files.collect(wait_for).await? {
+    pub(super) async fn record_finished_files(&mut self, wait_for: WaitFor) -> Result<(), FileError> {
+        for (item, result) in self.file_restorer.collect_finished(wait_for).await? {
             self.record_outcome(item, result)?;
         }
         Ok(())
@@ -122,7 +122,7 @@ impl RestoreDriver<'_> {
 
     /// Creates an entry on its own, after all earlier files are finished.
     async fn create_sequentially(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        self.collect_renamed(WaitFor::AllFiles).await?;
+        self.record_finished_files(WaitFor::AllFiles).await?;
         let result = self.create_freeing_space(&item).await;
         self.record_outcome(item, result)
     }
@@ -133,7 +133,7 @@ impl RestoreDriver<'_> {
         if is_disk_full(&result) {
             let companions = self.find_companions(item).await?;
             let companion_bytes: u64 = companions.iter().filter_map(|member| Some(member.entry.as_ref()?.size)).sum();
-            if self.files.delete_to_make_space(&item.local_path, item.entry.size + companion_bytes) {
+            if self.file_restorer.delete_to_make_space(&item.local_path, item.entry.size + companion_bytes) {
                 return Box::pin(self.create_with_companions(item)).await;
             }
         }

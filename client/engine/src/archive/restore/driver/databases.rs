@@ -96,7 +96,7 @@ impl RestoreDriver<'_> {
         // The recovery of a lost computer has already made this check for each database.
         if !self.is_recovery
             && database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))))
-            && !self.files.has_content(&item.entry, &item.local_path).await?
+            && !self.file_restorer.has_content(&item.entry, &item.local_path).await?
         {
             let problem = "belongs to a database, which is only restored together with its journals: name the \
                            database, or restore to another place";
@@ -109,7 +109,7 @@ impl RestoreDriver<'_> {
     pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let mut members = self.find_companions(item).await?;
         if members.is_empty() {
-            return self.files.create_and_wait(item).await;
+            return self.file_restorer.create_and_wait(item).await;
         }
         members.insert(
             0,
@@ -124,11 +124,11 @@ impl RestoreDriver<'_> {
         if comparison.differing.is_empty() {
             return self.add_missing_members(&group, &members, comparison.is_any_missing).await;
         }
-        if !comparison.differing.iter().all(|local_path| self.files.replace_policy().allows(local_path)) {
+        if !comparison.differing.iter().all(|local_path| self.file_restorer.replace_policy().allows(local_path)) {
             for entry in members.iter().filter_map(|member| member.entry.as_ref()) {
-                self.files.count_kept(entry);
+                self.file_restorer.count_kept(entry);
             }
-            return Ok(PrepareOutcome::Kept);
+            return Ok(PrepareOutcome::LocalFileKept);
         }
         self.replace_database(&members, &comparison).await?;
         Ok(PrepareOutcome::Done)
@@ -180,7 +180,9 @@ impl RestoreDriver<'_> {
             return Ok(state_if_absent);
         }
         match stored {
-            Some(entry) if self.files.matches_entry(entry, &member.local_path).await? => Ok(MemberState::Same(local)),
+            Some(entry) if self.file_restorer.matches_entry(entry, &member.local_path).await? => {
+                Ok(MemberState::Same(local))
+            }
             _ => Ok(MemberState::Different(local)),
         }
     }
@@ -198,14 +200,14 @@ impl RestoreDriver<'_> {
             // A local reader trace is as good as the stored one. A missing one is created only along with other
             // members, so that a restore does not touch a database that is already complete.
             if is_trace && (is_present || !is_any_missing) {
-                self.files.count_same(&item.entry);
+                self.file_restorer.count_already_in_place(&item.entry);
             } else if is_present {
-                self.files.accept_existing(&item).await?;
-            } else if self.files.create_and_wait(&item).await? == PrepareOutcome::Kept {
-                return Ok(PrepareOutcome::Kept);
+                self.file_restorer.accept_existing(&item).await?;
+            } else if self.file_restorer.create_and_wait(&item).await? == PrepareOutcome::LocalFileKept {
+                return Ok(PrepareOutcome::LocalFileKept);
             }
         }
-        match self.files.collect(WaitFor::AllFiles).await?.pop() {
+        match self.file_restorer.collect_finished(WaitFor::AllFiles).await?.pop() {
             Some((_, failed_or_kept)) => failed_or_kept,
             None => Ok(PrepareOutcome::Done),
         }
@@ -220,7 +222,7 @@ impl RestoreDriver<'_> {
         // Local members are overwritten only if the vault has them all. The replace policy remembers each one that it
         // has, for `remove_database`. One that it lacks is enough to move all of them into a dated folder.
         for (member, existing) in &comparison.present {
-            let may_overwrite = self.files.record_if_stored(&member.key, &member.local_path, existing).await;
+            let may_overwrite = self.file_restorer.check_may_overwrite(&member.key, &member.local_path, existing).await;
             if !may_overwrite {
                 break;
             }
@@ -232,7 +234,7 @@ impl RestoreDriver<'_> {
         if !self.options.dry_run {
             let mut syncer = Syncer::default();
             for item in &items {
-                let TempFile { file, name } = self.files.download_to_temp(item, None).await?;
+                let TempFile { file, name } = self.file_restorer.download_to_temp(item, None).await?;
                 syncer.add(file).map_err(write_error(&item.local_path))?;
                 temp_names.push(name);
             }
@@ -241,7 +243,7 @@ impl RestoreDriver<'_> {
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         let moved_to = self.remove_database(members)?;
-        self.files.count_replaced(&database.local_path, moved_to.as_deref());
+        self.file_restorer.count_replaced(&database.local_path, moved_to.as_deref());
         for (item, name) in items.iter().zip(temp_names) {
             name.rename(&item.local_path).map_err(write_error(&item.local_path))?;
         }
@@ -249,7 +251,7 @@ impl RestoreDriver<'_> {
             Syncer::default().sync_with_ancestors(&database.local_path).map_err(write_error(&database.local_path))?;
         }
         for item in items {
-            self.files.count_created(item);
+            self.file_restorer.count_created(item);
         }
         Ok(())
     }
@@ -263,7 +265,7 @@ impl RestoreDriver<'_> {
             local_file(&member.local_path).is_some_and(|existing| !group.is_reader_trace(&member.key, existing.len()))
         };
         let significant = members.iter().filter(is_significant).map(|member| member.local_path.as_path());
-        if let Some(displacer) = self.files.replace_policy().displacer_for(significant) {
+        if let Some(displacer) = self.file_restorer.replace_policy().displacer_for(significant) {
             return displacer
                 .move_aside(&database.local_path, &COMPANION_SUFFIXES)
                 .map(Some)

@@ -90,20 +90,20 @@ impl RestoreDriver<'_> {
         }
         match plan {
             RepositoryRestorePlan::Replace if self.options.dry_run => {
-                self.files.stats.files += 1;
-                self.files.stats.bytes += entry.size;
+                self.file_restorer.stats.files += 1;
+                self.file_restorer.stats.bytes += entry.size;
             }
             // The entry is counted when it is written.
             RepositoryRestorePlan::Create | RepositoryRestorePlan::Replace => {}
-            RepositoryRestorePlan::AddMissing => self.files.count_same(entry),
-            RepositoryRestorePlan::Keep => self.files.count_kept(entry),
+            RepositoryRestorePlan::AddMissing => self.file_restorer.count_already_in_place(entry),
+            RepositoryRestorePlan::Keep => self.file_restorer.count_kept(entry),
             RepositoryRestorePlan::Refuse => {
                 if !self.is_member_in_place(key, entry).await? && !is_unwanted_trace {
                     let problem = "the Git repository here differs from the stored one, and is only replaced as a \
 whole: name its whole folder, or restore to another place";
                     return Err(FileError::Unsupported(problem.into()));
                 }
-                self.files.count_same(entry);
+                self.file_restorer.count_already_in_place(entry);
             }
         }
         Ok(EntryHandling::Handled)
@@ -113,7 +113,7 @@ whole: name its whole folder, or restore to another place";
     async fn is_member_in_place(&self, key: &Bytes, entry: &Entry) -> Result<bool, FileError> {
         let Some(repository) = &self.repository else { return Ok(false) };
         let Some(local_path) = repository.local.paths.get(key) else { return Ok(false) };
-        Ok(self.files.matches_entry(entry, local_path).await?)
+        Ok(self.file_restorer.matches_entry(entry, local_path).await?)
     }
 
     /// Returns whether the comparison of its repository has already found this entry on the disk.
@@ -239,7 +239,7 @@ whole: name its whole folder, or restore to another place";
             tokio::task::consume_budget().await;
             let is_same = match self.reader.get(key).await {
                 Ok(Some(entry)) if matches!(entry.kind, EntryKind::File | EntryKind::Symlink) => {
-                    self.files.matches_entry(&entry, local_path).await
+                    self.file_restorer.matches_entry(&entry, local_path).await
                 }
                 Ok(_) => Ok(false),
                 Err(error) => Err(error.into()),
@@ -262,7 +262,7 @@ whole: name its whole folder, or restore to another place";
         // Record which local files the vault has. One that it lacks is enough to move the whole repository aside.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
-            let may_overwrite = self.files.record_if_stored(key, member, &existing).await;
+            let may_overwrite = self.file_restorer.check_may_overwrite(key, member, &existing).await;
             if !may_overwrite {
                 break;
             }
@@ -278,7 +278,8 @@ whole: name its whole folder, or restore to another place";
         let staged = TempFolder::beside(local_path, "new");
         // Unless the user has allowed overwriting, the old repository takes space until the new one is complete. An
         // error about a full disk should mention that.
-        self.files.is_keeping_both |= matches!(self.files.replace_policy(), ReplacePolicy::Safely { .. });
+        self.file_restorer.is_keeping_both |=
+            matches!(self.file_restorer.replace_policy(), ReplacePolicy::Safely { .. });
         let stats = self.stage_repository(item, &local, &staged.path).await?;
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
@@ -291,10 +292,10 @@ whole: name its whole folder, or restore to another place";
         fs::rename(&staged.path, local_path).map_err(write_error(local_path))?;
         Syncer::default().sync_with_ancestors(local_path).map_err(write_error(local_path))?;
 
-        self.files.stats.files += stats.files + stats.same;
-        self.files.stats.bytes += stats.bytes;
-        self.files.stats.incomplete += stats.incomplete;
-        self.files.stats.metadata_errors.merge(stats.metadata_errors);
+        self.file_restorer.stats.files += stats.files + stats.already_in_place;
+        self.file_restorer.stats.bytes += stats.bytes;
+        self.file_restorer.stats.lacking_xattrs += stats.lacking_xattrs;
+        self.file_restorer.stats.metadata_errors.merge(stats.metadata_errors);
         Ok(())
     }
 
@@ -302,7 +303,7 @@ whole: name its whole folder, or restore to another place";
     fn report_and_displace_repository(&mut self, group: &FileGroup, local_path: &Path) -> Result<bool, FileError> {
         // Git may have written to it since it was examined.
         let local = LocalRepository::list(group, local_path);
-        let displacer = match self.files.replace_policy() {
+        let displacer = match self.file_restorer.replace_policy() {
             // A folder that cannot be listed may hold files that the vault lacks.
             ReplacePolicy::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
             policy => policy.displacer_for(local.paths.values().map(PathBuf::as_path)),
@@ -314,7 +315,7 @@ whole: name its whole folder, or restore to another place";
             }
             None => None,
         };
-        self.files.count_replaced(local_path, moved_to.as_deref());
+        self.file_restorer.count_replaced(local_path, moved_to.as_deref());
         Ok(moved_to.is_some())
     }
 
@@ -333,7 +334,7 @@ whole: name its whole folder, or restore to another place";
         };
         let mut options = RestoreOptions { overwrite: true, ..self.options };
         // Do not wait for offline nodes a second time.
-        if self.files.stats.waiting > 0 || self.deferred.waiting_count() > 0 {
+        if self.file_restorer.stats.needing_offline_nodes > 0 || self.deferred.waiting_count() > 0 {
             options.wait = std::time::Duration::ZERO;
         }
         let restore = Restore { session: self.session, reader: self.reader, home: self.home, options, reporter };
@@ -345,8 +346,8 @@ whole: name its whole folder, or restore to another place";
         let whole = [(key.clone(), entry.clone())];
         let stats = nested_driver.restore_all(&whole, &|_, _| Wanted::Yes).await.map_err(|error| error.source)?;
         if stats.left_out > 0 {
-            self.files.stats.left_out += stats.left_out;
-            self.files.stats.waiting += stats.waiting;
+            self.file_restorer.stats.left_out += stats.left_out;
+            self.file_restorer.stats.needing_offline_nodes += stats.needing_offline_nodes;
             let problem = "stays as it is, because the stored repository cannot be restored completely. To get the \
                            rest of that, restore to another place";
             return Err(FileError::InTheWay(local_path.clone(), problem));

@@ -118,12 +118,12 @@ impl RestoreDriver<'_> {
             self.reporter.report(Event::Unlisted(&deferred.unreadable_parts));
         }
         // The files beyond the list's limit and those in unreadable parts of the tree are known only by their number.
-        self.files.stats.left_out += deferred.overflow_count + deferred.unreadable_parts.files;
+        self.file_restorer.stats.left_out += deferred.overflow_count + deferred.unreadable_parts.files;
         if waiting_count > 0 {
             // If no node is offline, a later restore would not find these files either, so they do not count as
             // waiting.
             if !offline_nodes.is_empty() {
-                self.files.stats.waiting += waiting_count;
+                self.file_restorer.stats.needing_offline_nodes += waiting_count;
             }
             self.reporter.report(Event::Unavailable { files: waiting_count, away: offline_nodes });
         }

@@ -41,7 +41,7 @@ impl FileRestorer<'_> {
         if entry.size <= SMALL_FILE_LIMIT {
             return OpenedDownload::from_scratch(entry, local_path);
         }
-        let failed_download = self.partial_downloads.remove(local_path);
+        let failed_download = self.failed_downloads.remove(local_path);
         let leftover = self.leftovers.longest_for(local_path);
         if let Some(leftover) = &leftover
             && let Some(journal) = &mut self.journal
@@ -102,8 +102,8 @@ impl FileRestorer<'_> {
         self.overcounted_bytes += writer.position();
         // A restore that waits for offline nodes tries this file again.
         let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
-        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial_downloads.len() < MAX_FAILED_DOWNLOADS {
-            self.partial_downloads.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
+        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.failed_downloads.len() < MAX_FAILED_DOWNLOADS {
+            self.failed_downloads.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ pub(super) async fn choose_state(
     sources: &Arc<FolderSources>,
 ) -> Result<Option<String>, CopyUpdateError> {
     let mut search = SavePointSearch { session, sources, times: BTreeSet::new(), last_heads: Vec::new() };
-    search.times = search.query_disks(FolderSources::times).await?;
+    search.times = search.query_disks(FolderSources::state_times).await?;
     if search.times.len() <= 1 {
         return Ok(None);
     }
@@ -243,7 +243,7 @@ impl SavePointSearch<'_> {
             let batch = batch.to_vec();
             let query = self.query_disks(move |sources| {
                 // A stripe counts as absent if its file is too short for the referenced bytes.
-                let absent = batch.into_iter().filter(|(stripe, bytes)| !sources.has(stripe, *bytes));
+                let absent = batch.into_iter().filter(|(stripe, bytes)| !sources.seems_to_have_stripe(stripe, *bytes));
                 Ok(Vec::from_iter(absent.map(|(stripe, _)| stripe)))
             });
             missing.stripes.extend(query.await?);

@@ -106,7 +106,7 @@ impl CopyUpdate<'_> {
             if !CopyFolder::is_intact(&header, &shards) {
                 return Ok(None);
             }
-            copy.store(&header, &[shards.into()])?;
+            copy.store_stripe(&header, &[shards.into()])?;
             Ok(Some(data_len))
         })
         .await

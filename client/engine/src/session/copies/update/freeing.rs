@@ -47,7 +47,7 @@ impl CopyUpdate<'_> {
                     unneeded.remove(stripe);
                 }
                 for stripe in &unneeded {
-                    copy.discard(stripe)?;
+                    copy.delete_stripe(stripe)?;
                 }
                 deleted.extend(unneeded);
             }

@@ -29,7 +29,7 @@ pub(crate) async fn read_beside(session: &Session, sources: FolderSources) -> Re
 pub(crate) async fn read_from_registered(session: &Session) -> Vec<CopyFolder> {
     let vault = session.vault_id();
     let mut copies = Vec::new();
-    for path in RegisteredCopies::of(session.folder()).all.into_keys() {
+    for path in RegisteredCopies::of(session.folder()).by_path.into_keys() {
         let open = move || {
             let copy = CopyFolder::open(&path)?;
             let mut sources = FolderSources::new(vault);

@@ -32,6 +32,6 @@ impl CopyUpdate<'_> {
         let mut writer = session.writer().await?;
         let report =
             tree_repair::repair_from_copy(&mut writer, CopiedData { trees, stripes }, &Progress::default()).await?;
-        Ok(report.bytes)
+        Ok(report.repaired_bytes)
     }
 }

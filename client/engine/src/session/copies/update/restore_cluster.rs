@@ -154,7 +154,7 @@ impl CopyUpdate<'_> {
             return Ok(None);
         }
         self.run_on_disk(STRIPE_TIMEOUT, move |copy| {
-            let Some((header, data)) = copy.load(&stripe) else { return Ok(None) };
+            let Some((header, data)) = copy.load_stripe(&stripe) else { return Ok(None) };
             let is_lost = lacking_shards.unwrap_or(header.scheme.k()) > offline_nodes;
             Ok(if is_lost { encode_shards(header, data) } else { None })
         })

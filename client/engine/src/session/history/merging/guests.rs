@@ -81,7 +81,7 @@ impl VaultHistory<'_> {
             offer
         };
         // The live set of a prune that the guest did not know may omit the guest's stripes.
-        merged.needs_prune_protection |= heads.iter().any(|head| head.live_set < merged.live_set.number);
+        merged.needs_holds |= heads.iter().any(|head| head.live_set < merged.live_set.number);
         merged.unmerged_guests.append(&mut offer.unmerged);
         Ok(())
     }
@@ -102,7 +102,7 @@ impl VaultHistory<'_> {
         // block all prunes by claiming a format that no upgrade reads.
         if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
             for commit in &mut offer.unmerged {
-                if let UnmergedCause::Newer(why) = &commit.cause {
+                if let UnmergedCause::NewerFormat(why) = &commit.cause {
                     commit.cause = UnmergedCause::Damaged(format!("its {why}"));
                 }
             }
@@ -112,7 +112,12 @@ impl VaultHistory<'_> {
             Err(error) if is_loss(&error) => {
                 let entry_count = offer.snapshots.len() as u64;
                 let oldest_commit = CommitLink::to(heads[0]);
-                offer.unmerged.push(UnmergedCommit::new(newest, oldest_commit, entry_count, UnmergedCause::Blocked));
+                offer.unmerged.push(UnmergedCommit::new(
+                    newest,
+                    oldest_commit,
+                    entry_count,
+                    UnmergedCause::OwnerTreeUnreadable,
+                ));
             }
             Err(error) => return Err(error),
         }
@@ -233,7 +238,7 @@ async fn next_guest_tree<S: NodeStore + Send>(
     device: DeviceId,
     offer: &GuestOffer,
 ) -> Result<Root, SessionError> {
-    refuse_newer(&offer.unmerged, "this device's last backup")?;
+    fail_on_newer_format(&offer.unmerged, "this device's last backup")?;
     let root = if ours.is_some() { ours } else { &offer.tree };
     let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
     changes.extend(new.into_iter().map(|(key, offered)| (key.clone(), Some(offered.entry.clone()))));
@@ -244,9 +249,12 @@ async fn next_guest_tree<S: NodeStore + Send>(
 }
 
 /// Fails if a newer program wrote one of these commits.
-pub(in crate::session) fn refuse_newer(unmerged: &[UnmergedCommit], what: &'static str) -> Result<(), SessionError> {
+pub(in crate::session) fn fail_on_newer_format(
+    unmerged: &[UnmergedCommit],
+    what: &'static str,
+) -> Result<(), SessionError> {
     for commit in unmerged {
-        if let UnmergedCause::Newer(error) = &commit.cause {
+        if let UnmergedCause::NewerFormat(error) = &commit.cause {
             return Err(unreadable(what)(error.clone()).into());
         }
     }
@@ -258,7 +266,7 @@ impl MergedState {
     /// the version vector only if no other commit of that guest remains unmerged.
     pub(in crate::session) fn abandon_guest_commits(&mut self, lost: &[&UnmergedCommit]) -> Vec<TreeChange> {
         let is_lost =
-            |commit: &mut UnmergedCommit| commit.is_loss() && lost.iter().any(|lost| lost.link == commit.link);
+            |commit: &mut UnmergedCommit| commit.may_be_abandoned() && lost.iter().any(|lost| lost.link == commit.link);
         let mut abandoned: Vec<UnmergedCommit> = self.unmerged_guests.extract_if(.., is_lost).collect();
         abandoned.retain(|commit| self.unmerged_guests.iter().all(|remaining| remaining.device != commit.device));
         for commit in &abandoned {
@@ -273,7 +281,8 @@ impl MergedState {
     /// It is unknown how long they have waited, so the time 0 lets their snapshots keep their own times. With the last
     /// commit's time, retention would treat them all as snapshots of one day.
     pub(in crate::session) fn reset_waiting_records(&self) -> Vec<TreeChange> {
-        let blocked = self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::Blocked);
+        let blocked =
+            self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::OwnerTreeUnreadable);
         blocked.map(|unmerged| (waiting_key(&unmerged.device), Some(waiting_since(0)))).collect()
     }
 }

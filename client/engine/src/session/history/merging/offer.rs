@@ -50,28 +50,28 @@ pub(in crate::session) struct CommitLink {
     /// The guest's version vector counter in the head that named the commit.
     pub(super) counter: u64,
     /// That head's encrypted pointer to the commit.
-    root: Bytes,
+    encrypted_commit_pointer: Bytes,
 }
 
 impl CommitLink {
     pub(in crate::session) fn to(head: &SignedHead) -> Self {
         let counter = head.device.guest_number().map_or(0, |slot| head.vector.get(slot));
-        Self { counter, root: Bytes::copy_from_slice(&head.root) }
+        Self { counter, encrypted_commit_pointer: Bytes::copy_from_slice(&head.root) }
     }
 
     /// Parses a link from a tree entry, whose key has the counter as 16 hexadecimal digits after the prefix.
     fn parse(key: &[u8], entry: &Entry) -> Option<Self> {
         let digits = std::str::from_utf8(key.strip_prefix(LINK_PREFIX.as_bytes())?.get(..16)?).ok()?;
         let Content::Inline(root) = &entry.content else { return None };
-        Some(Self { counter: u64::from_str_radix(digits, 16).ok()?, root: root.clone() })
+        Some(Self { counter: u64::from_str_radix(digits, 16).ok()?, encrypted_commit_pointer: root.clone() })
     }
 
     pub(super) fn key(&self) -> Bytes {
-        format!("{LINK_PREFIX}{:016x}-{}", self.counter, Digest::of(&self.root)).into()
+        format!("{LINK_PREFIX}{:016x}-{}", self.counter, Digest::of(&self.encrypted_commit_pointer)).into()
     }
 
     pub(super) fn entry(&self) -> Entry {
-        Entry::inline(EntryKind::File, self.root.clone())
+        Entry::inline(EntryKind::File, self.encrypted_commit_pointer.clone())
     }
 }
 
@@ -83,18 +83,18 @@ pub(in crate::session) struct UnmergedCommit {
     pub(super) newest_vector: VersionVector,
     pub(in crate::session) link: CommitLink,
     /// The entries that are missing; 1 if not even their number is known.
-    pub(in crate::session) entries: u64,
+    pub(in crate::session) missing_entry_count: u64,
     pub(in crate::session) cause: UnmergedCause,
 }
 
 impl UnmergedCommit {
-    pub(super) fn new(newest: &SignedHead, link: CommitLink, entries: u64, cause: UnmergedCause) -> Self {
-        Self { device: newest.device.device(), newest_vector: newest.vector.clone(), link, entries, cause }
+    pub(super) fn new(newest: &SignedHead, link: CommitLink, missing_entry_count: u64, cause: UnmergedCause) -> Self {
+        Self { device: newest.device.device(), newest_vector: newest.vector.clone(), link, missing_entry_count, cause }
     }
 
-    /// Returns whether the owner may abandon the commit. `Newer` is instead resolved by an upgrade, and `Blocked` by
-    /// accepting the loss in the owner's own snapshot tree.
-    pub(in crate::session) fn is_loss(&self) -> bool {
+    /// Returns whether the owner may abandon the commit. `NewerFormat` is instead resolved by an upgrade, and
+    /// `OwnerTreeUnreadable` by accepting the loss in the owner's own snapshot tree.
+    pub(in crate::session) fn may_be_abandoned(&self) -> bool {
         matches!(self.cause, UnmergedCause::Unreachable(..) | UnmergedCause::Damaged(_))
     }
 }
@@ -107,9 +107,9 @@ pub(in crate::session) enum UnmergedCause {
     /// The bytes can be fetched, but are invalid.
     Damaged(String),
     /// A newer program wrote them.
-    Newer(DecodeError),
+    NewerFormat(DecodeError),
     /// They can be read, but the part of the owner's snapshot tree where they belong cannot.
-    Blocked,
+    OwnerTreeUnreadable,
 }
 
 impl UnmergedCause {
@@ -117,7 +117,9 @@ impl UnmergedCause {
     fn from_error(error: VaultError, object: PendingPointer) -> Self {
         match SessionError::from(error) {
             SessionError::Read(why) => Self::Unreachable(object, why.to_string()),
-            SessionError::Vault(VaultError::Decode { source, .. }) if is_newer_format(&source) => Self::Newer(source),
+            SessionError::Vault(VaultError::Decode { source, .. }) if is_newer_format(&source) => {
+                Self::NewerFormat(source)
+            }
             other => Self::Damaged(other.to_string()),
         }
     }
@@ -132,8 +134,8 @@ impl fmt::Display for UnmergedCommit {
         write!(f, "backups of device {} are missing, as ", self.device.short())?;
         match &self.cause {
             UnmergedCause::Unreachable(_, why) | UnmergedCause::Damaged(why) => f.write_str(why),
-            UnmergedCause::Blocked => f.write_str("a part of the vault's list of snapshots cannot be read"),
-            UnmergedCause::Newer(why) => write!(f, "its {why}"),
+            UnmergedCause::OwnerTreeUnreadable => f.write_str("a part of the vault's list of snapshots cannot be read"),
+            UnmergedCause::NewerFormat(why) => write!(f, "its {why}"),
         }
     }
 }
@@ -170,7 +172,7 @@ struct CommitContents {
 /// The entries of one commit that cannot be read.
 struct MissingEntries {
     count: u64,
-    /// The first cause that was found, unless a later one is `Newer`.
+    /// The first cause that was found, unless a later one is `NewerFormat`.
     cause: UnmergedCause,
 }
 
@@ -305,10 +307,10 @@ impl CommitContents {
         read_nodes: &HashSet<ChunkId>,
     ) -> Self {
         let mut contents = Self::default();
-        let root = match RootPointer::decrypt(keys, &link.root) {
+        let root = match RootPointer::decrypt(keys, &link.encrypted_commit_pointer) {
             Ok(root) => root,
             Err(VaultError::Decode { source, .. }) if is_newer_format(&source) => {
-                contents.record_missing(1, UnmergedCause::Newer(source));
+                contents.record_missing(1, UnmergedCause::NewerFormat(source));
                 return contents;
             }
             // No program writes such a root, and it leads to nothing that could be lost.
@@ -357,7 +359,7 @@ impl CommitContents {
     fn record_missing(&mut self, entries: u64, cause: UnmergedCause) {
         let missing = self.missing.get_or_insert(MissingEntries { count: 0, cause: cause.clone() });
         missing.count = missing.count.saturating_add(entries);
-        if matches!(cause, UnmergedCause::Newer(_)) {
+        if matches!(cause, UnmergedCause::NewerFormat(_)) {
             missing.cause = cause;
         }
     }
@@ -370,7 +372,7 @@ mod tests {
     /// Golden: FORMAT.md, "Guests".
     #[test]
     fn a_link_is_as_documented() {
-        let link = CommitLink { counter: 258, root: Bytes::from_static(b"root") };
+        let link = CommitLink { counter: 258, encrypted_commit_pointer: Bytes::from_static(b"root") };
         assert_eq!(link.key(), format!("earlier/0000000000000102-{}", blake3::hash(b"root")));
         assert_eq!(link.entry(), Entry::inline(EntryKind::File, "root"));
         assert_eq!(CommitLink::parse(&link.key(), &link.entry()), Some(link.clone()));

@@ -19,12 +19,12 @@ use crate::session::{Session, SessionError, State};
 impl Maintenance<'_> {
     /// Counts the endangered stripes of a state, plus its invalid tree nodes. If the vault was pruned after `state`,
     /// the newest state is examined instead.
-    pub async fn endangered_parts(self, state: &State) -> Result<u64, SessionError> {
+    pub async fn count_endangered(self, state: &State) -> Result<u64, SessionError> {
         Box::pin(count_with_restarts(self.session, state)).await
     }
 }
 
-/// Implements `Maintenance::endangered_parts`.
+/// Implements `Maintenance::count_endangered`.
 async fn count_with_restarts(session: &Session, state: &State) -> Result<u64, SessionError> {
     if session.access().lock_status().grace_period.is_zero() {
         // Nodes then act on a live set at once, so no stripe is ever waiting.

@@ -116,7 +116,7 @@ pub async fn restore_forgotten(
     forgotten: &ListedSnapshot,
 ) -> Result<ListedSnapshot, SessionError> {
     // Make the commit place holds, because the last live set may omit the snapshot's stripes.
-    writer.working.needs_prune_protection = true;
+    writer.working.needs_holds = true;
     let replaced_key = None;
     writer.insert_snapshot(forgotten.guest, replaced_key, forgotten.snapshot.clone().clipped()).await
 }
@@ -144,7 +144,7 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
         return Err(SessionError::SnapshotDataGone { snapshot, bytes: 0, example: None, away: absent_node_count });
     }
 
-    let live_set = session.liveness().live_set_of(live_set_id.hash).await?;
+    let live_set = session.liveness().load_live_set(live_set_id.hash).await?;
     let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.contains(stripe)).collect();
     let failed = hold_if_all_exist(session, unlisted, live_set_id.number).await?;
     if failed.stripes.is_empty() {

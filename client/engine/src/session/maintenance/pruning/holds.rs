@@ -70,7 +70,12 @@ impl StripeLiveness<'_> {
         }
         // The prune may have removed the held stripes from the inventory, so add them again.
         stripes.retain(|stripe| !failed.stripes.contains(stripe));
-        self.session.inner.cluster.writer().enroll_held(self.session.vault_id(), &stripes, live_set_number).await;
+        self.session
+            .inner
+            .cluster
+            .writer()
+            .re_enroll_protected(self.session.vault_id(), &stripes, live_set_number)
+            .await;
         Ok(failed)
     }
 
@@ -126,13 +131,13 @@ impl StripeLiveness<'_> {
 impl Writer {
     /// Places holds so that the next commit's stripes survive the last prune's live set. This is needed when some of
     /// them come from a state that was older than that live set.
-    pub(crate) async fn protect_from_prune(&mut self, progress: &Progress) -> Result<(), SessionError> {
+    pub(crate) async fn hold_unlisted_stripes(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let live_set_id = self.working.live_set;
         let has_been_pruned = live_set_id.number > 0;
         if has_been_pruned {
             let needed = needed_footprint(self, progress).await?;
-            self.upload.set_live_set(live_set_id.number);
-            let live_set = self.session.liveness().live_set_of(live_set_id.hash).await?;
+            self.upload.stamp_with_live_set_number(live_set_id.number);
+            let live_set = self.session.liveness().load_live_set(live_set_id.hash).await?;
             let unlisted = self.session.liveness().unlisted_stripes(&live_set, needed.stripes());
             hold_tree_stripes(self, unlisted, live_set_id.number).await?;
             // A gift may have been created during that prune. A lost gift must not block all commits, so lost stripes
@@ -144,7 +149,7 @@ impl Writer {
             }
         }
         // If the job may still commit references to chunks from before the prune, its next commit needs holds again.
-        self.working.needs_prune_protection = self.references_old_chunks;
+        self.working.needs_holds = self.references_old_chunks;
         Ok(())
     }
 }

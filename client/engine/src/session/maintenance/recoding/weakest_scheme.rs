@@ -7,7 +7,7 @@ use potluck_proto::capacity::planner::{failures_tolerated, is_worth_recoding};
 use potluck_proto::stripe::Scheme;
 
 use super::WeakStripes;
-use crate::local::catalog::stripes::StripeFacts;
+use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::local::home;
 use crate::session::write::scheme_choice::SchemeChoice;
 use crate::session::{SessionError, State};
@@ -21,7 +21,7 @@ impl SchemeChoice<'_> {
         let node_count = self.session.cluster().members().ring().len();
         let is_significant = is_worth_recoding(weakest, scheme, node_count)
             || self.chosen().is_some_and(|chosen| weakest.m() < chosen.m());
-        if !is_significant || self.session.may_remove().is_err() {
+        if !is_significant || self.session.require_prune_right().is_err() {
             return None;
         }
 
@@ -44,20 +44,20 @@ impl SchemeChoice<'_> {
     }
 
     /// Records that all data in the vault has this scheme or a stronger one.
-    pub fn set_coded(self, scheme: Scheme) -> Result<(), SessionError> {
-        self.session.change_profile(|settings| home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..settings })
+    pub fn record_weakest_scheme(self, scheme: Scheme) -> Result<(), SessionError> {
+        self.session.change_settings(|settings| home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..settings })
     }
 
     /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
     /// computer's scheduled backups.
     pub(crate) fn record_recode(self, recoded: &WeakStripes) -> Result<(), SessionError> {
         let scheme = recoded.weakest_remaining.unwrap_or(self.session.scheme());
-        self.session.folder().set_widest_scheme(recoded.widest.unwrap_or(scheme))?;
+        self.session.folder().set_widest_scheme(recoded.widest_scheme.unwrap_or(scheme))?;
         if let Some(nightly) = self.session.folder().nightly_device() {
             nightly
                 .set_settings(&home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..nightly.settings()? })?;
         }
-        self.set_coded(scheme)
+        self.record_weakest_scheme(scheme)
     }
 
     /// Returns the weakest scheme of the vault's data that is recorded on this computer.
@@ -75,7 +75,7 @@ impl SchemeChoice<'_> {
         if let Some(part) = needed.unreadable.pop() {
             return Err(part.error);
         }
-        let mut visit_stripe = |_, _, facts: Option<StripeFacts>| {
+        let mut visit_stripe = |_, _, facts: Option<StripeHeaderFields>| {
             weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
         };
         self.session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;

@@ -26,7 +26,7 @@ pub(super) async fn writer_from_old_state(
         return Err(SessionError::Contended { attempts: 1 });
     }
     // Opening that writer treated the vault as empty, which reset the weakest scheme in this device's settings.
-    session.change_profile(|settings| home::VaultSettings { weakest_scheme_in_use: weakest_scheme, ..settings })?;
+    session.change_settings(|settings| home::VaultSettings { weakest_scheme_in_use: weakest_scheme, ..settings })?;
     let mut old = MergedState::default();
     session.history().merge(&mut writer.upload, &mut old, &log.heads_at(time_ms)?).await?;
     writer.working.files = old.files;

@@ -20,7 +20,7 @@ use super::{MAX_NAME_ATTEMPTS, UndoRun};
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, file_groups};
 use crate::vault::merge::name_with_suffix;
-use crate::vault::tree::{Difference, GroupState};
+use crate::vault::tree::{Difference, GroupVersion};
 
 /// What to do with the old state of a group that has changed since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ enum GroupAction {
 impl GroupAction {
     /// Chooses the action for a group of which `differing_count` members differ, `missing_count` of them by being
     /// missing from the `in_commit` state.
-    fn choose(in_commit: &GroupState, differing_count: usize, missing_count: usize, if_changed: IfChanged) -> Self {
+    fn choose(in_commit: &GroupVersion, differing_count: usize, missing_count: usize, if_changed: IfChanged) -> Self {
         let only_lacks_members = missing_count == differing_count;
         let is_repository = matches!(in_commit.group, FileGroup::Repository(_));
         if !group_exists(in_commit) || (is_repository && only_lacks_members) {
@@ -81,7 +81,7 @@ impl UndoRun<'_> {
         }
         // A journal's name shows that it belongs to a database. Any other file may be a database itself, but only if
         // its size allows that.
-        let is_journal = group.is_implied_by(key);
+        let is_journal = group.is_indicated_by_name(key);
         if !is_journal && !left.iter().chain(right).any(|entry| group.allows_root_size(entry.size)) {
             return None;
         }
@@ -89,7 +89,7 @@ impl UndoRun<'_> {
         let newest = newest_reader.group_state(&group).await;
         match (old, newest, file_groups::group_state(&self.writer, &group).await) {
             (Ok(old), Ok(newest), Ok(in_commit)) => {
-                GroupState::form_a_group(&[&old, &newest, &in_commit]).then_some(group)
+                GroupVersion::form_a_group(&[&old, &newest, &in_commit]).then_some(group)
             }
             // The caller will hit the same error, and count the group as unreadable.
             _ => Some(group),
@@ -110,7 +110,7 @@ impl UndoRun<'_> {
             return Ok(());
         };
         let vault_keys = old_reader.keys();
-        let differing = old.differing_keys(&in_commit, vault_keys);
+        let differing = old.differing_paths(&in_commit, vault_keys);
         if differing.is_empty() {
             return self.add_insignificant_members(old_reader, &old, &in_commit).await;
         }
@@ -156,8 +156,8 @@ impl UndoRun<'_> {
     async fn add_insignificant_members(
         &mut self,
         old_reader: &Reader,
-        old: &GroupState,
-        in_commit: &GroupState,
+        old: &GroupVersion,
+        in_commit: &GroupVersion,
     ) -> Result<(), SessionError> {
         for (key, entry) in &old.members {
             let is_wanted = !in_commit.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
@@ -181,7 +181,7 @@ impl UndoRun<'_> {
             self.report.unreadable += 1;
             return Ok(());
         };
-        let differing = in_commit.differing_keys(&newest, newest_reader.keys()).len() as u64;
+        let differing = in_commit.differing_paths(&newest, newest_reader.keys()).len() as u64;
         if differing == 0 {
             return Ok(());
         }
@@ -199,19 +199,19 @@ impl UndoRun<'_> {
     }
 
     /// Returns a state with only those members whose data is available.
-    async fn readable_part(&mut self, reader: &Reader, state: &GroupState) -> GroupState {
+    async fn readable_part(&mut self, reader: &Reader, state: &GroupVersion) -> GroupVersion {
         let mut members = BTreeMap::new();
         for (key, entry) in &state.members {
             if self.check_available(reader, entry).await {
                 members.insert(key.clone(), entry.clone());
             }
         }
-        GroupState { group: state.group.clone(), members }
+        GroupVersion { group: state.group.clone(), members }
     }
 
     /// Copies the `readable` members of an incomplete old state next to the group, unless the commit has them all. They
     /// never get the group's own name, because a program would then assume that they are complete.
-    async fn salvage_beside(&mut self, readable: &GroupState, in_commit: &GroupState) -> Result<(), SessionError> {
+    async fn salvage_beside(&mut self, readable: &GroupVersion, in_commit: &GroupVersion) -> Result<(), SessionError> {
         if !self.is_subset(readable, in_commit) {
             let placement = self.put_copy_beside(readable, "incomplete").await?;
             self.report.incomplete_copies += u64::from(placement == Placement::New);
@@ -220,14 +220,14 @@ impl UndoRun<'_> {
     }
 
     /// Whether `whole` has each significant member of `part` with the same contents.
-    fn is_subset(&self, part: &GroupState, whole: &GroupState) -> bool {
+    fn is_subset(&self, part: &GroupVersion, whole: &GroupVersion) -> bool {
         part.significant().all(|(key, entry)| {
             whole.members.get(key).is_some_and(|other| self.session.snapshot_list().same_content(entry, other))
         })
     }
 
     /// Gives `wanted` the group's name. The `in_commit` state is kept beside it, unless `wanted` includes it.
-    async fn replace_group(&mut self, in_commit: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
+    async fn replace_group(&mut self, in_commit: &GroupVersion, wanted: &GroupVersion) -> Result<(), SessionError> {
         if !self.is_subset(in_commit, wanted) && self.put_copy_beside(in_commit, "newer").await? == Placement::NoName {
             return Ok(());
         }
@@ -242,7 +242,7 @@ impl UndoRun<'_> {
 
     /// Puts a copy of a group beside it, with `label` in its name. If a file has taken the place of a folder above it,
     /// the copy goes below `undeleted/`.
-    async fn put_copy_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
+    async fn put_copy_beside(&mut self, state: &GroupVersion, label: &str) -> Result<Placement, SessionError> {
         let root = state.group.root();
         for number in 1..=MAX_NAME_ATTEMPTS {
             let suffix = if number > 1 { format!(" {number}") } else { String::new() };
@@ -262,9 +262,9 @@ impl UndoRun<'_> {
     }
 
     /// Tries to put a copy of a group under `name`.
-    async fn try_copy_to(&mut self, state: &GroupState, name: Bytes) -> Result<CopyAttempt, SessionError> {
+    async fn try_copy_to(&mut self, state: &GroupVersion, name: Bytes) -> Result<CopyAttempt, SessionError> {
         // If a member's path would get too long under that name, the copy goes into the top folder.
-        let name = state.fitting_root(name);
+        let name = state.shorten_if_too_long(name);
         let existing = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
         if existing.is_empty() {
             let is_placed = self.put_group(state, &name).await?;
@@ -279,7 +279,7 @@ impl UndoRun<'_> {
 
     /// Adds a group's members under the name `root`. Returns false, and adds nothing, if a file or a folder is in the
     /// way.
-    async fn put_group(&mut self, state: &GroupState, root: &Bytes) -> Result<bool, SessionError> {
+    async fn put_group(&mut self, state: &GroupVersion, root: &Bytes) -> Result<bool, SessionError> {
         let members = state.copied_to(root);
         for key in members.keys() {
             match self.writer.check_put(key).await {
@@ -316,7 +316,7 @@ enum Placement {
 }
 
 /// Whether the database file exists, or anything significant of the repository.
-fn group_exists(state: &GroupState) -> bool {
+fn group_exists(state: &GroupVersion) -> bool {
     match &state.group {
         FileGroup::Database(database) => state.members.contains_key(database),
         FileGroup::Repository(_) => !state.is_empty(),

@@ -93,7 +93,7 @@ impl RecheckProgress {
         if !self.sample.contains(&pointer.stripe) {
             return None;
         }
-        Some(self.journal.note_key(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()]))
+        Some(self.journal.key_for(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()]))
     }
 }
 

@@ -213,7 +213,7 @@ impl ReadCoalescer {
 
     /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
     /// and earn credit. The first chunk of a large file is small too, but must not be reported.
-    pub(super) fn earn_credit_for(&self, len: u64) {
+    pub(super) fn report_needed_fetch(&self, len: u64) {
         self.areas.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
 

@@ -77,13 +77,14 @@ impl ChunkGroup {
         may_decrypt: impl Future<Output = ()>,
     ) -> Vec<StreamItem> {
         let wanted = self.slices.iter().map(|slice| (slice.chunk.id, slice.pointer)).collect();
-        let plaintexts =
-            match fetcher.fetch_chunks_in_turn(self.stripe, self.range.clone(), wanted, bytes_ahead, may_decrypt).await
-            {
-                Ok(plaintexts) => plaintexts.into_iter().map(Ok).collect(),
-                Err(error) if self.slices.len() == 1 => vec![Err(error)],
-                Err(_) => self.read_individually(fetcher, bytes_ahead).await,
-            };
+        let plaintexts = match fetcher
+            .fetch_chunks_and_open_later(self.stripe, self.range.clone(), wanted, bytes_ahead, may_decrypt)
+            .await
+        {
+            Ok(plaintexts) => plaintexts.into_iter().map(Ok).collect(),
+            Err(error) if self.slices.len() == 1 => vec![Err(error)],
+            Err(_) => self.read_individually(fetcher, bytes_ahead).await,
+        };
         let mut items = Vec::with_capacity(plaintexts.len());
         for (plaintext, &ChunkSlice { from, to, .. }) in plaintexts.into_iter().zip(&self.slices) {
             let bytes = plaintext.and_then(|plaintext| slice_chunk(&plaintext, from, to));

@@ -150,7 +150,7 @@ impl Prefetcher {
                 // The chunk is not adjacent, so it begins the next group.
                 break;
             }
-            if shared.fetcher.is_cached(&chunk).await {
+            if shared.fetcher.check_cache_and_prefetch(&chunk).await {
                 self.next_offset = end_offset;
                 break;
             }

@@ -41,7 +41,7 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     // The catalog is synced in the background while the head is written.
     let catalog_sync = writer.session.offline().begin_catalog_sync();
     // Fail if the replicas have lost the state on which this commit builds.
-    writer.rollback_guard.confirm(&writer.session).await?;
+    writer.rollback_guard.recheck_if_reconnected(&writer.session).await?;
 
     let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(VaultError::from)? };
     writer.resolve_roots()?;
@@ -50,7 +50,7 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
     let written = write_head_or_its_merge(&inner.cluster, &head, counter).await;
     let concurrent = match written {
         Ok(concurrent) => Vec::from_iter(concurrent.into_iter().filter(|other| other.id() != head.id())),
-        Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
+        Err(WriteHeadError::Superseded(theirs)) => return Ok(Attempt::Superseded(theirs)),
         // Another device has pruned the vault, so merge its state first.
         Err(WriteHeadError::StaleLiveSet(_)) => {
             writer.refused_counter = Some(counter);
@@ -86,7 +86,7 @@ async fn write_head_or_its_merge(
 ) -> Result<Vec<SignedHead>, WriteHeadError> {
     let mut written = cluster.heads().write_head(head).await;
     for _ in 0..MAX_ATTEMPTS {
-        let Err(WriteHeadError::Dominated(newer_heads)) = &written else { break };
+        let Err(WriteHeadError::Superseded(newer_heads)) = &written else { break };
         let Some(merged) = head_including(newer_heads, counter) else { break };
         written = cluster.heads().write_head(merged).await;
     }
@@ -136,7 +136,8 @@ fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<
         writer.seat.set_counter(&WriterCounter { is_all_acknowledged: false, ..counter })?;
     }
     if let Some(hook) = &writer.before_sending {
-        hook(CommitStamp { number: counter.writer_number, counter: counter.counter }).map_err(SessionError::Source)?;
+        hook(CommitStamp { writer_id: counter.writer_number, counter: counter.counter })
+            .map_err(SessionError::Source)?;
     }
     Ok(())
 }
@@ -188,5 +189,5 @@ fn copy_working_to_base(writer: &mut Writer, host: String) {
     base.head_count = 1;
     base.live_set = Some(working.live_set.hash);
     base.rollback = None;
-    base.overlay = std::sync::Arc::default();
+    base.merged_tree_nodes = std::sync::Arc::default();
 }

@@ -240,7 +240,7 @@ impl BulkUploader {
     ) -> Result<StripeId, SessionError> {
         let now = self.destination.clock.now_ms();
         let live_set = signer.live_set_number;
-        let coded = self.destination.executor.run(move || stripe.seal(&signer, now)).await?;
+        let coded = self.destination.executor.run(move || stripe.code_and_sign(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
         self.destination.put(&coded.header, &coded.shards, live_set, context).await?;
         Ok(coded.header.id())

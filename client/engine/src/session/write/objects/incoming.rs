@@ -182,7 +182,7 @@ impl ObjectUpload {
         let open = &mut self.shared_writer.lock(WriterUse::Upload).await?.open;
         self.append_placed_chunks(open).await?;
         let charged = open.writer.upload.charge_quota(bytes).await;
-        open.fail_on_error(charged)
+        open.close_on_error(charged)
     }
 
     fn binding(&self) -> Result<&UploadBinding, ObjectError> {
@@ -196,7 +196,7 @@ impl ObjectUpload {
         open.writer.upload.may_exceed_quota = self.may_exceed_quota;
         for chunk in self.large_upload.as_mut().map(LargeUpload::take_placed).unwrap_or_default() {
             let appended = self.content.push_ref(&mut open.writer.upload, chunk).await;
-            open.fail_on_error(appended)?;
+            open.close_on_error(appended)?;
         }
         Ok(())
     }
@@ -228,21 +228,25 @@ impl UploadedObject {
             let source = PreparedSource::<std::io::Cursor<Bytes>>::Inline(entry);
             // Nothing is uploaded for an inline file. This only charges it to the quota.
             let charged = open.writer.upload.upload_file(source, None, &Progress::default()).await;
-            let (entry, _) = open.fail_on_error(charged)?;
+            let (entry, _) = open.close_on_error(charged)?;
             return Ok(entry);
         }
         Box::pin(upload.append_placed_chunks(open)).await?;
         // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The commit
         // must then ask the nodes to keep them.
-        open.writer.working.needs_prune_protection |= open.was_pruned_since(upload.binding()?);
+        open.writer.working.needs_holds |= open.was_pruned_since(upload.binding()?);
         for chunk in small_file_chunks {
-            let packed = open.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
-            let packed = open.fail_on_error(packed)?;
+            let packed = open
+                .writer
+                .upload
+                .pack_unless_duplicate(chunk, &mut UploadStats::default(), &Progress::default())
+                .await;
+            let packed = open.close_on_error(packed)?;
             let appended = upload.content.push_ref(&mut open.writer.upload, packed).await;
-            open.fail_on_error(appended)?;
+            open.close_on_error(appended)?;
         }
         let finished = upload.content.finish(&mut open.writer.upload).await;
-        let (size, content) = open.fail_on_error(finished)?;
+        let (size, content) = open.close_on_error(finished)?;
         Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
     }
 }

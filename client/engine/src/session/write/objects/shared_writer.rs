@@ -143,7 +143,7 @@ impl SharedWriter {
 
     /// Waits for exclusive access to the writer, and opens one if necessary.
     pub(super) async fn lock(self: &Arc<Self>, purpose: WriterUse) -> Result<WriterGuard, ObjectError> {
-        self.session.may_change()?;
+        self.session.require_change_right()?;
         let requested_at = Instant::now();
         let slot = timeout(LOCK_TIMEOUT, self.current.clone().lock_owned()).await;
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
@@ -197,11 +197,11 @@ impl SharedWriter {
         let heads = match settled_heads(&self.session, Some(&mut open.writer.rollback_guard)).await {
             // The writer survives a missing quorum.
             Err(error @ SessionError::NoQuorum(_)) => return Err(error.into()),
-            heads => open.fail_on_error(heads)?,
+            heads => open.close_on_error(heads)?,
         };
         discard_superseded_state(&mut open.writer, &heads);
         let merged = open.writer.merge_heads(&heads).await;
-        open.fail_on_error(merged)?;
+        open.close_on_error(merged)?;
         open.writer.heads_read_at = Some(Instant::now());
         self.update_binding(open);
         Ok(())
@@ -222,7 +222,7 @@ impl SharedWriter {
     fn update_binding(&self, OpenWriter { writer, binding, .. }: &mut OpenWriter) {
         let live_set = writer.working.live_set;
         if live_set != binding.live_set {
-            writer.upload.set_live_set(live_set.number);
+            writer.upload.stamp_with_live_set_number(live_set.number);
             writer.upload.forget_chunks();
             binding.bulk.follow_live_set(live_set.number);
             *binding = Arc::new(UploadBinding { preparer: writer.preparer(), live_set, bulk: binding.bulk.clone() });
@@ -297,7 +297,7 @@ async fn close_when_idle(shared_writer: Weak<SharedWriter>, bulk: Weak<BulkUploa
 
 impl OpenWriter {
     /// Converts a result of the writer. Any error but a full quota ends the writer, and fails all waiting callers.
-    pub(super) fn fail_on_error<T>(&mut self, result: Result<T, impl Into<SessionError>>) -> Result<T, ObjectError> {
+    pub(super) fn close_on_error<T>(&mut self, result: Result<T, impl Into<SessionError>>) -> Result<T, ObjectError> {
         result.map_err(|error| match error.into() {
             error @ SessionError::OverQuota(_) => error.into(),
             error => self.fail(error),

@@ -93,7 +93,7 @@ impl ObjectTransaction {
             let (size, content) = match splice::concatenate(&mut self.guard.open.writer, parts).await {
                 // An unreadable source file leaves the writer intact, so it fails only this caller.
                 Err(error @ SessionError::Read(_)) => return Err(error.into()),
-                result => self.guard.open.fail_on_error(result)?,
+                result => self.guard.open.close_on_error(result)?,
             };
             Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
         })

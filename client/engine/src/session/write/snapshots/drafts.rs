@@ -81,7 +81,7 @@ impl Writer {
         file: PackedFile,
     ) -> Result<(), SessionError> {
         match file {
-            PackedFile::Chunks(content) if content.pending_refs() > 0 => {
+            PackedFile::NeedsChunkList(content) if content.pending_refs() > 0 => {
                 check_attributes(&key, &entry)?;
                 draft.pending_refs += content.pending_refs();
                 // `set_in_draft` below pushes the entry at this index.
@@ -150,7 +150,7 @@ impl Writer {
         replaced: &ListedSnapshot,
         snapshot: Snapshot,
     ) -> Result<ListedSnapshot, SessionError> {
-        self.session.may_remove()?;
+        self.session.require_prune_right()?;
         self.insert_snapshot(replaced.guest, Some(replaced.key.clone()), snapshot.clipped()).await
     }
 
@@ -172,7 +172,7 @@ impl Writer {
 
     /// Forgets snapshots. Unknown keys are ignored.
     pub async fn forget_snapshots(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
-        self.session.may_remove()?;
+        self.session.require_prune_right()?;
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
@@ -211,7 +211,7 @@ async fn flush_draft(writer: &mut Writer, draft: &mut SnapshotDraft) -> Result<(
     draft.pending_refs = 0;
     for (position, content) in std::mem::take(&mut draft.pending_lists) {
         if let Some((_, Some(entry))) = changes.get_mut(position) {
-            resumable::set_content(writer, entry, PackedFile::Chunks(content)).await?;
+            resumable::set_content(writer, entry, PackedFile::NeedsChunkList(content)).await?;
         }
     }
     // The sort is stable, so after reversing, `dedup_by` keeps the last change of each key.

@@ -102,12 +102,12 @@ impl Upload {
     ) -> Result<Option<PreparedSource<R>>, SessionError> {
         let mut reader = match source {
             PreparedSource::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
-            PreparedSource::Single(chunk, length) => {
+            PreparedSource::OneChunk(chunk, length) => {
                 self.pack_all(vec![chunk], file, progress).await?;
                 Progress::add(&progress.bytes_read, length as u64);
                 return Ok(None);
             }
-            PreparedSource::Longer(reader) => reader,
+            PreparedSource::ManyChunks(reader) => reader,
         };
         let mut sealing = VecDeque::new();
         loop {
@@ -126,7 +126,7 @@ impl Upload {
                 Progress::add(&progress.bytes_read, bytes_read as u64);
             }
             if should_pause {
-                return Ok((!batch.is_last).then_some(PreparedSource::Longer(reader)));
+                return Ok((!batch.is_last).then_some(PreparedSource::ManyChunks(reader)));
             }
         }
     }
@@ -141,7 +141,7 @@ impl Upload {
         for _ in 0..MAX_OLD_VERSION_CHUNKS {
             // An unreadable old version must not block the new one.
             match parts.next(&*self, &keys).await {
-                Ok(Some(FilePart::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
+                Ok(Some(FilePart::Chunk { chunk, .. })) => self.sealer_pool.remember(&chunk),
                 Ok(Some(FilePart::Inline(_))) => {}
                 Ok(None) => break,
                 Err(error) => {
@@ -160,15 +160,15 @@ impl Upload {
     ) -> Result<ChunkRef, SessionError> {
         Progress::add(&progress.bytes_read, plain.len() as u64);
         let hashed = HashedChunk { id: seal::chunk_id(&self.destination.keys, &plain), plain };
-        self.sealers.cache(std::slice::from_ref(&hashed));
-        let sealed = self.sealers.seal_one(&mut self.sealer, hashed).map_err(VaultError::from)?;
-        self.pack_new(sealed, &mut UploadStats::default(), progress).await
+        self.sealer_pool.cache(std::slice::from_ref(&hashed));
+        let sealed = self.sealer_pool.seal_one(&mut self.inline_sealer, hashed).map_err(VaultError::from)?;
+        self.pack_unless_duplicate(sealed, &mut UploadStats::default(), progress).await
     }
 
     /// Starts sealing chunks on another thread.
     pub(in crate::session::write) fn begin_sealing(&self, chunks: Vec<HashedChunk>) -> SealTask {
         let executor = self.destination.executor.clone();
-        let sealers = self.sealers.clone();
+        let sealers = self.sealer_pool.clone();
         tokio::spawn(async move {
             let sealed = executor.run(move || sealers.seal(chunks)).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
@@ -178,7 +178,7 @@ impl Upload {
     /// Starts fetching a chunk and resealing it for another stripe.
     pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> MoveTask {
         let destination = self.destination.clone();
-        let sealers = self.sealers.clone();
+        let sealers = self.sealer_pool.clone();
         tokio::spawn(async move {
             let plain = destination.fetcher.fetch_without_caching(&chunk, READ_WINDOW).await?;
             let sealed = destination
@@ -202,7 +202,7 @@ impl Upload {
             self.index()?.find(&chunk.id, &|stripe| stripes.contains(stripe))
         };
         let packed_here =
-            self.sealers.remembered(&chunk.id).filter(|copy| matches!(copy.pointer.stripe, StripeRef::Open(_)));
+            self.sealer_pool.remembered(&chunk.id).filter(|copy| matches!(copy.pointer.stripe, StripeRef::Open(_)));
         let copy = packed_here.or_else(indexed).filter(|copy| copy.size == chunk.size)?;
         self.record_reuse();
         Some(copy.pointer)
@@ -221,7 +221,7 @@ impl Upload {
 
     /// Returns a reference to the chunk with this id, if the vault has it.
     pub(in crate::session::write) fn reuse(&mut self, id: &ChunkId) -> Option<ChunkRef> {
-        let chunk = self.sealers.find(id)?;
+        let chunk = self.sealer_pool.find(id)?;
         self.record_reuse();
         Some(chunk)
     }
@@ -240,7 +240,7 @@ impl Upload {
         progress: &Progress,
     ) -> Result<(), SessionError> {
         for chunk in sealed {
-            let chunk = self.pack_new(chunk, &mut file.stats, progress).await?;
+            let chunk = self.pack_unless_duplicate(chunk, &mut file.stats, progress).await?;
             file.push(self, chunk).await?;
         }
         self.report_progress(progress);
@@ -248,7 +248,7 @@ impl Upload {
     }
 
     /// Packs a chunk unless it is a duplicate.
-    pub(in crate::session) async fn pack_new(
+    pub(in crate::session) async fn pack_unless_duplicate(
         &mut self,
         chunk: SealOutcome,
         stats: &mut UploadStats,
@@ -256,7 +256,7 @@ impl Upload {
     ) -> Result<ChunkRef, SessionError> {
         stats.chunks += 1;
         let id_if_stored = |sequence| self.id_if_stored(sequence);
-        let new = match self.sealers.reseal_if_unreadable(&self.destination, chunk, &id_if_stored).await? {
+        let new = match self.sealer_pool.reseal_if_unreadable(&self.destination, chunk, &id_if_stored).await? {
             SealOutcome::Known { chunk, .. } => {
                 self.record_reuse();
                 return Ok(chunk);
@@ -264,8 +264,8 @@ impl Upload {
             SealOutcome::New(new) => new,
         };
         // An equal chunk may have been packed since this one was sealed.
-        if let Some(known) = self.sealers.find_recent(&new.id)
-            && self.sealers.confirm_readable(&self.destination.cluster, &known, &id_if_stored).await
+        if let Some(known) = self.sealer_pool.find_recent(&new.id)
+            && self.sealer_pool.confirm_readable(&self.destination.cluster, &known, &id_if_stored).await
         {
             self.record_reuse();
             return Ok(known);
@@ -285,7 +285,7 @@ impl Upload {
 
     /// Charges `bytes` to the quota, or fails if they do not fit.
     pub(in crate::session::write) async fn charge_quota(&mut self, bytes: u64) -> Result<(), SessionError> {
-        if self.allowance.try_reserve(bytes) {
+        if self.quota_allowance.try_reserve(bytes) {
             return Ok(());
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
@@ -294,13 +294,14 @@ impl Upload {
         let scheme = self.scheme;
         // Nor do they count the open stripe, and a gateway's large files that are still on their way.
         let uncounted_bytes = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
-        self.allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, uncounted_bytes).await;
-        if self.allowance.try_reserve(bytes) {
+        self.quota_allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, uncounted_bytes).await;
+        if self.quota_allowance.try_reserve(bytes) {
             return Ok(());
         }
-        let QuotaAllowance::Left(_, quota) = self.allowance else { return Ok(()) };
+        let QuotaAllowance::Left(_, quota) = self.quota_allowance else { return Ok(()) };
         // A gateway sets `may_exceed_quota` for files that may use the small excess that nodes allow.
-        let fits_in_excess = self.may_exceed_quota && uncounted_bytes as u64 + bytes <= quota.free_with_excess(scheme);
+        let fits_in_excess =
+            self.may_exceed_quota && uncounted_bytes as u64 + bytes <= quota.free_file_bytes_with_excess(scheme);
         if fits_in_excess { Ok(()) } else { Err(SessionError::OverQuota(quota)) }
     }
 
@@ -320,7 +321,7 @@ impl Upload {
             }
         };
         let chunk = ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer };
-        self.sealers.remember(&chunk);
+        self.sealer_pool.remember(&chunk);
         if self.index().is_some() {
             self.data.contents.chunks.push(chunk.clone());
         }

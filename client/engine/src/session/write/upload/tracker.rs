@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::cluster::{StripePlacement, UploadContext};
 use crate::session::SessionError;
 use crate::session::write::destination::UploadDestination;
-use crate::vault::pack::{self, ClosedStripe, SealedStripe};
+use crate::vault::pack::{self, ClosedStripe, CodedStripe};
 
 /// The status of the closed stripes.
 #[derive(Default)]
@@ -91,11 +91,11 @@ pub(super) async fn place<F: Future<Output = Result<(), SessionError>>>(
     data_len: usize,
     context: UploadContext<'_>,
     tracker: &StripeTracker,
-    record: impl FnOnce(SealedStripe) -> F,
+    record: impl FnOnce(CodedStripe) -> F,
 ) -> Result<(), SessionError> {
     let now = destination.clock.now_ms();
     let live_set = signer.live_set_number;
-    let coded = destination.executor.run(move || stripe.seal(&signer, now)).await?;
+    let coded = destination.executor.run(move || stripe.code_and_sign(&signer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     tracker.change(|status| {
         status.coded.insert(coded.sequence, coded.header.id());

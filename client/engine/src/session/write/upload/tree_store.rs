@@ -31,7 +31,7 @@ impl NodeStore for Upload {
             return fetcher.open_object(pointer.hash, encrypted.stored()?.into()).await;
         }
         let location = self.wait_until_stored(pointer).await?;
-        fetcher.object_from(&self.source, &location).await
+        fetcher.object_from(&self.metadata_source, &location).await
     }
 
     fn node_cache(&self) -> Option<&NodeCache> {
@@ -39,7 +39,7 @@ impl NodeStore for Upload {
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        let id = object.id(self.sealer.keys());
+        let id = object.id(self.inline_sealer.keys());
         let kind = if object.needs_extra_parity() { LaneKind::Metadata } else { LaneKind::Data };
         if kind == LaneKind::Metadata {
             self.move_small_data_into_metadata_stripe();
@@ -50,7 +50,7 @@ impl NodeStore for Upload {
         loop {
             self.collect_stripe_ids();
             let lane = if kind == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
-            match lane.packer.append_object(&mut self.sealer, id, object)? {
+            match lane.packer.append_object(&mut self.inline_sealer, id, object)? {
                 Packed::At(pointer) => {
                     // List the object for the catalog, unless this upload records nothing there.
                     if self.recording != CatalogRecording::Off {

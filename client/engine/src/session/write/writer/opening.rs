@@ -172,7 +172,7 @@ fn prepare_guest_state(
     seat: &WriterSeat,
 ) -> Result<(), SessionError> {
     // That is needed only if there has been a prune since the guest's earlier backups.
-    working.needs_prune_protection = base.live_set != Some(working.live_set.hash)
+    working.needs_holds = base.live_set != Some(working.live_set.hash)
         || own_heads.iter().any(|head| LiveSetId::named_by(head) != working.live_set);
     if working.snapshots.as_ref().is_some_and(|root| root.count >= MAX_GUEST_ENTRIES) {
         return Err(SessionError::TooManySnapshots);
@@ -191,7 +191,7 @@ async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) 
     let weakest = session.inner.profile().weakest_scheme_in_use.unwrap_or(session.scheme());
     let nodes = session.cluster().members().ring().len();
     if strength(scheme, nodes) < strength(weakest, nodes) || session.scheme_choice().is_vault_empty(base).await? {
-        session.scheme_choice().set_coded(scheme)?;
+        session.scheme_choice().record_weakest_scheme(scheme)?;
     }
     if scheme.k() > session.folder().widest_scheme().map_or(1, Scheme::k)
         && let Err(error) = session.folder().set_widest_scheme(scheme)

@@ -66,8 +66,8 @@ impl ModelVault {
             all_computers: &self.household,
             periods: self.keep,
             scheduled_series: BTreeMap::new(),
-            announced_ms: self.announced_ms,
-            losses: &self.losses,
+            notified_ms: self.announced_ms,
+            large_losses: &self.losses,
             needs_space: true,
             now_ms,
             zone: TimeZone::UTC,
@@ -224,7 +224,7 @@ fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
     let retention =
         RetentionPreference { consent: RetentionConsent::Given, keep: RetentionPeriods { days: 99, ..NOTHING } };
     let agent =
-        ComputerRecord { may_prune: true, retention, signed_retention: Some(retention), ..ComputerRecord::default() };
+        ComputerRecord { may_prune: true, retention, trusted_retention: Some(retention), ..ComputerRecord::default() };
     let mut vault = ModelVault { keep: WEEK, household: vec![agent], ..ModelVault::default() };
     vault.nights(20, RetentionConsent::Given, WEEK);
     vault.household[0].backed_up_ms = Some(vault.now_ms);
@@ -236,7 +236,7 @@ fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
 #[test]
 fn a_promised_backup_stays_for_its_90_days() {
     let mut vault = ModelVault { keep: WEEK, ..ModelVault::default() };
-    vault.losses.push(LargeLoss { found_ms: 2 * DAY_MS, before_ms: DAY_MS, ..LargeLoss::default() });
+    vault.losses.push(LargeLoss { found_ms: 2 * DAY_MS, baseline_ms: DAY_MS, ..LargeLoss::default() });
     vault.nights(92, RetentionConsent::Given, WEEK);
     assert!(vault.ids().contains("1"));
     vault.nights(1, RetentionConsent::Given, WEEK);

@@ -76,7 +76,7 @@ impl Overlay {
     /// Returns the base's entry that is shown at exactly this key.
     pub(super) fn stored_at(&mut self, key: &Bytes) -> Result<Option<DraftOrigin>, Interruption> {
         self.apply_moves()?;
-        self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.base_entry(&stored))
+        self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.base_entry_ignoring_moves(&stored))
     }
 
     /// Seeks the first of the base's entries that is shown at or after `from`.
@@ -130,7 +130,7 @@ impl Overlay {
 
         let now_ms = self.now_ms();
         // The target gets entries, so it must leave the cache of key ranges that have none.
-        self.empty_ranges.remove(path::range_of(&target));
+        self.ranges_without_entries.remove(path::range_of(&target));
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
     }
 
@@ -159,8 +159,9 @@ impl Overlay {
         let mut seek = |key: &[u8]| to_probe_result(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
         let is_stored = self.moves.redirects.occupancy(&source, &mut seek)? != Occupancy::Empty;
         // A commit with an unknown outcome may have stored the folder, although the base lacks it.
-        let moves_stored_entries = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
-        Ok(FolderMove { source, target, moves_stored_entries, time_ms: self.now_ms(), position: 0 })
+        let may_have_stored_entries =
+            is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
+        Ok(FolderMove { source, target, may_have_stored_entries, time_ms: self.now_ms(), position: 0 })
     }
 
     /// Returns an unused conflict copy's name for the move's target.

@@ -8,7 +8,7 @@
 //! 3. When the stripe reaches the front of the queue, a last assessment with the cause `Repair` starts the rebuild.
 //! 4. `retry_at`: if the rebuild fails, it is not tried again before this time.
 //!
-//! Throughout, `recheck_at` is when the stripe is next assessed. A shard that is known to be on an absent node has a
+//! Throughout, `reassess_at` is when the stripe is next assessed. A shard that is known to be on an absent node has a
 //! wait of its own, `absence_grace`, during which the repair plan has no step for it.
 
 use std::time::Duration;
@@ -37,10 +37,10 @@ pub(super) fn record_shortage(
 
     let mut timing = RepairTiming::Later;
     let mut next_attempt_at = None;
-    if is_repairable && let Some(turn) = short.turn {
+    if is_repairable && let Some(turn) = short.leader_position {
         if let Some(retry_at) = shortage.retry_at {
             // The last repair failed, and the pause after it is not over.
-            shortage.recheck_at = shortage.recheck_at.min(retry_at);
+            shortage.reassess_at = shortage.reassess_at.min(retry_at);
             next_attempt_at = Some(retry_at);
         } else if assessment.cause == AssessmentCause::Repair {
             timing = RepairTiming::Now;
@@ -58,7 +58,7 @@ pub(super) fn record_shortage(
 
 fn log_if_newly_unreadable(ledger: &RepairLedger, short: &ShortStripe<'_>) {
     let stripe = short.stripe;
-    let is_first_leader = short.turn == Some(0);
+    let is_first_leader = short.leader_position == Some(0);
     if !ledger.is_short(&stripe) && short.plan.condition == StripeCondition::Unreadable && is_first_leader {
         let reachable = short.plan.reachable;
         let needed = short.census.scheme.k();
@@ -69,9 +69,9 @@ fn log_if_newly_unreadable(ledger: &RepairLedger, short: &ShortStripe<'_>) {
 /// Returns whether this node reports the missing shards in its status. Only the first leader does, so that they count
 /// once in the cluster, and only if the data is still wanted.
 fn should_report(short: &ShortStripe<'_>) -> bool {
-    let is_first_leader = short.turn == Some(0);
+    let is_first_leader = short.leader_position == Some(0);
     let is_abandoned_upload = short.plan.condition == StripeCondition::Unconfirmed;
-    let is_vault_being_deleted = short.is_over_quota && short.census.is_ending;
+    let is_vault_being_deleted = short.is_over_quota && short.census.is_vault_being_deleted;
     is_first_leader && !is_abandoned_upload && !is_vault_being_deleted
 }
 
@@ -87,11 +87,11 @@ fn updated_shortage(ledger: &RepairLedger, assessment: &Assessment<'_>, short: &
         summary: short.summary,
         was_live_here: shards(&short.census.live).any(|(node, _)| node == assessment.context.view.me),
         assessed_at: now,
-        recheck_at: next_recheck(ledger, assessment, &short.stripe, short_since),
+        reassess_at: next_recheck(ledger, assessment, &short.stripe, short_since),
         // Only the first leader counts the cost, so that it counts once in the cluster.
-        bytes: if short.turn == Some(0) && has_steps { short.cost() } else { 0 },
+        repair_bytes: if short.leader_position == Some(0) && has_steps { short.repair_bytes() } else { 0 },
         deficit: None,
-        failures: previous.map_or(0, |previous| previous.failures),
+        failure_count: previous.map_or(0, |previous| previous.failure_count),
         retry_at: previous.and_then(|previous| previous.retry_at).filter(|retry_at| now < *retry_at),
     }
 }
@@ -106,7 +106,7 @@ fn next_recheck(
     let &RepairContext { now, config, .. } = assessment.context;
     let mut recheck_at = match ledger.shortages.get(stripe) {
         // Keep the time that was planned before, unless this assessment was a search.
-        Some(previous) if !assessment.cause.searches() && previous.recheck_at > now => previous.recheck_at,
+        Some(previous) if !assessment.cause.searches() && previous.reassess_at > now => previous.reassess_at,
         _ => now + grace::recheck_interval(now - short_since, config.survey_interval),
     };
     // The pause grows with a shortage's age, but a holder that is up and has missed one request is asked again
@@ -141,7 +141,7 @@ fn deficit_of(
     } else {
         None
     };
-    Deficit { reason, bytes: short.plan.missing as u64 * u64::from(short.census.len), until }
+    Deficit { reason, bytes: short.plan.missing as u64 * u64::from(short.census.shard_len), until }
 }
 
 /// Queues a stripe for repair if that is due for the leader at position `turn`. Otherwise arranges another assessment,
@@ -176,10 +176,10 @@ fn queue_or_postpone(
         let within_grace = ledger.locations.within_grace(&stripe, absence_grace, now);
         let absent_holders = within_grace.filter(|(index, node)| has(&census.absent, node, *index));
         let uptimes = absent_holders.map(|(_, node)| context.scores.uptime(&node));
-        ledger.queue.insert(stripe, Urgency::new(short.summary.spare, turn, uptimes), short.cost());
+        ledger.queue.insert(stripe, Urgency::new(short.summary.spare_shards, turn, uptimes), short.repair_bytes());
         return None;
     }
-    shortage.recheck_at = shortage.recheck_at.min(due_at.max(now + config.survey_interval / 2));
+    shortage.reassess_at = shortage.reassess_at.min(due_at.max(now + config.survey_interval / 2));
     reassess_after_upload(ledger, context, short, shortage.short_since);
     Some(due_at)
 }
@@ -192,7 +192,7 @@ fn schedule_turn(
     turn: usize,
     grace_ended_at: Instant,
 ) -> Option<Instant> {
-    if !sharing::is_large(short.census.len) {
+    if !sharing::is_large(short.census.shard_len) {
         return grace_ended_at.checked_add(grace::takeover_delay(turn, context.config.survey_interval));
     }
     // All holders share the repair of large shards, so the earlier leaders only get a short head start.
@@ -241,11 +241,11 @@ fn grace_period_of(
         is_any_unresponsive: assessment.has_unresponsive_member,
         may_be_uploading: short.may_be_uploading,
         is_loss_known,
-        ..GraceInputs::new(census.scheme, plan.condition, plan.reachable, possibly_absent)
+        ..GraceInputs::with_known_holders(census.scheme, plan.condition, plan.reachable, possibly_absent)
     };
     let grace_period = grace::grace_period(inputs, config.repair_lazy_after);
     // While a client is known to be uploading the stripe, the missing shards may still arrive.
-    if let Some(upload_deadline) = census.arrives_until
+    if let Some(upload_deadline) = census.upload_deadline
         && !is_loss_known
         && !ledger.locations.was_whole(&stripe)
     {

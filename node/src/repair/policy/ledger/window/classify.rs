@@ -83,11 +83,11 @@ impl RepairLedger {
         let first_absence = picked_holders.within_grace(absence_grace, context.now).min();
         let tally = Tally {
             condition,
-            spare: reachable.saturating_sub(scheme.k()),
+            spare_shards: reachable.saturating_sub(scheme.k()),
             missing_bytes: (scheme.n() - reachable) as u64 * u64::from(len),
-            cost: rebuild_bytes(&inventoried.local_shard, rebuild_count),
+            repair_bytes: rebuild_bytes(&inventoried.local_shard, rebuild_count),
             stuck_reason,
-            until: first_absence.and_then(|since| since.checked_add(absence_grace)),
+            absence_deadline: first_absence.and_then(|since| since.checked_add(absence_grace)),
         };
         InventoryFindings { preference_list, picked_holders, leader, tally, work, is_one_to_one }
     }
@@ -97,7 +97,7 @@ impl RepairLedger {
         let has_no_shard = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
         if self.window.nodes_with_space.iter().any(has_no_shard) {
             None
-        } else if self.up.iter().any(has_no_shard) {
+        } else if self.usable_nodes.iter().any(has_no_shard) {
             Some(Reason::Full)
         } else {
             Some(Reason::TooFewNodes)
@@ -143,10 +143,10 @@ impl RepairLedger {
         census.trash.clear();
         census.homes = homes.iter().copied().collect();
         for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
-            let holdings = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
+            let holdings = if self.usable_nodes.contains(node) { &mut census.live } else { &mut census.absent };
             holdings.entry(*node).or_default().insert(*index);
         }
-        moves::would_move(context, &self.up, &inventoried.stripe, &census, is_store_full)
+        moves::would_move(context, &self.usable_nodes, &inventoried.stripe, &census, is_store_full)
     }
 }
 

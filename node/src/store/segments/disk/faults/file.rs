@@ -43,18 +43,18 @@ impl DiskFile for FaultyFile {
             let growth = (offset + bytes.len()).saturating_sub(contents.live.len()) as u64;
             // `with_contents` has taken this file out of `state`, so `used` omits it.
             let is_out_of_space = growth > 0 && state.used() + contents.live.len() as u64 + growth > state.capacity;
-            let has_failed = state.strikes(state.faults.write);
+            let has_failed = state.fault_occurs(state.faults.write);
             if is_out_of_space || has_failed {
                 // A torn write: only some whole sectors are written, and the file does not grow.
                 let written_len = state.rng.random_range(0..=bytes.len() / SECTOR) * SECTOR;
                 let len_within_file = contents.live.len().saturating_sub(offset);
                 bytes.truncate(written_len.min(len_within_file));
-            } else if state.strikes(state.faults.misdirect) {
+            } else if state.fault_occurs(state.faults.misdirect) {
                 // A misdirected write: the bytes silently land on a random block.
                 let blocks = contents.live.len().max(BLOCK) / BLOCK;
                 offset = state.rng.random_range(0..blocks) * BLOCK;
                 state.corrupted = true;
-            } else if !bytes.is_empty() && state.strikes(state.faults.flip) {
+            } else if !bytes.is_empty() && state.fault_occurs(state.faults.flip) {
                 // One bit is silently flipped.
                 let position = state.rng.random_range(0..bytes.len());
                 bytes[position] ^= 1 << state.rng.random_range(0..8);
@@ -75,7 +75,9 @@ impl DiskFile for FaultyFile {
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.with_contents(|state, contents| {
             state.reads += 1;
-            if state.strikes(state.faults.read) || contents.unreadable_offsets.range(range.clone()).next().is_some() {
+            if state.fault_occurs(state.faults.read)
+                || contents.unreadable_offsets.range(range.clone()).next().is_some()
+            {
                 return Err(disk_error());
             }
             let end = (range.end as usize).min(contents.live.len());
@@ -86,8 +88,8 @@ impl DiskFile for FaultyFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.with_contents(|state, contents| {
-            let power_cut = state.count_sync();
-            let has_failed = state.strikes(state.faults.sync);
+            let power_cut = state.count_sync_and_check_power_cut();
+            let has_failed = state.fault_occurs(state.faults.sync);
             if has_failed {
                 // As on Linux, a failed sync drops some pending writes for good. No later sync saves them.
                 for pending in std::mem::take(&mut contents.pending) {
