@@ -14,12 +14,11 @@
 //! This file has the shared state. Only `sync` uses the network, and README.md in this folder explains the protocol.
 
 mod completeness;
-mod count;
 pub(crate) mod file;
 mod holders_file;
 pub(crate) mod holdings;
 mod listing;
-pub(crate) mod local_source;
+pub(crate) mod local_shards;
 pub(crate) mod polling;
 pub(crate) mod report;
 pub(crate) mod sources;
@@ -28,6 +27,7 @@ pub(crate) mod sync;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod testing;
 mod vault;
+mod vault_summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ use self::completeness::Completeness;
 pub(crate) use self::completeness::replicated_vaults;
 use self::file::{FileEntry, InventoryFile};
 use self::holdings::MAX_VAULTS_PER_CALL;
-use self::local_source::LocalShards;
+use self::local_shards::LocalShards;
 use self::report::CachedSummaries;
 use self::sources::Sources;
 use self::stripes::{Claimant, ListState, prefix};

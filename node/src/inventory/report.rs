@@ -13,7 +13,7 @@ use potluck_proto::verdict::VAULTS_LIMIT;
 use potluck_proto::wire::{Count as InventorySummary, HolderSet, Margin, Share, Source, VaultCount as VaultSummary};
 use tokio::time::Instant;
 
-use super::count::{NodeInfo, SummaryInputs};
+use super::vault_summary::{NodeInfo, SummaryInputs};
 use super::{Inventory, InventoryState, sources};
 use crate::membership::View;
 use crate::store::VaultTag;

@@ -13,8 +13,8 @@
 mod interim;
 mod pass;
 mod rebalance;
+mod rounds;
 mod shedding;
-mod steps;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use self::pass::{CompletedPass, describe_from_inventory};
+use self::rounds::RunningRepairs;
 use self::shedding::Shedding;
-use self::steps::RunningRepairs;
 use super::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
 use super::policy::census::live_indices;
 use super::policy::context::RepairContext;

@@ -16,7 +16,7 @@ use super::{CHECK_INTERVAL, InventorySync};
 use crate::context::Subsystem;
 use crate::inventory::ListedStripe;
 use crate::inventory::holdings::HeldShards;
-use crate::inventory::local_source::candidates::Candidates;
+use crate::inventory::local_shards::candidates::Candidates;
 use crate::inventory::stripes::ListState;
 use crate::os::memory;
 use crate::store::{ShardInfo, VaultTag};
