@@ -21,11 +21,8 @@ const GAPS_ATTRIBUTE: u64 = 23;
 /// Most gaps in one record.
 const MAX_GAPS: usize = 64;
 
-/// Most bytes of a gap's encoding without its path.
-const GAP_OVERHEAD: usize = 34;
-
-/// Most bytes of the attribute besides its gaps.
-const RECORD_OVERHEAD: usize = 16;
+/// Most bytes that an entry needs for an attribute besides its value: the tag and the length.
+const ATTRIBUTE_OVERHEAD: usize = 8;
 
 /// Why a backup lacks something. The variants' order only decides how gaps are sorted; `code` gives the stored number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -117,6 +114,7 @@ impl GapKind {
         KINDS.get(usize::from(code)).copied().unwrap_or(Self::Unknown)
     }
 }
+
 /// One path with a gap, or several of one kind in a folder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
@@ -143,6 +141,7 @@ pub(crate) fn is_within(path: &str, folder: &str) -> bool {
 fn parent(path: &str) -> &str {
     path.rsplit_once('/').map(|(above, _)| above).filter(|above| !above.is_empty()).unwrap_or("/")
 }
+
 /// Returns a gap with zero counts for the deepest folder that contains both gaps. It has the class of `first`.
 fn empty_gap_above(first: &Gap, second: &Gap) -> Gap {
     let mut folder = first.path.as_str();
@@ -273,9 +272,9 @@ impl Gaps {
         entry.other_attributes.retain(|(tag, _)| *tag != GAPS_ATTRIBUTE);
         // An entry's identity is its encoding, and so gives its size.
         let entry_len = entry.identity().len();
-        let available_bytes = ENTRY_LIMIT.saturating_sub(entry_len + RECORD_OVERHEAD);
+        let available_bytes = ENTRY_LIMIT.saturating_sub(entry_len + ATTRIBUTE_OVERHEAD);
         let gaps = self.clone().shortened_to(available_bytes);
-        if gaps.max_encoded_len() <= available_bytes {
+        if gaps.encoded_len() <= available_bytes {
             entry.other_attributes.push((GAPS_ATTRIBUTE, gaps.encode(time_ms).into()));
         }
         entry.other_attributes.sort_by_key(|(tag, _)| *tag);
@@ -283,8 +282,8 @@ impl Gaps {
 
     /// Merges gaps until they fit into `available_bytes`. If one gap per class is still too much, all paths become "/".
     fn shortened_to(mut self, available_bytes: usize) -> Self {
-        while self.max_encoded_len() > available_bytes && self.merge_nearest() {}
-        if self.max_encoded_len() > available_bytes {
+        while self.encoded_len() > available_bytes && self.merge_nearest() {}
+        if self.encoded_len() > available_bytes {
             for gap in &mut self.0 {
                 gap.path = "/".into();
             }
@@ -292,8 +291,9 @@ impl Gaps {
         self
     }
 
-    fn max_encoded_len(&self) -> usize {
-        self.0.iter().map(|gap| GAP_OVERHEAD + gap.path.len()).sum()
+    fn encoded_len(&self) -> usize {
+        // The time has a fixed size.
+        self.encode(0).len()
     }
 
     fn encode(&self, time_ms: u64) -> Vec<u8> {
@@ -397,6 +397,18 @@ mod tests {
             has_grown(&of(GapKind::OutOfSpace, ["/b"]), &crowd(100))
                 && has_grown(&of(GapKind::Link, ["/a/1"]), &crowd(3))
         );
+    }
+
+    #[test]
+    fn one_gap_of_every_class_fits_beside_large_attributes() {
+        let classes = KINDS
+            .iter()
+            .flat_map(|&kind| [false, true].map(|accepted| Gap { accepted, ..Gap::new(kind, b"/a", 3, false) }));
+        let gaps = Gaps::from_iter(classes);
+        let mut entry = Entry { other_attributes: vec![(99, vec![0; 15_500].into())], ..Entry::dir() };
+        gaps.write_to(&mut entry, 1);
+        assert!(entry.check().is_ok());
+        assert_eq!(Gaps::read_from(&entry, 1), Some(gaps));
     }
 
     proptest! {
