@@ -46,13 +46,17 @@ impl SegmentStore {
             return Err(StoreError::Io(io::Error::other("a shard that its stripe's header does not name")));
         };
         let _key_lock = self.locks.lock(RecordKey::shard(key));
+        // This put may replace a record that is damaged or unreadable. A writer may rely on that shard, so its
+        // protection from garbage collection carries over. Look first, because `revive_existing` may find it damaged
+        // and forget it.
+        let replaced = {
+            let table = lock(&self.table);
+            table.entry(&key).or_else(|| table.damaged_entry(&key)).map(|entry| entry.info)
+        };
         if revive_existing(self, key, seen_live_set)? {
             return Ok(false);
         }
 
-        // A writer may rely on the damaged shard that this one replaces, so its protection from garbage collection
-        // carries over. Recovery merges two damaged records of one shard in the same way.
-        let replaced = self.impaired_shards(&key.stripe).into_iter().find(|info| info.index == index);
         let record_header = RecordHeader {
             scheme: (header.scheme.k() as u8, header.scheme.m() as u8),
             vault: VaultTag::from(&header.vault),
@@ -175,6 +179,7 @@ fn revive_existing(store: &SegmentStore, key: ShardKey, seen_live_set: u64) -> R
         Err(error) => Err(error),
     }
 }
+
 /// Where a read takes a record's front from.
 #[derive(Clone, Copy)]
 enum FrontSource {

@@ -208,7 +208,7 @@ impl World {
                 if !self.corrupting && !fresh && outcome.is_ok() {
                     assert!(visible.is_some(), "seed {}: {key:?} was not there", self.seed);
                 }
-                let complete = visible.is_some_and(|(_, complete)| complete) && !fresh;
+                let complete = known.now.is_some_and(|(_, complete)| complete);
                 self.note(key, &outcome, Some((ShardState::Live, complete)));
             }
             30..50 => {
