@@ -33,7 +33,7 @@ pub use self::record::{ProfileEvent, ProfileRecord};
 pub use self::report::RunTracker;
 pub use self::schedule::{HoldReason, NextRun, RunConditions};
 pub use self::selection::SelectionLog;
-pub use self::settings::{AgentSettings, WorkingHours, mask_password};
+pub use self::settings::{AgentSettings, WorkingHours, has_masked_password, mask_password};
 pub use self::step::{FinishedStep, StepId, StepKind, StepResult};
 use crate::local::home::VaultFolder;
 use crate::session::SessionError;

@@ -17,7 +17,7 @@ use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentSettings, mask_password};
+use potluck_engine::nightly::{AgentSettings, has_masked_password, mask_password};
 use potluck_engine::session::Session;
 use potluck_engine::tasks::browse::SearchQuery;
 use potluck_engine::tasks::storage::space_breakdown;
@@ -410,7 +410,7 @@ fn save(
     if new.notify.smtp == mask_password(&old.notify.smtp) {
         new.notify.smtp = old.notify.smtp;
     }
-    ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));
+    ensure!(!has_masked_password(&new.notify.smtp), Message::plain("type the mail server's password again"));
     potluck_notify::check(&new.notify).map_err(|why| Message::plain(format!("notices cannot go by {why}")))?;
     let enables_retention = new.thin && !old.thin;
     if enables_retention {

@@ -110,6 +110,15 @@ impl AgentSettings {
     }
 }
 
+/// What stands between the user and the host of an SMTP URL whose password is hidden.
+const MASKED_PASSWORD: &str = ":***@";
+
+/// Returns whether `mask_password` has removed the password from this SMTP URL.
+#[must_use]
+pub fn has_masked_password(smtp: &str) -> bool {
+    smtp.contains(MASKED_PASSWORD)
+}
+
 /// Returns an SMTP URL with its password replaced by `***`.
 #[must_use]
 pub fn mask_password(smtp: &str) -> String {
@@ -118,7 +127,7 @@ pub fn mask_password(smtp: &str) -> String {
     let scheme_colon_count = usize::from(has_scheme);
     let colon = |login: &str| login.match_indices(':').nth(scheme_colon_count).map(|(index, _)| index);
     let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((colon(login)?, host)));
-    parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
+    parts.map_or(smtp.into(), |(colon, host)| format!("{}{MASKED_PASSWORD}{host}", &smtp[..colon]))
 }
 
 impl FromStr for AgentSettings {

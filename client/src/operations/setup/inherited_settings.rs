@@ -18,7 +18,7 @@ use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::copies::RegisteredCopies;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentSettings, Profile};
+use potluck_engine::nightly::{AgentSettings, Profile, has_masked_password};
 use potluck_engine::recovery::{BackedUpComputer, RecoveryLocations, RecoveryPlan};
 use potluck_engine::vault::setup::RecordedCopy;
 use potluck_proto::human::Span;
@@ -197,8 +197,11 @@ fn describe_targets(AgentSettings { notify, .. }: &AgentSettings) -> String {
     }
     if !notify.mail.is_empty() {
         // The record in a backup has `***` in place of the SMTP password.
-        let password_note =
-            if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
+        let password_note = if has_masked_password(&notify.smtp) {
+            " (once you have typed its password again on your page)"
+        } else {
+            ""
+        };
         targets.push(format!("{} by {}{password_note}", notify.mail, host(&notify.smtp)));
     }
     for (kind, address) in [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)] {
