@@ -245,6 +245,7 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
             None => Ok(()),
         }
     }
+
     /// Uploads the staged changes, for as long as the signals allow.
     async fn final_upload(&mut self, staging_server: &StagingServer) -> Result<(), MountError> {
         let pending = staging_server.volume().pending_changes();

@@ -52,6 +52,7 @@ impl SaveSchedule {
         is_due
     }
 }
+
 /// Saves the running time and refreshes this node's record periodically, until `stop` is set. If the node is declared
 /// lost, it renews the record at once.
 pub(crate) async fn keep_saving_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {

@@ -152,6 +152,7 @@ async fn wait_for_current_table(rpc: &Rpc, caller: &Caller, request: &request::K
     }
     Ok(())
 }
+
 /// Checks the caller's rights, and handles one call.
 async fn answer(
     rpc: &Arc<Rpc>,
@@ -272,6 +273,7 @@ async fn read_heads(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::ReadHeads) -> 
     }
     head_reads::answer_read_heads(&rpc.vaults, call).await
 }
+
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;

@@ -162,6 +162,7 @@ impl MemberCert {
     pub(crate) fn is_founder(&self) -> bool {
         self.capacity_limit == 0
     }
+
     /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {

@@ -206,6 +206,7 @@ fn record_pending_work(session: &Session, stripes: &[StripeId], preview: &EraseP
         erasures.add_replaced(replaced, session.now_ms());
     })
 }
+
 /// Returns this computer's last complete backup of each set of paths, the newest first.
 fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let devices = own_devices(session);
@@ -363,7 +364,7 @@ impl Erasure {
         })
     }
 
-    /// Ends the gifts of the path, and the gifts that would keep alive one of the `stripes_with_erased_data` stripes,
+    /// Ends the gifts of the path, and the gifts that would keep alive one of the `stripes_with_erased_data`,
     /// which may contain its data. Returns the ended gifts.
     async fn end_gifts(
         &self,
@@ -437,6 +438,7 @@ impl Erasure {
         }
         Ok(())
     }
+
     /// Replaces each of the preview's snapshots with its rewritten version, and updates their ids in the agent's
     /// `journal`.
     async fn rewrite_snapshots(

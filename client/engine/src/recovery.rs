@@ -312,6 +312,7 @@ impl Recovery {
         plan.adopt_surviving_disks(&self.plan);
         Ok(plan)
     }
+
     /// Returns whether many files were deleted or rewritten between the current plan's backup and that of `newer_plan`.
     fn has_large_loss_before(&self, newer_plan: &RecoveryPlan) -> bool {
         newer_plan.losses.iter().any(|loss| loss.baseline_ms >= self.plan.backup_ms)

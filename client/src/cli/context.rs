@@ -91,6 +91,7 @@ impl<'a> CommandContext<'a> {
     pub(super) fn has_source_folders(&self) -> bool {
         !self.options.sources.is_empty()
     }
+
     /// Returns the local folder of the selected vault.
     pub(super) fn vault_folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault.as_deref())?)

@@ -103,7 +103,7 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     status.pending_vault_work = pending_uploads.into_iter().map(|(description, _)| description).collect();
     status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|gateway| gateway.is_down());
     status.applies_retention = agent_applies_retention(vault);
-    // A timer whose profile is invalid is also added to the pending work.
+    // Facts about a scheduled backup that cannot be determined are added to the pending work.
     status.scheduled = scheduled::scheduled_backups(
         vault,
         &context.environment,

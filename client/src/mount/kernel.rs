@@ -96,6 +96,7 @@ pub(super) enum UnmountMode {
     /// Unmount anyway. The programs lose the mount when its process exits.
     Detach,
 }
+
 /// A mountpoint, both as the user gave it and resolved. The folder need not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct Mountpoint {

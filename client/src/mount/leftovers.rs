@@ -52,9 +52,9 @@ pub(crate) async fn upload(
     server.finish(upload_result).await
 }
 
-/// Commits the changes that were staged for the `old_session` vault to the `new` vault, into which the member has since
-/// moved the files. Then removes the staging folder. With the request `AcceptLoss`, parts of files that only the old
-/// vault had become zeros. With any other request, only intact files are uploaded.
+/// Commits the changes that were staged for the vault of `old_session` to the `new` vault, into which the member has
+/// since moved the files. Then removes the staging folder. With the request `AcceptLoss`, parts of files that only the
+/// old vault had become zeros. With any other request, only intact files are uploaded.
 pub(crate) async fn upload_to_successor(
     old_session: &Session,
     new: &Session,

@@ -188,6 +188,7 @@ impl StagingFolder {
             RequestOutcome::Answered(_) => None,
         })
     }
+
     /// Takes the lock. A process that is only uploading the folder is asked to release it.
     pub(crate) async fn lock(&self) -> Result<Staging, MountError> {
         match self.request_or_lock(ControlRequest::Yield, |_| {}).await? {

@@ -176,6 +176,7 @@ struct NightlyToEnd {
     backup: NightlyBackup,
     passphrase: Passphrase,
 }
+
 impl CheckedLeave<'_> {
     /// Returns whether the node will hand its shards to the other nodes before it stops.
     pub(crate) fn drains(&self) -> bool {

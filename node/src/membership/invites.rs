@@ -77,6 +77,7 @@ struct Redemption {
     /// The encoded certificate that was issued.
     cert: Vec<u8>,
 }
+
 /// An invite for one node or one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invite {

@@ -170,6 +170,7 @@ impl OwnRecord {
         }
         is_departure_final
     }
+
     /// Renews the record if it is out of date. Blocks on the disk.
     pub(crate) fn refresh(&self) -> io::Result<()> {
         // A rival's record is superseded by the task in `network::rival`, at a limited rate.

@@ -93,6 +93,7 @@ fn earlier_running_ms(folder: &Path, store: &SegmentStore) -> io::Result<u64> {
     // may exceed the true running time.
     Ok(store.with_table(LogTable::last_trashed_ms))
 }
+
 impl Subsystems {
     /// Binds the socket, and loads each subsystem's state from the store and the data folder. Starts no task.
     pub(super) fn open(

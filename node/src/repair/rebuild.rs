@@ -321,6 +321,7 @@ struct RebuiltShard {
     bytes: Bytes,
     tree: BlockTree,
 }
+
 /// An unverified shard and its source.
 struct SourceShard {
     node: NodeId,

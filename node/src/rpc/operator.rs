@@ -68,6 +68,7 @@ enum VaultDeletion {
     Schedule,
     Cancel,
 }
+
 /// Answers an `Admin` call.
 pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) -> Result<wire::AdminReply, wire::Error> {
     if caller.key != rpc.ctx.identity.key.public() {

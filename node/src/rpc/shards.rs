@@ -48,6 +48,7 @@ impl Visibility {
         Ok(require_rights(caller, rights)?.device_vault().map_or(Self::AllVaults, Self::OnlyVault))
     }
 }
+
 /// Converts an error of the store into the error for the caller.
 pub(super) fn store_error(error: StoreError) -> wire::Error {
     let code = match &error {

@@ -83,6 +83,7 @@ fn put_on_behalf_of_device(header: &SignedHeader) -> wire::PutShard {
         ..Default::default()
     }
 }
+
 /// An encoded stripe on its way to its holders.
 struct SpreadJob {
     rpc: Arc<Rpc>,

@@ -405,6 +405,7 @@ fn former_heads(replica: &Replica) -> Vec<Bytes> {
     }
     heads
 }
+
 /// Fails if the caller has named a replica list, and it differs from this node's.
 fn check_list(replica: &Replica, callers_list_id: &Bytes) -> Result<(), wire::Error> {
     if callers_list_id.is_empty() || callers_list_id[..] == replica.list().id().as_bytes()[..] {

@@ -101,6 +101,7 @@ impl Voter {
             tracing::debug!(scheme = %model.scheme(), "voted on the club's scheme");
         }
     }
+
     /// Makes one check, and publishes the resulting vote. Returns the longest time to wait for the next check, or
     /// `None` if this one must be repeated at once.
     async fn check(&mut self, vaults: &Vaults, view: &Arc<View>) -> Option<Duration> {

@@ -305,6 +305,7 @@ impl ClosingLink {
         self.link.was_closed_locally() && self.link.datagrams_sent() == self.datagrams_before_close
     }
 }
+
 /// Counts a call or request as running until dropped.
 pub(crate) struct RunningGuard(Arc<EndpointContext>);
 

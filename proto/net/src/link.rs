@@ -94,7 +94,7 @@ impl Link {
     ) -> Self {
         // By default, a link slows down when it sees queueing delay, to leave the uplink to other traffic. On loopback
         // there is no uplink to protect, and a busy processor would look like queueing delay. So a local link does not
-        // slow down.
+        // yield to other traffic.
         let is_local = peer.address.ip().is_loopback() && !peer.is_relayed();
         if is_local {
             congestion::set_foreground(&connection);

@@ -17,6 +17,7 @@ const CHAT_LIMIT: usize = 1500;
 
 /// Most characters that Discord accepts, including escapes.
 const DISCORD_LIMIT: usize = 2000;
+
 /// A URL without its login, and the `Authorization` header for that login.
 pub(crate) struct TargetUrl {
     without_login: String,

@@ -50,6 +50,7 @@ use crate::wire::{StatusReply, UsageReport};
 
 /// The transport refuses nodes that run a release before 0.6.
 const OLDEST_SUPPORTED_MINOR_VERSION: u32 = 6;
+
 /// A model of a cluster's nodes, members and scheme at one moment. It can be cloned and changed to try out
 /// alternatives.
 #[derive(Debug, Clone)]

@@ -68,6 +68,7 @@ pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
 fn max_stripe_width(nodes: usize) -> usize {
     nodes.saturating_mul(7) / 10
 }
+
 /// Computes the default for a cluster of at least `MIN_NODES_FOR_COMPUTED_DEFAULT` nodes, as `default_scheme`
 /// describes.
 fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {

@@ -125,6 +125,7 @@ fn position_of(point: u64) -> u64 {
 fn node_number_of(point: u64) -> usize {
     (point & ((1 << NODE_BITS) - 1)) as usize
 }
+
 impl Ring {
     /// Builds the ring of these nodes. A node's last entry wins. Beyond 2^24 nodes, only the lowest ids count.
     #[must_use]

@@ -208,6 +208,7 @@ impl<'a> AnswerRound<'a> {
             ListStatus::Hopeless
         }
     }
+
     /// Whether more than f peers report a loss that the owner has not accepted. This replica then reports it too, so
     /// that a loss is remembered when the replicas change.
     fn do_peers_report_loss(&self) -> bool {

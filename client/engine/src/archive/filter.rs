@@ -81,6 +81,7 @@ pub(super) struct ImagePath {
     /// The device number of the original file system.
     pub(super) original_device: u64,
 }
+
 impl WalkFilter {
     /// Returns the kind of a well-known path, if that kind is excluded. `key` is the same path as a snapshot stores it.
     /// The caller exempts named paths.

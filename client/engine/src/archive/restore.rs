@@ -196,6 +196,7 @@ enum PatternEffect {
     Include,
     Exclude,
 }
+
 /// The part of a snapshot to restore.
 #[derive(Debug)]
 pub struct Selection {

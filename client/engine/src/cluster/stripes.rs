@@ -400,7 +400,7 @@ impl<'c> StripeWriter<'c> {
     }
 }
 
-/// Finds a zone that has more of these holders than the `spare_shards` shards that their stripe can lose. Returns
+/// Finds a zone that has more of these holders than the `spare_shards` that their stripe can lose. Returns
 /// `None` if `spare_shards` is 0, since the failure of any single node is then the greater risk.
 fn find_critical_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare_shards: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());

@@ -95,6 +95,7 @@ impl Generation {
     fn backs_up_nightly(&self) -> bool {
         self.home.is_some()
     }
+
     fn last_ms(&self) -> u64 {
         self.active_ms.as_ref().map_or(0, |times| *times.end())
     }

@@ -56,6 +56,7 @@ fn trees_to_diff(state: &State, live_files: Option<&State>, mut snapshots: Vec<L
     trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
     trees
 }
+
 /// Searches for the contents that the `targets` have in the trees of the `preview`.
 pub(super) async fn find(
     targets: &[&EraseTarget],

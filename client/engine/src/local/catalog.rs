@@ -261,6 +261,7 @@ impl Database {
         transaction.commit()?;
         Ok(result)
     }
+
     /// Rewrites one page unchanged, without waiting for other processes.
     fn try_write(&self) -> rusqlite::Result<()> {
         let writing = self.writing.lock();

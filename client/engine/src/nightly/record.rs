@@ -104,7 +104,7 @@ impl ProfileRecord {
         fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(error_at(&path))
     }
 
-    /// Copies a profile's record from the `former_device` device to the one that backs up from now on, so that overdue
+    /// Copies a profile's record from the `former_device` to the one that backs up from now on, so that overdue
     /// backups are still detected. If there is no record, the profile counts as scheduled since the newest commit that
     /// the former device has seen.
     pub fn hand_over(former_device: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {

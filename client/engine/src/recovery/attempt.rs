@@ -205,6 +205,7 @@ impl RecoveryAttempt<'_> {
         }
         Ok(ReadableParts { parts, lacks_needed_backup })
     }
+
     async fn has_offline_nodes(&self) -> bool {
         !self.session.connection().unreachable_nodes().await.is_empty()
     }

@@ -78,6 +78,7 @@ enum FolderState {
     Blocked,
     Missing,
 }
+
 /// The result of a comparison.
 #[derive(Default)]
 pub(super) struct PartDifference {
@@ -124,6 +125,7 @@ pub(super) enum ComparisonPhase {
     /// The recovery is about to end.
     BeforeEnd,
 }
+
 /// The state of one comparison.
 pub(super) struct PartComparison<'a> {
     pub(super) source: &'a PartSource<'a>,
@@ -162,6 +164,7 @@ impl PartComparison<'_> {
     fn needs_syncs(&self) -> bool {
         self.phase != ComparisonPhase::AfterWave || self.has_wave_failed_files
     }
+
     /// Runs the comparison. `unmounted` are the local folders whose disks are absent.
     pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<PartDifference, FileError> {
         let source = self.source;
@@ -510,6 +513,7 @@ impl PartComparison<'_> {
         }
         Ok(occupant)
     }
+
     /// Lets a wave replace the differing file at a key's own path if it is one that Git rewrites while it only reads,
     /// such as the index. That is not a change by the user. Returns how the path counts now.
     fn allow_replacing_git_index(&self, key: &Bytes) -> Occupant {

@@ -143,6 +143,7 @@ fn devices_of_signer(
         None => BTreeSet::from([signer]),
     }
 }
+
 impl BackedUpComputer {
     /// Returns the other computers that have made the `snapshots`, which must be sorted by time. The one that has
     /// backed up last comes first.

@@ -22,8 +22,8 @@ use potluck_proto::id::Digest;
 use potluck_proto::text::composed;
 
 use super::local_file::LocalFile;
-use super::source::{Destination, PartSource};
 use super::repositories::MatchBy;
+use super::source::{Destination, PartSource};
 use crate::archive::LocalRepository;
 use crate::computers::coverage::Coverage;
 use crate::file_group::FileGroup;

@@ -49,6 +49,7 @@ enum MemberState {
     LocalJournal,
     Different,
 }
+
 /// What is on the disk for a file and its journals.
 #[derive(Default)]
 struct LocalGroup<'a> {
@@ -78,6 +79,7 @@ impl LocalGroup<'_> {
         are_unchanged && self.files.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok())
     }
 }
+
 impl PartSource<'_> {
     /// Returns what is at the path of a file and its journals, after deleting any obsolete files there. `members`
     /// starts with the file itself.
@@ -160,6 +162,7 @@ impl PartSource<'_> {
             MemberState::Different
         })
     }
+
     /// Returns whether a local file is the backup's `entry`. The bytes that it reads for a match are reported as
     /// progress.
     async fn matches_backup(

@@ -358,6 +358,7 @@ impl<'a> PartChooser<'a> {
         let sibling_paths = sibling_parts.iter().map(|part| part.path.clone());
         sibling_paths.chain(main_paths).filter(|subpath| is_strictly_below(subpath, path)).collect()
     }
+
     /// Returns the size of a path in a backup, in bytes, or `None` if the backup lacks it.
     async fn size_in(&self, backup: &PathSetBackup, path: &[u8]) -> Result<Option<u64>, SessionError> {
         let reader = self.session.reader(&self.state.at(&backup.listed.snapshot));

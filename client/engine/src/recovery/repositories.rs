@@ -135,6 +135,7 @@ fn version_of(source: &PartSource<'_>, git_folder: &[u8], members: &[(Bytes, Ent
     }
     version
 }
+
 /// Returns a member's ledger key. It depends on the repository's `version`, so that each version is restored in full.
 fn member_ledger_key(source: &PartSource<'_>, version: ShortHash, key: &[u8], entry: &Entry) -> ShortHash {
     short_hash(&[&member_hash(source, key, entry)[..], &version].concat())

@@ -24,6 +24,7 @@ use crate::os::names;
 fn is_on_separate_disk(path: &Path, home: &Path) -> bool {
     MountedDisks::now().mount_point_unless_shared(path, home).is_some()
 }
+
 impl RecoveryPlan {
     /// Returns the folders whose disks are absent and expected. The user should be asked about these.
     #[must_use]

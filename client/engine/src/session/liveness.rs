@@ -81,7 +81,6 @@ impl<'a> StripeLiveness<'a> {
             return None;
         }
         let is_newer = newest.vector.compare(&state.vector) == Causality::After;
-        // Version vectors order the states.
         // Each prune publishes a new live set. If the newest state's is unknown, assume that it is new.
         let may_be_pruned = newest.live_set.is_none() || newest.live_set != state.live_set;
         (is_newer && may_be_pruned).then_some(newest)

@@ -168,6 +168,7 @@ impl BrowseSource {
     fn is_from_same_computer(&self, other: &Self) -> bool {
         self.origin.as_ref().map(Arc::as_ptr) == other.origin.as_ref().map(Arc::as_ptr)
     }
+
     fn coverage(&self) -> Coverage {
         match &self.snapshot {
             Some(listed) => Coverage::of(&listed.snapshot, self.reader.clone()),

@@ -60,6 +60,7 @@ struct MeasuredLoss {
     /// The loss is large enough to report.
     is_large: bool,
 }
+
 /// One sampled state of the vault, with the identities of its complete snapshots.
 #[derive(Clone)]
 struct SampledState {
@@ -201,6 +202,7 @@ async fn find_lost_files(session: &Session, before: &State, after: &State) -> Re
     }
     Ok((lost, former_file_count))
 }
+
 /// Loads a sample of the states in the searched period, oldest first. The last one is always `current_state`.
 async fn load_samples(
     session: &Session,
@@ -272,6 +274,7 @@ fn samples_to_compare<'s>(before: &SampledState, later_samples: &'s [SampledStat
     samples.extend(after_next.iter().rfind(|sample| sample.state.committed_ms <= day_end_ms));
     samples
 }
+
 /// Chooses the commit times whose states are compared: the first, the last of each day, the newest, and those that
 /// lasted longest.
 fn sampled_times(commits: &[&PastCommit]) -> BTreeSet<u64> {

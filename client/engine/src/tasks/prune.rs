@@ -214,6 +214,7 @@ fn give_up_commits_on_lost_nodes(
 fn can_dropping_losses_fix_merge(plan: &PrunePlan, writer: &Writer) -> bool {
     !plan.losses.all.is_empty() && pruning::has_files_of_base(writer)
 }
+
 impl AcceptedPrune {
     /// Returns the plan.
     #[must_use]

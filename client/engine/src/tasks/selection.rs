@@ -91,6 +91,7 @@ fn retain_snapshots_with_root(snapshots: &mut Vec<ListedSnapshot>, path: &Path) 
 fn is_trusted(session: &Session, listed: &ListedSnapshot) -> bool {
     session.snapshot_list().counts_as_own(listed)
 }
+
 /// Returns a predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
 fn name_predicate(
     all: &[ListedSnapshot],
@@ -217,6 +218,7 @@ fn stale_before_ms(session: &Session, own_snapshots: &[&ListedSnapshot], now_ms:
     let newest_ms = own_snapshots.iter().filter_map(|listed| complete_backup_time_ms(listed, now_ms)).max();
     newest_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS)
 }
+
 /// Returns whether this computer, which has these `devices`, has made a snapshot.
 fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: &ListedSnapshot) -> bool {
     let Some(signer) = signer_of(listed) else { return hosts::has_used_host_name(session, &listed.snapshot.host) };
@@ -356,8 +358,8 @@ pub fn other_latest_snapshots<'k>(
                 !may_be_of_lost_computer && has_path_of_host(mentioned, root, &candidate.host)
             })
         };
-        let has_new_root = candidate.paths.iter().any(|root| !is_mentioned(root));
-        if has_new_root && hints.len() < MAX_HINTS {
+        let has_new_root = || candidate.paths.iter().any(|root| !is_mentioned(root));
+        if hints.len() < MAX_HINTS && has_new_root() {
             hints.push(listed);
         }
     }

@@ -272,6 +272,7 @@ impl<'s> MergePlan<'s> {
             self.removed_dirs.push(ResultEntry { key: key.clone(), entry, side });
         }
     }
+
     /// Keeps the removed directories above the current key, because an entry of `side` stays in them.
     fn keep_removed_parents(&mut self, side: &MergeSide) {
         for dir in self.removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {

@@ -95,8 +95,8 @@ struct CommitBuilder<'a> {
     commit: PreparedCommit,
     session: &'a Session,
     writer: &'a mut Writer,
-    /// Keys are paths after the mount's folder renames (moves). Only the tree's `stored` keys are those before them.
     /// The vault's current files, without the frozen changes.
+    /// Keys are paths after the mount's folder renames (moves). Only the tree's `stored` keys are those before them.
     vault_tree: MovedTree,
     frozen: &'a FrozenChanges,
     /// Whether data may be uploaded, and whether zeros may replace lost bytes.

@@ -61,6 +61,7 @@ impl ChecksumType {
         }
     }
 }
+
 /// A running checksum of one algorithm.
 enum Checksum {
     /// A CRC, whose result has `byte_len` bytes.
@@ -107,6 +108,7 @@ impl Checksum {
 fn encode_crc(crc: u64, byte_len: usize) -> String {
     BASE64.encode_to_string(&crc.to_be_bytes()[8 - byte_len..])
 }
+
 /// Returns the header name for a checksum algorithm. Fails if the algorithm is unsupported.
 pub(super) fn header_for_algorithm(algorithm: &str) -> GatewayResult<String> {
     let name = format!("{CHECKSUM_PREFIX}{}", algorithm.to_lowercase());

@@ -134,6 +134,7 @@ impl ObjectCursor<'_> {
     fn first_key(&self) -> Option<&str> {
         self.first.as_ref().map(|(key, _)| key.as_str())
     }
+
     /// Finds the first object whose key is at least `from`.
     async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> GatewayResult {
         self.first.take_if(|(key, _)| key.as_bytes() < from);

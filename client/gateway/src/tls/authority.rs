@@ -223,7 +223,7 @@ impl CertificateAuthority {
         Ok(ca)
     }
 
-    /// Generates a server key, signs a certificate for `names` with it, and stores both.
+    /// Generates a server key, has `ca` sign a certificate for that key and `names`, and stores both.
     fn sign_server_certificate(&self, ca: &KeyFile, names: Names) -> Result<IssuedCertificate, GatewaySetupError> {
         let key_path = self.server_key_path();
         let chain_path = self.chain_path();

@@ -137,6 +137,7 @@ impl EraseOperation<'_> {
         messages
     }
 }
+
 const EXCLUDED_NOTE: &str = "This computer's nightly backup leaves it out for as long as it is on the disk.";
 
 const GRACE_PERIOD_NOTE: &str =

@@ -96,7 +96,7 @@ pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), Sys
 
 /// Checks, before anything is changed, that the choice of `folders` and `excluded_paths` can be saved:
 ///
-/// - A profile with one backup is `Editable`.
+/// - A profile with a single `[backup]` table is `Editable`.
 /// - A profile with several backups is `HandEdited`, if it already has exactly these folders and exclusions.
 /// - Any other profile with several backups is an error.
 pub(super) fn check_profile(
@@ -106,8 +106,8 @@ pub(super) fn check_profile(
 ) -> Result<ProfileKind, SystemError> {
     let mut profile = Profile::nightly(vault)?;
     let has_same_folders = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
-    let has_several_backups = profile.needs_manual_editing();
-    if has_several_backups && has_same_folders && !folders.is_empty() {
+    let needs_manual_editing = profile.needs_manual_editing();
+    if needs_manual_editing && has_same_folders && !folders.is_empty() {
         // This is only a trial, which fails if an exclusion would have to be added. The profile is not saved.
         profile.exclude(excluded_paths, folders)?;
         return Ok(ProfileKind::HandEdited);

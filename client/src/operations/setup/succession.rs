@@ -37,7 +37,7 @@ pub(super) async fn report_lost_node(
     }
     let labels = session.cluster().members().view().table.names().labels();
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
-    // A twin (a clone with the same key) may have copied `recorded_has_node` from the computer that runs the node.
+    // A twin (a clone with the same key) may have copied `has_node` from the computer that runs the node.
     let certainly_has_node = recorded_has_node == Some(true) && !lost.has_twin;
     let node =
         match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, certainly_has_node)

@@ -78,6 +78,7 @@ async fn clean_up_vaults(sync: &Arc<InventorySync>) {
         }
     }
 }
+
 /// Loads the inventory, and then releases the temporary memory that this took. Blocks on the disk.
 fn load(sync: &InventorySync) {
     sync.inventory.load();

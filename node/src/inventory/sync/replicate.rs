@@ -47,6 +47,7 @@ struct ComparedState {
 
 /// The other replica and the vault of a comparison.
 type ComparisonKey = (NodeId, VaultId);
+
 /// Adds those of `stripes` to the list that no live set has made garbage. Returns whether it has added them all. It may
 /// not, because the number of listed stripes without a holder is limited.
 pub(crate) async fn enroll(

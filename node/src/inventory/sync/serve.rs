@@ -26,6 +26,7 @@ struct PartialReply {
     holdings: Vec<Holding>,
     reply: HoldingsReply,
 }
+
 /// Answers a `Holdings` call.
 pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
     let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();

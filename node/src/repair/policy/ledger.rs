@@ -408,6 +408,7 @@ impl RepairLedger {
 fn disk_id(lineage: &[u8]) -> &[u8] {
     &lineage[..lineage.len().div_ceil(2)]
 }
+
 /// Returns the peers that have restarted between two views. Gossip misses a quick restart, which may be on another
 /// disk.
 fn restarted_peers(before: &View, now: &View) -> impl Iterator<Item = NodeId> {

@@ -39,6 +39,7 @@ enum Concurrency {
     /// A small stripe takes only one slot.
     Doubled,
 }
+
 /// The upper limit of a repair's estimated time. A repair that took longer was probably paused.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 

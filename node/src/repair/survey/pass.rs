@@ -162,6 +162,7 @@ async fn scan_local_stripes(
     }
     uncharged
 }
+
 impl Survey<'_> {
     /// Returns the shortest pause between a pass and one that a caller requests.
     pub(super) fn min_pause(&self) -> Duration {

@@ -41,6 +41,7 @@ async fn save_invites(
     let result = admission.blocking(move |admission| save(&admission.invites)).await.map_err(internal_error)?;
     result.map_err(internal_error)
 }
+
 /// Issues an invite for the operator.
 pub(in crate::rpc) async fn issue_invite(
     admission: &Arc<Admission>,

@@ -46,6 +46,7 @@ pub(super) enum Destinations {
     /// All nodes on the ring.
     WholeRing,
 }
+
 /// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
 pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
     rpc.repair.leave().await.map_err(|error| {

@@ -114,6 +114,7 @@ async fn authorize_repair(rpc: &Arc<Rpc>, call: &wire::PutShard, node: NodeId) -
     quota::confirm_repair(rpc, &header, node).await?;
     Ok(header)
 }
+
 /// Fails unless the caller is a node, or a device that may write.
 async fn identify_sender(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::PutShard) -> Result<Sender, wire::Error> {
     let is_from_helper = call.helped;
@@ -180,6 +181,7 @@ fn verify_shard(header: &SignedHeader, index: usize, payload: &Bytes) -> Result<
     }
     Ok(tree)
 }
+
 /// Decodes and checks a stripe's header. `writer` is the vault of the uploading device, or `None` for a node.
 pub(in crate::rpc) fn read_header(
     rpc: &Rpc,

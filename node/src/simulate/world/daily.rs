@@ -24,6 +24,7 @@ struct PlannedMove {
     shard_index: usize,
     shard_move: ShardMove,
 }
+
 impl World<'_> {
     /// Does the daily work: updates the ring, rebalances, and records the day's statistics.
     pub(super) fn end_day(&mut self) {

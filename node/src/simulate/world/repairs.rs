@@ -40,6 +40,7 @@ impl World<'_> {
         self.nodes[leader].queue.insert((plan.reachable, stripe_index));
         self.start_next_job(leader, Some((stripe_index, plan.steps)));
     }
+
     /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
     fn start_next_job(&mut self, leader: usize, mut planned: Option<(usize, Vec<RepairStep>)>) {
         while self.nodes[leader].job.is_none()

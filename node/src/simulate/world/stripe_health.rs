@@ -16,6 +16,7 @@ impl super::Shard {
         self.trash_expires_at.is_some()
     }
 }
+
 /// The state of one stripe's shards, as numbers of distinct shards.
 struct ShardCounts {
     /// Intact shards on nodes that are up.

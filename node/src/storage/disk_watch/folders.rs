@@ -12,6 +12,7 @@ use crate::{identity, os};
 
 /// The name of the marker file that each store folder on an extra disk contains. The main store folder never has one.
 const MARKER_FILE: &str = data_dirs::DATA_DIR_NAME;
+
 /// A folder of the store, with the block device that it was on at the start.
 struct Folder {
     path: PathBuf,

@@ -69,6 +69,7 @@ pub trait Disk: Send + Sync + 'static {
     fn truncation_frees_nothing(&self) -> bool {
         false
     }
+
     /// Returns the names of the segments that must move to another disk. As a side effect, it retires each draining
     /// directory that has none left.
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
@@ -121,6 +122,7 @@ struct DataDir {
     path: PathBuf,
     io: Arc<unbuffered::Disk>,
 }
+
 /// A data directory, or the store's own folder, whose segments are moving to the other data directories.
 struct DrainingFolder {
     path: PathBuf,
@@ -133,6 +135,7 @@ impl DrainingFolder {
         self.is_retired.load(Ordering::Relaxed)
     }
 }
+
 /// An open file, with the means to read and write files on its disk.
 struct FolderFile {
     file: File,

@@ -165,6 +165,7 @@ mod tests {
 
     impl Row for Pair {
         type Key = u16;
+
         fn key(&self) -> u16 {
             self.0
         }

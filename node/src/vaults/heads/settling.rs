@@ -163,6 +163,7 @@ impl HeadReplicas {
         let replica = slot.lock().await;
         Some(ReplicaStatus { is_settled: replica.settled(), is_behind: replica.has_lost_heads() })
     }
+
     /// Returns whether a node of the list is up and was not asked since the start. Each must be asked once, because the
     /// quorum that has settled a replica may lack the only node that knows of a rollback.
     fn has_uncontacted_node(&self, view: &View, list: &ReplicaList) -> bool {

@@ -81,6 +81,7 @@ pub(super) fn omits(live_set: &LiveSet, stripe: &StripeId, last_needed: u64) -> 
     // `is_unreferenced` takes the numbers of the stripe's upload and of its last reuse. `last_needed` covers both.
     live_set.is_unreferenced(stripe, last_needed, last_needed)
 }
+
 /// Whether a vault still needs a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Liveness {

@@ -189,6 +189,7 @@ impl State {
         let is_readable = |counts| (0..STRIPES).all(|stripe| !needed_stripes(counts)[stripe] || is_on_disk(stripe));
         self.acknowledged.iter().all(|(counts, _)| !self.is_latest(*counts) || is_readable(*counts))
     }
+
     /// Sorts the replicas into a canonical order. They are symmetric, so one state stands for up to six.
     fn canonical(self) -> Self {
         let answered = |replica: usize| {

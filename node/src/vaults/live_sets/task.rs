@@ -95,6 +95,7 @@ struct Pass {
     /// A vault with a hint could not be checked.
     has_unconfirmed_hint: bool,
 }
+
 /// Checks for newer live sets and applies them, until `stop` is set.
 pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     vaults.ctx.metrics.loop_started(Loop::LiveSet, vaults.ctx.uptime());

@@ -19,6 +19,7 @@ enum Horizon {
     /// What the members have earned has adjusted to their present nodes.
     LongTerm,
 }
+
 /// The members' limits in one model. Each list of limits has the order of the model's members.
 pub(super) struct MemberLimits<'a> {
     pub(super) model: &'a CapacityModel,

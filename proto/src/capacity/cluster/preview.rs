@@ -14,6 +14,7 @@ use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shards_fit;
 use crate::id::VaultId;
 use crate::stripe::Scheme;
+
 /// The predicted state of a cluster after a change, once its new nodes are vetted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangePreview {

@@ -176,7 +176,7 @@ impl CapacityModel {
         let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         if has_scheme_changed {
             // The new scheme supersedes a decision that was waiting to come back on this very ring.
-            former = previous.filter(|previous| previous.ring_hash != self.ring_hash);
+            previous = previous.filter(|previous| previous.ring_hash != self.ring_hash);
         }
         Some(SchemeVote {
             current: RingDecision { decision, ring_hash: self.ring_hash },

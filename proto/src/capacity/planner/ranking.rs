@@ -41,6 +41,7 @@ pub(crate) struct SchemeRank {
 
 /// From this many nodes on, the cluster has more nodes than the widest scheme with equal data and parity has shards.
 const LARGE_CLUSTER_NODES: usize = 2 * MAX_DATA_SHARDS + 1;
+
 impl SchemePlanner {
     /// Returns all schemes that fit these nodes, the best first.
     pub(crate) fn ranked_schemes(&self) -> Vec<Scheme> {

@@ -1,7 +1,7 @@
 //! The phrases from which a verdict on the data's safety is composed: amounts, names of nodes, and the state of repair.
 //!
 //! The *findings* describe the weakest data. A node is *away* if it has not answered, and an *entry point* if it is
-//! publicly reachable. The phrases for the web UI name no commands, ids, zones or vaults.
+//! publicly reachable. The phrases for the web UI name no commands, ids or vaults, and call a zone a home.
 
 use std::collections::BTreeSet;
 

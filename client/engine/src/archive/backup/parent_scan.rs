@@ -110,6 +110,7 @@ impl<'r> MountPointScan<'r> {
         Ok(None)
     }
 }
+
 /// What the scan has found on its way to a key.
 pub(super) struct ScanStep {
     /// The parent's entry at that key.

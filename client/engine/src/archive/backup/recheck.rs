@@ -170,6 +170,7 @@ enum ComparisonPlan {
     IfRoundIsDue,
     WholeFile,
 }
+
 /// The comparisons of one backup pass.
 pub(super) struct Rechecker<'a> {
     backup: &'a Backup<'a>,

@@ -265,6 +265,7 @@ fn follow_links_outside_backup(parts: &[&str], prefix_len: usize, is_backed_up: 
     }
     resolved
 }
+
 /// Makes a path absolute, in the syntax of snapshots, without following links.
 fn to_absolute(path: &Path) -> PathBuf {
     if path.has_root() {

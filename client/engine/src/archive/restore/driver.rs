@@ -68,6 +68,7 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 
 /// The local path for a key, or the reason why it has none.
 type ResolvedPath = Result<PathBuf, FileError>;
+
 /// Work left over from a scan.
 #[derive(Default)]
 struct DeferredWork {

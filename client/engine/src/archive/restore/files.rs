@@ -68,6 +68,7 @@ type HardLinkId = (u64, u64);
 
 /// A file that the `Renamer` could not give its final name, with the error or with `PrepareOutcome::LocalFileKept`.
 type UnfinishedFile = (RestoreItem, Result<PrepareOutcome, FileError>);
+
 /// Creates the non-folder entries of one restore.
 pub(super) struct FileRestorer<'a> {
     reader: &'a Reader,

@@ -54,6 +54,7 @@ impl MetadataErrors {
             self.0.entry(kind).or_insert(errors);
         }
     }
+
     /// Returns the value of a successful `result`, and counts an error under this `kind` of metadata.
     fn record<T>(&mut self, kind: &'static str, final_path: &Path, result: io::Result<T>) -> Option<T> {
         match result {

@@ -422,6 +422,7 @@ fn is_node_file(name: &OsStr) -> bool {
     let mut node_files = NAMES.iter().chain([&CLUSTER_KEY]);
     node_files.any(|node_file| name == *node_file || (names::IGNORES_CASE && name.eq_ignore_ascii_case(node_file)))
 }
+
 /// Returns whether a relative key stays below its starting folder.
 fn stays_below(rest: &[u8]) -> bool {
     // `path::file` rejects `..` and removes extra slashes. It must have removed nothing but a folder's final slash.

@@ -2,9 +2,9 @@
 //! all its shards. Any k blocks of a row give all its data, whichever read has fetched them.
 //!
 //! A `ShardSet` is a bit mask with one bit for each shard index. A request is *late* once it has taken far longer than
+//! predicted, and a *planning pass* is one run of `planning` over all waiting reads.
 //!
 //! A stripe's data is cut into k consecutive parts: data shard i has the bytes from `i * shard_len` on.
-//! predicted, and a *planning pass* is one run of `planning` over all waiting reads.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

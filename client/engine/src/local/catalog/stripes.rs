@@ -164,6 +164,7 @@ impl Catalog {
     fn live_set_cipher(&self) -> super::RecordCipher {
         self.cipher.for_family(&[b"sweep"])
     }
+
     /// Stores a live set, and deletes the records of the stripes that it omits.
     ///
     /// The tree nodes in the `spared` stripes stay, because offline mounts still read them. Those stripes lose their

@@ -172,7 +172,7 @@ impl CacheFiles {
     }
 
     /// Destroys the cached contents of erased files. It durably overwrites `data` with zeros except for the
-    /// `kept_ranges` ranges, which are sorted by their starts, and truncates it after the last range.
+    /// `kept_ranges`, which are sorted by their starts, and truncates it after the last range.
     pub(crate) fn zero_all_but(&self, kept_ranges: &[Range<u64>]) -> io::Result<()> {
         let zeros = vec![0; ZERO_BATCH as usize];
         let mut offset = 0;

@@ -1,4 +1,4 @@
-//! A vault's local settings (`settings.toml`), and this computer's record of the schemes that the vault's data uses.
+//! A vault's local settings (`profile.toml`), and this computer's record of the schemes that the vault's data uses.
 //!
 //! The *weakest* scheme is the one that tolerates the fewest node failures, and the *widest* is the one with the most
 //! data shards. The *nightly device* is a second device on this computer, which runs the scheduled backups and has its

@@ -12,6 +12,7 @@ pub(in crate::recovery) struct OpenSnapshot {
     pub(in crate::recovery) reader: Reader,
     pub(super) time_ms: u64,
 }
+
 /// The snapshots that are available to a recovery.
 pub(in crate::recovery) struct AvailableBackups<'a> {
     session: &'a Session,

@@ -63,7 +63,6 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) needs_holds: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
-    // This and `drops_unreadable` are options that the caller sets before the merge.
     /// Late heads that were skipped because too little of their data is left, and heads whose loss the user has
     /// accepted.
     pub(in crate::session) skipped_heads: BTreeSet<HeadId>,

@@ -91,6 +91,7 @@ impl Reader {
     ) -> Self {
         Self { shared, root, overlay, source }
     }
+
     pub(crate) fn keys(&self) -> &VaultKeys {
         &self.shared.keys
     }

@@ -3,7 +3,6 @@
 //! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 //!
-//!
 //! A prune deletes stripes behind the index's back. So the index records under which live set each stripe was known to
 //! be needed, and is opened with the newest live set, which shows whether that stripe has survived. In an *audit*, the
 //! nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all chunks below that node.

@@ -14,7 +14,6 @@
 //! visible.
 //! A prune during the upload may omit the stripes of chunks against which the upload deduplicates. So the upload
 //! remembers whether it has reused a chunk since then, and the commit then asks the nodes to keep those stripes.
-//!
 
 mod chunk_packing;
 mod tracker;

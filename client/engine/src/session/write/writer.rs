@@ -8,7 +8,6 @@
 //! *seat*: a slot in the device's folder that holds its *counter*, its entry in the version vector. So several writers
 //! can run on one device.
 //! To *prepare* a file is to read and process its beginning on another thread, which lets many small files overlap.
-//!
 
 mod opening;
 mod paths;

@@ -129,6 +129,7 @@ enum BackupDecision {
     AwaitConsent,
     Candidate(ProtectedFiles),
 }
+
 /// A backup in a series to which retention applies.
 struct EligibleBackup<'a> {
     listed: &'a ListedSnapshot,
@@ -278,6 +279,7 @@ impl RetentionContext<'_> {
             keep: self.periods.longer(trusted_preference.keep),
         }
     }
+
     /// Returns the computer's preference from a source that no guest can forge: this agent's own settings, or those
     /// that the other computer has signed.
     fn trusted_preference(&self) -> RetentionPreference {

@@ -65,6 +65,7 @@ impl RetentionInputs {
         }
     }
 }
+
 impl AutoMaintenance<'_> {
     /// Applies retention, and returns sentences for the log. If another computer's backups cannot be read, they are
     /// skipped. That error goes into `other_computer_error`, so that it is reported even if this function fails later.
@@ -130,6 +131,7 @@ impl AutoMaintenance<'_> {
     fn has_space_warning_period_passed(&self, saved_state: &MaintenanceState) -> bool {
         saved_state.space_warning_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms)
     }
+
     /// Tracks since when the backups of this computer's deleted files have been using scarce space. Health checks warn
     /// about that, and the warning allows their early removal.
     fn track_low_space(&self, saved_state: &mut MaintenanceState, is_low_on_space: bool, outcome: &RetentionOutcome) {
@@ -228,6 +230,7 @@ fn handled_computers<'c>(session: &Session, computers: &'c [ComputerRecord], now
 fn is_by_other_computers_guest(listed: &ListedSnapshot, computer: &ComputerRecord) -> bool {
     !computer.is_this_computer && listed.guest.is_some()
 }
+
 /// Describes one computer's forgotten backups for the log, if there are any.
 fn summary(context: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option<String> {
     let count = human::count(outcome.to_forget.len() as u64, "old backup");

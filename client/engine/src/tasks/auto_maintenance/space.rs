@@ -70,6 +70,7 @@ impl RepairResult {
         }
     }
 }
+
 impl AutoMaintenance<'_> {
     /// Returns whether typical growth would use up the free space before data that is pruned today is released.
     pub(crate) async fn is_low_on_space(&self, saved_state: &mut MaintenanceState) -> bool {
@@ -101,6 +102,7 @@ impl AutoMaintenance<'_> {
     fn grace_period_ms(&self) -> u64 {
         self.session.access().lock_status().grace_period.as_millis() as u64
     }
+
     /// Returns the stored bytes that earlier prunes have released, but that the deletion grace period still holds.
     async fn bytes_in_grace_period(&self) -> u64 {
         // No call only asks for this number. But announcing live set 0 changes nothing, and each node replies with the
@@ -164,6 +166,7 @@ impl AutoMaintenance<'_> {
         let planning_interval_ms = if is_urgent { DAILY_MS } else { WEEKLY_MS };
         repair.has_repaired || self.is_due(saved_state.last_prune_plan.time_ms, planning_interval_ms)
     }
+
     /// Returns whether the last prune is too long ago. The first call starts that period, for a vault that was never
     /// pruned.
     fn start_or_check_prune_interval(&self, saved_state: &mut MaintenanceState) -> bool {

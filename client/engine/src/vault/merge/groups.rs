@@ -150,7 +150,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         }
     }
 
-    /// Returns those of the `differing_members` keys at which a side differs from the base.
+    /// Returns those of the `differing_members` at which a side differs from the base.
     async fn changes_of(&self, version: &GroupVersion, differing_members: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
         let mut changed = Vec::new();
         for key in differing_members.iter().copied() {

@@ -32,6 +32,7 @@ const ADDRESS_DELIMITERS: &str = ",;\"'“”‘’`()<>|";
 
 /// The heading "cluster" counts if it is among this many words before a key.
 const MAX_HEADING_DISTANCE_WORDS: usize = 3;
+
 /// Parses a sheet: first cuts out the keys and addresses, and then reads the recovery phrase from the rest.
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
     let text = Zeroizing::new(normalize_secret(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));

@@ -133,6 +133,7 @@ async fn relocate_entries<S: Relocate + Send>(
     }
     Ok(relocate_chunks(store, &mut chunks).await? || has_moved)
 }
+
 /// Relocates the tree of files that a snapshot's entry points to, and updates the entry. Returns whether it moved.
 async fn relocate_snapshot<S: Relocate + Send>(
     store: &mut S,

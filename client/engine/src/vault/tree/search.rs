@@ -12,8 +12,8 @@ use potluck_proto::id::ChunkId;
 use super::node::{NodeItems, TreeNode};
 use super::{Root, SkippedSubtree};
 use crate::vault::entry::{Entry, EntryKind};
-use crate::vault::subtree::Subtree;
 use crate::vault::keys::VaultKeys;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError, unreadable};
 
 /// Most nodes that are fetched at once.

@@ -2,8 +2,8 @@
 //!
 //! Programs keep writing during an upload, so the upload works on a *frozen* copy of the changes. For example, files
 //! `a` and `b` are frozen at position 100 of the journal, the log of staged changes, and a program appends to `b` at
-//! position
-//! 120. After the commit, `a` is dropped. `b` stays, but only with the appended range, on top of the committed version.
+//! position 120. After the commit, `a` is dropped. `b` stays, but only with the appended range, on top of the committed
+//! version.
 //!
 //! A copy is also taken just before a file grows large, so that earlier small changes can be committed ahead of it.
 //!

@@ -137,6 +137,7 @@ impl Inodes {
         names.reverse();
         Some(names.join(&b'/').into())
     }
+
     /// Returns the inode for this name and version, creating it if necessary, and increments its lookup count.
     pub(super) fn remember(&mut self, parent: u64, name: &[u8], version: ContentVersion) -> u64 {
         if let Some(number) = self.named(parent, name)

@@ -333,6 +333,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Footer => "footer",
     }
 }
+
 fn part_json(segment: &SegmentReport, part: &DamagedPart) -> Value {
     let (key, index) = match part.kind {
         PartKind::Record { kind, key, index, .. } if !matches!(kind, RecordKind::Padding | RecordKind::Footer) => {

@@ -2,9 +2,9 @@
 //!
 //! Some routers write each mapping to flash. So a renewal reads the router's entry first, and rewrites it only if it is
 //! missing or half of its lifetime has passed.
-
 //!
 //! A mapping forwards an *external* port of the router to the *internal* port on which this node listens.
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use potluck_proto::human::NODE_PORT;
@@ -85,6 +85,7 @@ impl RouterEntry {
         }
     }
 }
+
 impl UpnpService {
     /// Opens or renews the mapping to `internal_port`, at `external_port` or soon after it.
     pub(super) async fn forward(
@@ -177,6 +178,7 @@ impl UpnpService {
         ];
         self.call("AddPortMapping", &arguments).await.map(drop)
     }
+
     /// Deletes the mapping, unless the port has gone to another machine.
     pub(super) async fn remove_forwarding(&self, internal_port: u16, external_port: u16) -> Result<(), MappingFailure> {
         match self.entry(internal_port, external_port).await? {

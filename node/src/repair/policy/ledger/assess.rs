@@ -163,6 +163,7 @@ enum RepairTiming {
     Now,
     Later,
 }
+
 impl RepairLedger {
     /// Evaluates the answers, and queues the stripes that this node is to repair. The caller must first have added the
     /// cached shards of the nodes that were not asked, with `fill_in_remembered`.
@@ -409,6 +410,7 @@ fn summarize(plan: &RepairPlan, scheme: Scheme, me: NodeId) -> StripeSummary {
     let leader = plan.leaders.first().copied().unwrap_or(me);
     StripeSummary { condition: plan.condition, leader, spare_shards: plan.reachable.saturating_sub(scheme.k()) }
 }
+
 /// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is a complete
 /// stripe's first assessment, and its likely holders do not account for all shards.
 fn needs_wider_search(

@@ -146,6 +146,7 @@ fn stripes_left_to_assess(ledger: &RepairLedger) -> usize {
     let count_before_pass = if is_new_ring { ledger.pass.visited_count } else { ledger.unassessed_count };
     count_before_pass.saturating_sub(MAX_ASSESSED_PER_PASS)
 }
+
 /// Returns a stripe's cached summary, if that can still be trusted.
 fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> Option<StripeSummary> {
     match ledger.shortages.get(stripe) {

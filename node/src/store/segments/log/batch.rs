@@ -175,6 +175,7 @@ struct BatchedRecord {
     /// Whether the writer applies the record to the table.
     updates_table: bool,
 }
+
 /// Records that share one sync. Short ones are packed together and long ones are block-aligned, so a batch does not
 /// preserve their order.
 #[derive(Default)]

@@ -12,7 +12,8 @@ use super::{CodingMatrix, Group};
 
 /// Bytes of each shard per block. At this size, the blocks of all shards fit into the L2 cache together. On a Zen 4
 /// with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory, and so was 32 KiB with the scheme 29+51.
-/// Prefetching inputs 384 to 2,048 bytes ahead cost up to a quarter of the speed: the hardware prefetcher is enough.
+/// Prefetching inputs 384 to 2,048 bytes ahead cost up to a quarter of the speed with few shards, and changed little
+/// with many: the hardware prefetcher is enough.
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// The vector operations of one instruction set. A value of the type is the proof that this processor has them.
@@ -41,6 +42,7 @@ pub(super) trait Vectors: Copy {
 
     /// Whether adding two products at once is faster, and worth the registers for two inputs.
     const ADDS_PAIRS: bool = false;
+
     /// Adds two products to `sum`.
     #[inline(always)]
     fn add_two_products(

@@ -64,6 +64,7 @@ enum Screening {
     Proceed,
     Skip,
 }
+
 /// Processes one path of the walk: keeps its entry, reuses stored content, or starts to read the file.
 pub(super) async fn process_path(
     pass: &mut BackupPass<'_>,

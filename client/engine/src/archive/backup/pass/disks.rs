@@ -42,6 +42,7 @@ pub(super) enum DiskAction {
     Read,
     Skip,
 }
+
 /// The maximum number of paths on a disk that are searched for moved files.
 const MAX_SAMPLED_PATHS: usize = 10_000;
 

@@ -26,7 +26,7 @@ pub(in crate::archive::backup) async fn count_changes(
             Ok(local) => count_path(pass, &mut parent, local).await?,
             Err(unreadable) => {
                 parent.unreadable.add(&unreadable.path);
-                // The walk has found this path, as opposed to one that the user has asked for by name.
+                // A dry run does not distinguish the paths that the user has named.
                 let is_named_by_user = false;
                 pass.recorder.record_unlistable(&unreadable.path, unreadable.error, is_named_by_user);
                 // That has also queued a gap, for which a real pass would look up an earlier version. Drop it.

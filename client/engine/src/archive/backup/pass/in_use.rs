@@ -144,6 +144,7 @@ fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_
         }
     }
 }
+
 /// Looks up the journals of a possible `database`, on the disk and in the parent. Returns `None` if the user has
 /// excluded a file that has a journal's name but is no journal. A real journal is never excluded, because its database
 /// would be invalid without it.
@@ -327,6 +328,7 @@ fn is_or_follows_consistent_version(stored: &Entry) -> bool {
     let Some(has_earlier_consistent_version) = Attributes::changed_while_read(stored) else { return true };
     has_earlier_consistent_version
 }
+
 /// Marks a member's new `entry` as possibly inconsistent, and records the gap.
 fn mark_changed_while_read(pass: &mut BackupPass<'_>, member: &GroupMember, entry: &mut Entry) {
     let has_consistent_version = member.old_entry.as_ref().is_some_and(is_or_follows_consistent_version);

@@ -97,6 +97,7 @@ struct EarlierGaps {
     /// A snapshot has kept the folder's files from before it got the tag.
     had_stored_version: bool,
 }
+
 /// The last scheduled backup, if a manual backup has been made since. The manual one may have stored tagged folders,
 /// so the parent alone does not show what is usually excluded.
 pub(in crate::archive::backup) struct LastScheduledBackup {
@@ -173,6 +174,7 @@ impl BackupPass<'_> {
         }
         earlier
     }
+
     /// Returns whether the last backup of the folder at `key`, or the last scheduled one, has files in it and no tag.
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
         // A backup of other, overlapping paths may have stored the folder more recently than the parent.

@@ -98,6 +98,7 @@ impl SavedEstimate {
     fn is_reusable(self, limit: u64, shared_chunks: SharedChunks) -> bool {
         self.bytes > limit || (self.is_whole_file && shared_chunks == SharedChunks::CountOnce)
     }
+
     fn encode(self) -> u64 {
         self.bytes << 1 | u64::from(self.is_whole_file)
     }

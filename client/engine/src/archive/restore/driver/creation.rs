@@ -21,6 +21,7 @@ enum LinkRole {
     /// A hard link to a file that may still be in the download queue.
     FurtherName,
 }
+
 impl RestoreDriver<'_> {
     /// Creates an entry now, or queues it.
     pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
@@ -62,6 +63,7 @@ impl RestoreDriver<'_> {
         let is_first_name = self.link_groups.insert(link_group);
         if is_first_name { LinkRole::FirstName } else { LinkRole::FurtherName }
     }
+
     /// Restores a file without companions. It is queued unless it needs no download, or is better downloaded alone.
     async fn create_or_queue_file(&mut self, item: RestoreItem) -> Result<(), FileError> {
         let outcome = self.file_restorer.create_unless_download_needed(&item).await;

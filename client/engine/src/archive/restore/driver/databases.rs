@@ -54,6 +54,7 @@ enum MemberState {
     /// The snapshot lacks the local file, or has other contents.
     Different(Metadata),
 }
+
 /// How the local members differ from the snapshot's, apart from reader traces.
 #[derive(Default)]
 struct DatabaseComparison<'m> {

@@ -79,6 +79,7 @@ impl RestoreDriver<'_> {
     fn are_all_still_offline(&self, offline_nodes: &[NodeId]) -> bool {
         !offline_nodes.is_empty() && offline_nodes.iter().all(|node| self.session.cluster().members().is_down(node))
     }
+
     /// Tries again to restore the waiting files, without scanning the tree.
     async fn retry_remembered_files(&mut self) -> Result<(), FileError> {
         for (item, _) in std::mem::take(&mut self.deferred.waiting) {

@@ -5,7 +5,6 @@
 //! guest cannot read the old commit, those snapshots would be lost. The new commit therefore carries a *link* to the
 //! old one, and readers follow the link. Layout: FORMAT.md, "Guests".
 //!
-//!
 //! A guest may have several heads, because the replicas keep the replaced ones until an owner has merged them.
 //! Each guest has a fixed slot in the version vector, and its *counter* there orders its commits.
 

@@ -6,7 +6,6 @@
 //! then become conflict copies, so nothing is lost.
 //! If the user has accepted a loss, the state has `drops_unreadable` set. The lost parts are then cut from both sides,
 //! and no base is used, because against a base those parts would look like deletions.
-//!
 
 use std::collections::HashSet;
 

@@ -93,6 +93,7 @@ fn join_uncached(parts: Vec<CoalescedRead>) -> Vec<CoalescedRead> {
 
 /// The error for bytes that no fetch of an area supplies.
 struct NotCoalesced;
+
 /// How an area has been read.
 #[derive(Clone, Copy, Default)]
 struct AreaStats {
@@ -108,6 +109,7 @@ enum FetchReason {
     /// It may be needed soon. This costs credit.
     Speculative,
 }
+
 /// Decides which areas to fetch. It does no I/O.
 struct AreaPolicy {
     stats: Lru<AreaKey, AreaStats>,
@@ -171,6 +173,7 @@ impl AreaPolicy {
         self.stats.insert(key, stats, ENTRY_COST);
         None
     }
+
     fn earn(&mut self, bytes: u64) {
         self.credit = CREDIT_LIMIT.min(self.credit + bytes);
     }

@@ -5,7 +5,6 @@
 //! tree.
 //! A guest's commits hold only its own snapshots. The other devices later copy those into the vault's snapshot tree,
 //! where their keys name the guest as the author.
-//!
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;

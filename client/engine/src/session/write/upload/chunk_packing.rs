@@ -6,7 +6,6 @@
 //! The pool that seals chunks also finds duplicates: among the chunks that this upload *remembers*, and in the vault's
 //! deduplication index. A repack, which moves chunks out of old stripes, uses `copy_of`, `begin_moving` and
 //! `pack_moved`.
-//!
 
 use std::collections::{HashSet, VecDeque};
 use std::io::Read;

@@ -25,6 +25,7 @@ use crate::repair::policy::grace::{self, GraceInputs, Urgency};
 use crate::repair::policy::plan::StripeCondition;
 use crate::repair::policy::reason::{Deficit, ShortageFacts, reason};
 use crate::repair::policy::sharing;
+
 /// Records that a stripe lacks shards, and why. Returns when its plan is to be carried out.
 pub(super) fn record_shortage(
     ledger: &mut RepairLedger,
