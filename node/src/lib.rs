@@ -17,7 +17,7 @@
 //! | `monitoring` | the status, the cluster overview and the HTTP server |
 //! | `rpc` | the handlers of incoming calls |
 //!
-//! To test a program against real nodes, use [`loopback::LoopbackCluster`].
+//! To test a program against real nodes, use [`node::loopback::LoopbackCluster`].
 
 pub mod admin;
 pub mod alerts;
@@ -27,7 +27,6 @@ pub mod context;
 pub mod identity;
 mod inventory;
 pub mod log;
-pub mod loopback;
 pub mod membership;
 pub mod metrics;
 pub mod monitoring;

@@ -3,6 +3,7 @@
 //! `Node::start` opens the data folder, creates the subsystems (`subsystems`), and spawns their background tasks.
 //! `Node::stop` shuts all of that down in order. The other methods let a program or a test inspect the node.
 
+pub mod loopback;
 mod subsystems;
 
 use std::io;

@@ -41,7 +41,7 @@ const GUARDED_CALLS: [&str; 14] = [
     "remove_all",
     "restore_forgotten",
     "recoding::recode",
-    ".set_coded",
+    ".record_weakest_scheme",
     ".accept_rollback",
     ".accept_nightly_rollback",
 ];

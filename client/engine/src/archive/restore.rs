@@ -74,7 +74,7 @@ impl Restore<'_> {
     }
 
     /// Restores the selected files below `target`, with their paths relative to `base_key`. That folder must be or
-    /// contain everything that is selected. For example, with the base `home/ann/`, the file `home/ann/docs/a.txt`
+    /// contain everything that is selected. For example, with the base `data/user/`, the file `data/user/docs/a.txt`
     /// becomes `TARGET/docs/a.txt`.
     pub async fn restore_relative_to(
         self,
@@ -313,7 +313,7 @@ impl Selection {
 }
 
 /// Returns whether this folder is only an ancestor of the backed-up paths, as `home/` is in a backup of
-/// `/home/ann/docs`.
+/// `/data/user/docs`.
 fn is_only_ancestor(key: &[u8], entry: &Entry, backed_up_paths: &[Bytes]) -> bool {
     if entry.kind != EntryKind::Dir {
         return false;

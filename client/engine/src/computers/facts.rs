@@ -53,8 +53,8 @@ pub(crate) fn stable_backup_id(listed: &ListedSnapshot) -> String {
 /// Guesses whether a setup record of version 0.4.0, which does not list its paths, was made for this path.
 ///
 /// It searches the recorded `nightly.toml` for a quoted string that ends in the path's last component. For example,
-/// `"~/Photos/"` matches `/home/ann/Photos`. A false "no" is safe, because retention then deletes no backups of that
-/// path.
+/// `"~/Photos/"` matches `Photos` in any home folder. A false "no" is safe, because retention then deletes no backups
+/// of that path.
 fn legacy_profile_mentions_path(setup: &ComputerSetup, path: &[u8]) -> bool {
     let last_component = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
     let profile = setup.profile_toml.as_deref().unwrap_or_default();

@@ -3,9 +3,9 @@
 //! A history has all backups of a computer, whichever of its devices signed them. A computer that was recovered from
 //! another's backups continues the history of that predecessor; each computer in such a chain is a *generation*.
 //!
-//! Paths are translated between generations. If the old computer had `/home/ann` and its successor has `/home/anna`,
-//! then the old backups of `/home/ann/cv.txt` appear as earlier versions of `/home/anna/cv.txt`. A *key* is such a path
-//! as a snapshot's tree stores it.
+//! Paths are translated between generations. If the old computer had `/data/user` and its successor has `/data/user2`,
+//! then the old backups of `/data/user/cv.txt` appear as earlier versions of `/data/user2/cv.txt`. A *key* is such a
+//! path as a snapshot's tree stores it.
 //!
 //! The home folder comes from the *setup record*, the computer's settings that each nightly backup carries. A backup
 //! can forge that record and its host name, so a history decides only what is shown together, and never what is
@@ -125,8 +125,8 @@ impl Generation {
         if let Some(recovered_paths) = recovered_paths
             && self.successor.is_some()
         {
-            // The recovery maps only the paths of the last predecessor. So if that had `/home/anna` and this generation
-            // had `/home/ann`, first map `/home/ann` to `/home/anna`.
+            // The recovery maps only the paths of the last predecessor. So if that had `/data/user2` and this
+            // generation had `/data/user`, first map `/data/user` to `/data/user2`.
             return vec![PathMap::of_homes(home, &recovered_paths.old_home), recovered_paths.map.clone()];
         }
         vec![PathMap::of_homes(home, current_home)]

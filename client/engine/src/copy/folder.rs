@@ -9,7 +9,7 @@
 //! | `potluck-copy` | the marker, which names the vault |
 //! | `states/TIME` | one state |
 //! | `blocks/XX/ID` | one stripe: its header and its data shards, without parity |
-//! | `blocks/XX/ID.partial` | an empty flag: the cluster had lost some 64 KiB blocks of the stripe before it was copied |
+//! | `blocks/XX/ID.partial` | an empty flag: some 64 KiB blocks of the stripe were lost before it was copied |
 //!
 //! Missing parent folders are never created, so nothing is written to the mount point of an unplugged disk.
 

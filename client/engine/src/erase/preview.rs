@@ -2,7 +2,7 @@
 //!
 //! The live files and the erasing computer's snapshots lose the *entire* path. Another computer's snapshot loses only
 //! the files whose contents the erasing computer has also had at that path. For example, if a laptop erases
-//! `/home/ann/tax`, the desktop's backups lose their duplicate of the laptop's `tax/2024.pdf`, but keep a
+//! `/data/user/tax`, the desktop's backups lose their duplicate of the laptop's `tax/2024.pdf`, but keep a
 //! `tax/2025.pdf` that only the desktop has had.
 //!
 //! A *conflict copy* is the second version of a live file that a merge has kept under another name. A *gift* is a file

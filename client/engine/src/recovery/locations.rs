@@ -3,7 +3,7 @@
 //! The old home folder becomes this one. Other folders keep their paths if the user may write there. Everything else is
 //! *put aside*, in a folder such as `From laptop 2027-01-05`.
 //!
-//! A snapshot's *path* is absolute, such as `/home/ann/a.jpg`. A *key* is the same without the leading slash, as the
+//! A snapshot's *path* is absolute, such as `/data/user/a.jpg`. A *key* is the same without the leading slash, as the
 //! snapshot's tree stores it.
 
 use std::path::{Path, PathBuf};
@@ -236,7 +236,7 @@ impl RecoveryLocations {
 
     /// Returns where the files below a backed-up path go if their own paths are occupied.
     ///
-    /// `home/ann/a.jpg` becomes `From laptop 2027-01-05/a.jpg`, and `srv/b.jpg` becomes
+    /// `data/user/a.jpg` becomes `From laptop 2027-01-05/a.jpg`, and `srv/b.jpg` becomes
     /// `From laptop 2027-01-05/srv/b.jpg`. The result is `None` if the path normally goes into that folder anyway.
     pub(super) fn fallback_if_occupied(&self, path: &[u8]) -> Option<FolderMapping<'_>> {
         let snapshot_key = if self.relative_to_old_home(path).is_some() {

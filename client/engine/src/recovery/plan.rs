@@ -3,9 +3,9 @@
 //! A plan consists of *parts*, each one backed-up path from one snapshot. The computer's *main backup* is its nightly
 //! one, or its largest if it had no schedule. Of its other backups, the newest of each list of paths counts.
 //!
-//! For example, the main backup has `/home/ann`, and manual backups have `/home/ann/Photos` and `/srv`. `/srv` becomes
-//! a part of its own. If the backup of `Photos` is newer than the main one, it becomes a part too, and its versions
-//! win. If it is older, the main backup *hides* it, so that deleted photos stay deleted.
+//! For example, the main backup has `/data/user`, and manual backups have `/data/user/Photos` and `/srv`. `/srv`
+//! becomes a part of its own. If the backup of `Photos` is newer than the main one, it becomes a part too, and its
+//! versions win. If it is older, the main backup *hides* it, so that deleted photos stay deleted.
 //!
 //! A *note* is a sentence for the user, and a *large loss* is a mass deletion or rewrite between two backups.
 

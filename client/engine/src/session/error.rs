@@ -319,6 +319,22 @@ impl VaultEnded {
     }
 }
 
+/// Why an object is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum LossKind {
+    /// Too few of its shards can be fetched.
+    Unreachable,
+    /// Its bytes are invalid.
+    Damaged,
+}
+
+impl LossKind {
+    /// Classifies an error that indicates a loss.
+    pub(in crate::session) fn from_error(error: &SessionError) -> Self {
+        if matches!(error, SessionError::Read(_)) { Self::Unreachable } else { Self::Damaged }
+    }
+}
+
 /// Returns whether the error means that some data is lost or unavailable, so that work can continue with the rest.
 #[must_use]
 pub fn is_loss(why: &SessionError) -> bool {

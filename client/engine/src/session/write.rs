@@ -18,6 +18,7 @@ pub mod resumable;
 pub mod reuse;
 pub mod rollback_guard;
 pub mod scheme_choice;
+pub mod scheme_record;
 pub mod sealers;
 pub mod size_estimate;
 pub mod snapshots;

@@ -371,7 +371,7 @@ fn is_far_larger_by_other_device(candidate: &Snapshot, mentioned: &Snapshot) -> 
     mentioned.device != candidate.device && mentioned.size() < candidate.size() / 2
 }
 
-/// Whether a snapshot is of this host and includes this path, as one of `/home` includes `/home/ann`.
+/// Whether a snapshot is of this host and includes this path, as one of `/data` includes `/data/user`.
 fn has_path_of_host(snapshot: &Snapshot, path: &[u8], host: &str) -> bool {
     snapshot.host == host && covers(snapshot, Path::new(&OsStr::from_bytes(path)))
 }

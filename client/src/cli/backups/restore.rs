@@ -5,11 +5,11 @@
 //! *gap* is a path that a snapshot lacks or may hold incorrectly. A *forgotten* snapshot is deleted, but still readable
 //! for some time.
 //!
-//! With `--target /t`, the file `/home/ann/a.txt` from a backup of `/home/ann` is restored to:
+//! With `--target /t`, the file `/data/user/a.txt` from a backup of `/data/user` is restored to:
 //!
-//! - `/t/home/ann/a.txt` by default;
+//! - `/t/data/user/a.txt` by default;
 //! - `/t/a.txt` with `--flat`;
-//! - `/t/ann/a.txt` with `--flat` and the path `/home/ann`.
+//! - `/t/user/a.txt` with `--flat` and the path `/data/user`.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

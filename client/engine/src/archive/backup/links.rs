@@ -99,8 +99,8 @@ fn is_user_made(link: &Path, target: &Path, is_at_top: bool) -> bool {
 
 /// Returns whether the previous snapshot recorded this link as a gap.
 ///
-/// A snapshot with many gaps records only their folder, such as `/home/ann` for a thousand links in it. That counts for
-/// the visible links in the folder, but not for hidden ones, most of which are never gaps.
+/// A snapshot with many gaps records only their folder, such as `/data/user` for a thousand links in it. That counts
+/// for the visible links in the folder, but not for hidden ones, most of which are never gaps.
 fn was_gap(link: &Path, is_hidden: bool, previous_gaps: &Gaps) -> bool {
     let path = String::from_utf8_lossy(&names::stored(link)).into_owned();
     let covers_link = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };

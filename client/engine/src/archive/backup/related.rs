@@ -1,7 +1,7 @@
 //! Looks files up in *related* snapshots: this computer's snapshots of other, overlapping sets of paths.
 //!
-//! For example, `/home` is backed up nightly, and `/home/ann/Photos` was backed up by hand this afternoon. Tonight's
-//! backup starts from its *parent*, the last snapshot of `/home`. But it need not read the photos that the afternoon's
+//! For example, `/data` is backed up nightly, and `/data/user/Photos` was backed up by hand this afternoon. Tonight's
+//! backup starts from its *parent*, the last snapshot of `/data`. But it need not read the photos that the afternoon's
 //! snapshot already has. And if it cannot read a photo, it keeps that snapshot's version, which is the newer one.
 //!
 //! This file also finds the former entries of moved files, and the folders that were mount points. After a recovery,

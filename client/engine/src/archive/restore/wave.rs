@@ -27,8 +27,8 @@ pub(crate) struct FolderMapping<'a> {
 
 /// The description of one wave.
 ///
-/// For example, `root` is `home/ann/Photos/`. `target` maps `home/ann/Photos/` to `/home/anna/Photos`, and `aside` maps
-/// `home/ann/` to `/home/anna/From laptop`.
+/// For example, `root` is `data/user/Photos/`. `target` maps `data/user/Photos/` to `/data/user2/Photos`, and `aside`
+/// maps `data/user/` to `/data/user2/From laptop`.
 pub(crate) struct RecoveryWave<'a> {
     /// The key and the entry of the file or folder that is scanned.
     pub(crate) root: &'a (Bytes, Entry),

@@ -15,7 +15,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::MemberStatus;
 
 use super::Maintenance;
-use crate::session::error::is_loss;
+use crate::session::error::{LossKind, is_loss};
 use crate::session::history::merging::{UnmergedCause, UnmergedCommit};
 use crate::session::read::traversal::{Traversal, TreeLabel, UnreadableItem, Visit};
 use crate::session::write::writer::Writer;
@@ -23,22 +23,6 @@ use crate::session::{ListedSnapshot, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{LostEntries, without_lost};
-
-/// Why an object is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) enum LossKind {
-    /// Too few of its shards can be fetched.
-    Unreachable,
-    /// Its bytes are invalid.
-    Damaged,
-}
-
-impl LossKind {
-    /// Classifies an error that indicates a loss.
-    pub(in crate::session) fn from_error(error: &SessionError) -> Self {
-        if matches!(error, SessionError::Read(_)) { Self::Unreachable } else { Self::Damaged }
-    }
-}
 
 /// The result of asking the storage nodes about lost objects again.
 pub(in crate::session) struct LossProbe {

@@ -23,12 +23,12 @@ use potluck_proto::live_set::LiveSet;
 
 pub use self::forgotten::{check_restorable, restore_forgotten};
 pub(crate) use self::holds::hold_all;
-use super::losses::LossKind;
 use super::repack::RepackJob;
 use super::{Maintenance, repack};
 use crate::local::catalog::stripes::StripeHeaderFields;
 use crate::local::erasures::Erasures;
 use crate::session::capacity::{SparseStripe, worth_moving};
+use crate::session::error::LossKind;
 use crate::session::gifts::record;
 use crate::session::gifts::record::{GiftRecord, PinnedGifts};
 use crate::session::history::merging::{LiveSetId, UnmergedCause, fail_on_newer_format};

@@ -11,7 +11,8 @@ use potluck_proto::stripe::Scheme;
 use super::OPTIONAL_WORK_TIMEOUT;
 use crate::local::home::VaultSettings;
 use crate::session::error::unless_lost;
-use crate::session::write::scheme_choice::{Choice, SchemeChoice};
+use crate::session::write::scheme_choice::SchemeChoice;
+use crate::session::write::scheme_record::Choice;
 use crate::session::{SessionError, State};
 use crate::vault::commit::RootPointer;
 

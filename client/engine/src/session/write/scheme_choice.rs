@@ -17,6 +17,7 @@ use potluck_proto::coding::availability;
 use potluck_proto::coding::availability::ASSUMED_UPTIME;
 use potluck_proto::stripe::Scheme;
 
+use super::scheme_record::{Choice, KEY_PREFIX};
 use super::writer::Writer;
 use crate::local::home;
 use crate::session::error::unless_lost;
@@ -25,55 +26,11 @@ use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::pack::metadata_scheme;
 use crate::vault::tree::Scan;
 
-/// Key prefix in the snapshot tree.
-const KEY_PREFIX: &str = "scheme/";
-
 /// All clusters larger than this have the same default scheme.
 const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * availability::DEFAULT_SHARDS_LIMIT;
 
-/// The name recorded when the planner decides.
-const AUTO_NAME: &str = "auto";
-
 /// The name in a device's settings while its user's choice is not recorded yet.
 const PENDING_NAME: &str = "";
-
-/// What the user has chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) enum Choice {
-    /// The cluster's planner picks a scheme for the cluster's size.
-    Auto,
-    Fixed(Scheme),
-}
-
-impl Choice {
-    /// Converts from the form in the settings, where `None` is auto.
-    fn from_fixed_scheme(scheme: Option<Scheme>) -> Self {
-        scheme.map_or(Self::Auto, Self::Fixed)
-    }
-
-    pub(in crate::session) fn fixed_scheme(self) -> Option<Scheme> {
-        match self {
-            Self::Auto => None,
-            Self::Fixed(scheme) => Some(scheme),
-        }
-    }
-
-    fn name(self) -> String {
-        match self {
-            Self::Auto => AUTO_NAME.into(),
-            Self::Fixed(scheme) => scheme.to_string(),
-        }
-    }
-
-    /// Parses the key of a record. Returns `None` if it names no choice.
-    fn from_key(key: &[u8]) -> Option<Self> {
-        let name = std::str::from_utf8(key.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
-        if name == AUTO_NAME { Some(Self::Auto) } else { name.parse().ok().map(Self::Fixed) }
-    }
-}
-
-/// The choice that a writer's pending commit records.
-pub(super) struct StagedChoice(Choice);
 
 /// What a device's settings know about the vault's record, decoded from `recorded_scheme_choice`.
 #[derive(Clone, Copy)]
@@ -282,7 +239,7 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
         let insertion = (new_key.clone(), Some(Entry::inline(EntryKind::File, Bytes::new())));
         writer.change_snapshots(removals.chain([insertion]).collect()).await?;
     }
-    writer.staged_choice = Some(StagedChoice(choice));
+    writer.staged_choice = Some(choice);
     Ok(())
 }
 
@@ -309,7 +266,7 @@ async fn list_record_keys(writer: &Writer) -> Result<Vec<Bytes>, SessionError> {
 
 /// Saves the recorded choice in the settings. Call it once the commit has been acknowledged.
 pub(super) fn confirm_choice(writer: &mut Writer) {
-    let Some(StagedChoice(choice)) = writer.staged_choice.take() else { return };
+    let Some(choice) = writer.staged_choice.take() else { return };
     if let Err(error) = writer.session.scheme_choice().adopt_choice(choice) {
         // The next commit records it again.
         tracing::warn!(%error, "cannot save the recorded scheme in the profile");

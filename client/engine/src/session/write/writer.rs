@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use self::opening::open_writer;
 use super::outcome::{CommitResult, Meta, UploadStats};
 use super::rollback_guard::RollbackGuard;
-use super::scheme_choice::StagedChoice;
+use super::scheme_record::Choice;
 use super::sealers::{PreparedSource, SourcePreparer};
 use super::upload::Upload;
 use crate::local::home::{WriterCounter, WriterSeat};
@@ -98,7 +98,7 @@ pub struct Writer {
     /// Another machine was seen to write with this guest's key.
     pub(super) key_used_elsewhere: bool,
     /// The user's choice of an erasure coding scheme, if the pending commit records one.
-    pub(super) staged_choice: Option<StagedChoice>,
+    pub(super) staged_choice: Option<Choice>,
     /// The last commit's counter, if that commit is acknowledged but the seat does not say so yet.
     pub(super) unsaved_counter: Option<WriterCounter>,
     /// The version vector and time of the newest state that this device has seen, if they are not saved yet. They are

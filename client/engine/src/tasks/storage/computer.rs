@@ -128,8 +128,8 @@ impl<'a> LastBackups<'a> {
 
     /// Returns the bytes at or below a current key. Where backups overlap, only the newest counts.
     ///
-    /// For example, with a new backup of `/home/a` and an old one of `/home`, the size of `/home` is that of the new
-    /// backup, plus the old one without its own `/home/a`.
+    /// For example, with a new backup of `/data/a` and an old one of `/data`, the size of `/data` is that of the new
+    /// backup, plus the old one without its own `/data/a`.
     async fn size(&self, key: &Bytes) -> Result<u64, SessionError> {
         let mut total_bytes = 0_u64;
         // The keys whose sizes newer backups have contributed. None of them lies inside another.
@@ -203,7 +203,7 @@ impl<'a> LastBackups<'a> {
     }
 }
 
-/// Returns the child of `folder` on the way to `descendant`, such as `home/ann/` for `home/` and `home/ann/photos/`.
+/// Returns the child of `folder` on the way to `descendant`, such as `data/user/` for `home/` and `data/user/photos/`.
 /// Returns `None` if `descendant` does not lie below `folder`.
 fn child_leading_to(folder: &Bytes, descendant: &Bytes) -> Option<Bytes> {
     let relative_key = descendant.strip_prefix(&folder[..])?;

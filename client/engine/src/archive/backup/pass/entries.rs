@@ -1,6 +1,6 @@
 //! Builds the snapshot's *entry* for a local path: the record of its kind, mode, times and attributes.
 //!
-//! An *ancestor* is a folder above the backed-up paths, such as `/home` in a backup of `/home/ann`. It gets an entry
+//! An *ancestor* is a folder above the backed-up paths, such as `/data` in a backup of `/data/user`. It gets an entry
 //! too. *Xattrs* are extended attributes.
 
 use std::io;

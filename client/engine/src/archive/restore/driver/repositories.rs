@@ -113,7 +113,7 @@ whole: name its whole folder, or restore to another place";
     async fn is_member_in_place(&self, key: &Bytes, entry: &Entry) -> Result<bool, FileError> {
         let Some(repository) = &self.repository else { return Ok(false) };
         let Some(local_path) = repository.local.paths.get(key) else { return Ok(false) };
-        Ok(self.file_restorer.matches_entry(entry, local_path).await?)
+        self.file_restorer.matches_entry(entry, local_path).await
     }
 
     /// Returns whether the comparison of its repository has already found this entry on the disk.

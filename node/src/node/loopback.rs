@@ -1,8 +1,8 @@
 //! A cluster of real nodes inside this process, on loopback. Use it to test a program that is built on Potluck.
 //!
 //! ```no_run
-//! # async fn example(folder: &std::path::Path) -> Result<(), potluck_node::loopback::LoopbackError> {
-//! let mut cluster = potluck_node::loopback::LoopbackCluster::start(folder, 3).await?;
+//! # async fn example(folder: &std::path::Path) -> Result<(), potluck_node::node::loopback::LoopbackError> {
+//! let mut cluster = potluck_node::node::loopback::LoopbackCluster::start(folder, 3).await?;
 //! let token = cluster.invite_vault()?;
 //! // Create a vault with the token, and store some files. Then see whether they survive a failure.
 //! cluster.kill(0).await;
@@ -20,12 +20,12 @@ use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
 use rand::rngs::{StdRng, SysError, SysRng};
 use rand::{Rng, SeedableRng};
 
+use super::{Node, StartError};
 use crate::config::{ConfigError, HttpAddress, Settings};
 use crate::identity::{self, IdentityError};
 use crate::membership::View;
 use crate::membership::invites::{Invite, InviteHash};
 use crate::membership::join::{JoinError, join};
-use crate::node::{Node, StartError};
 use crate::parts::{Parts, bind_udp, system_clock};
 
 /// Port 0 lets the system choose a free port.
