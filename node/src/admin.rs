@@ -41,7 +41,8 @@ pub use self::request::{AsText, ClusterDecision, InviteScope, InviteTerms, Readm
 use self::setup::{ConfigUpdate, SettingsParser};
 use crate::identity;
 
-/// The successful result of a `Request`. Each request documents the variant that it returns.
+/// The successful result of a `Request`. Each request documents the variant that it returns. The serialized names are
+/// older than the variants' names, and stay because an agent of the previous release may read them.
 #[derive(Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the requests describe them")]
 pub enum Reply {
@@ -211,6 +212,7 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
     match origin {
         NodeOrigin::NewCluster => {
             let (cluster_key, _) = setup::found_cluster(&config)?;
+            // Shares limit each member to the space that it contributes.
             setup::enable_shares(data, &cluster_key)?;
         }
         NodeOrigin::Invite { token, extra_addresses } => {
@@ -218,6 +220,7 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
             setup::add_bootstrap_addresses(&mut token, &extra_addresses).await?;
             setup::join(&config, token).await?;
         }
+        // An existing member adds a node without an invite.
         NodeOrigin::ClusterKey(readmission) => setup::readmit(data, &readmission)?,
     }
 

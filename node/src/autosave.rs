@@ -31,8 +31,8 @@ const TABLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 /// The time before a retry after saving the member table has failed, for example because the disk is full.
 const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides when the running time is saved. An idle node saves rarely, to let its disk spin down. A crash then only
-/// keeps the trash for longer.
+/// Decides when the running time is saved. An idle node saves only in the *disk hours*, the one hour in five that is
+/// for routine disk work, so that its disk can spin down in between. A crash then only keeps the trash for longer.
 struct SaveSchedule {
     saved_at: Instant,
     /// The size of the log at the last save.
@@ -53,8 +53,10 @@ impl SaveSchedule {
     }
 }
 
-/// Saves the running time and refreshes this node's record periodically, until `stop` is set. If the node is declared
-/// lost, it renews the record at once.
+/// Until `stop` is set, periodically renews this node's record if it is out of date, and saves the running time and the
+/// daily usage figures when that is due. If the node is declared lost, it renews the record at once.
+///
+/// `vaults` also serves as the handle to the store, the membership and this node's record.
 pub(crate) async fn keep_saving_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let mut views = vaults.membership.watch();
     let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;

@@ -75,7 +75,8 @@ pub struct Config {
     pub limit_upload: Option<u64>,
     /// Bytes per second that the node relays for others. 0 disables relaying.
     pub relay_budget: u64,
-    /// Bytes per day that the node uploads as a helper for devices on other LANs. 0 disables helping.
+    /// Bytes per day that the node uploads as a helper, which encodes and distributes stripes for devices on other
+    /// LANs. 0 disables helping.
     pub helper_budget: u64,
     /// How long repair waits for an absent node while enough other shards are reachable.
     pub repair_lazy_after: Duration,
@@ -85,7 +86,8 @@ pub struct Config {
     pub trash_time: Duration,
     /// Time between two passes in which repair checks the local stripes.
     pub survey_interval: Duration,
-    /// Time in which the scrubber reads the whole log once. With 14 days or more, a large log may take longer.
+    /// Time in which the scrubber reads the whole log once. A time of 14 days or more is stretched for a large log, so
+    /// that the rate stays within what a desktop disk sustains for years.
     pub scrub_time: Duration,
     /// The log format.
     pub log_format: LogFormat,
@@ -306,7 +308,8 @@ impl Settings {
 
     /// Applies the defaults and validates the result.
     pub fn finish(self, data: PathBuf) -> Result<Config, ConfigError> {
-        // A user who limits uploads does not expect relaying to saturate the uplink.
+        // A user who limits uploads does not expect relaying to saturate the uplink. Its default is then a megabyte per
+        // second.
         let relay_budget = self.relay_budget.or(self.limit_upload.map(|_| ByteSize(1_000_000)));
         let merged = Self { relay_budget, ..self }.layered_over(Self::defaults());
 

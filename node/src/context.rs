@@ -42,7 +42,7 @@ pub fn running_ms(folder: &Path) -> io::Result<u64> {
 pub enum StopReason {
     /// The network endpoint has failed.
     Network,
-    /// An older process is running with the same key.
+    /// Another process with the same key has been running for longer.
     KeyInUse,
     /// The data folder was deleted, or one of the store's disks was removed.
     FolderMissing,

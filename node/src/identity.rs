@@ -3,6 +3,9 @@
 //! `node.key` identifies the node. `cluster.key` signs the certificates of nodes and vaults, and exists only on the
 //! founding node. Each file holds 32 secret bytes and is readable only by its owner. The founder can *lock* the cluster
 //! key, which deletes the file and leaves only its recovery phrase. That has nothing to do with the folder's lock.
+//!
+//! This file also names some other files of the data folder, and reads the *arrivals*: when this node first saw each
+//! other node.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -169,6 +172,7 @@ pub fn erase(folder: &Path) -> Result<(), IdentityError> {
     let _lock = lock(folder)?;
     let store = folder.join(STORE_FOLDER);
     data_dirs::erase(&store).map_err(|source| IdentityError::Io { path: store, source })?;
+    // `NAMES` lists the entries of a node's data folder, in the order in which they must be deleted.
     for path in NAMES.iter().map(|name| folder.join(name)) {
         match fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(IdentityError::Io { path, source }),
@@ -246,6 +250,7 @@ pub fn found(
     };
     let node = NodeId::from(key.public());
     let zone = zone.map_or_else(|| default_zone(node), str::to_string);
+    // The 0 means that the founder's capacity has no limit.
     let cert = MemberCert::issue(&cluster_key, node, &zone, 0, now_ms);
     save_certificate(folder, &cert)?;
     Ok((cluster_key, cert))

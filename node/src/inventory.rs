@@ -4,7 +4,8 @@
 //! reads it, and the verdict is computed from a summary of it. It has two parts:
 //!
 //! - Each vault's *list* has the stripes that must exist, because their upload was acknowledged. A stripe stays listed
-//!   until a live set omits it. See `listing`.
+//!   until a live set omits it. A *live set* names the stripes that the vault still needs, and each prune publishes one
+//!   with the next number. See `listing`.
 //! - The holders of each stripe are known only for the *tracked* vaults, normally those whose heads this node
 //!   replicates. This node asks all nodes which shards of those vaults they store. See `polling`.
 //!
@@ -56,12 +57,14 @@ use self::vault::VaultInventory;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// The maximum number of stripes that only one party claims to exist, so that a liar cannot fill this node's memory. It
-/// applies to the listed stripes without a holder, and for each node to the unlisted stripes that only it has reported.
-/// A stripe that is both listed and held does not count.
+/// The maximum number of *unproven* stripes, which only one party (a `Claimant`) claims to exist. It keeps a liar from
+/// filling this node's memory, and applies separately to:
+///
+/// - the listed stripes that no node holds;
+/// - for each node, the unlisted stripes that only this node has reported.
 const UNPROVEN_LIMIT: usize = 1 << 20;
 
-/// The maximum number of stripes that are read or changed while the lock is held.
+/// The maximum number of stripes, each a row of its vault's table, that are read or changed while the lock is held.
 const ROWS_PER_LOCK: usize = 4096;
 
 /// An acknowledged stripe, as it is added to the list.
@@ -75,7 +78,7 @@ pub(crate) struct ListedStripe {
 }
 
 impl ListedStripe {
-    /// Decodes the stripes that a caller wants to add to the list.
+    /// Decodes the stripes that a caller wants to add to the list. The wire calls them "enrolled".
     pub(crate) fn decode_all(stripes: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
         if stripes.len() > wire::ENROLL_LIMIT {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
@@ -114,9 +117,10 @@ struct InventoryState {
     vaults_to_clean_up: BTreeSet<VaultTag>,
     /// The nodes that are asked for their shards, with their numbers and the state of their polls.
     sources: Sources,
-    /// The evidence on whether the list is complete.
+    /// The evidence on whether the lists have every acknowledged stripe.
     completeness: Completeness,
-    /// The last result of `Completeness::update`: no holder knows an acknowledged stripe that is not listed here.
+    /// A cached copy of the last result of `Completeness::update`: every acknowledged stripe that some holder knows is
+    /// listed here.
     is_reconciled: bool,
     is_loaded: bool,
     /// The entries that have yet to be appended to the inventory file.
@@ -130,7 +134,8 @@ struct InventoryState {
     /// The last time at which all nodes that were up had reported their shards.
     all_reported_at: Option<Instant>,
     cached_summaries: CachedSummaries,
-    /// For each vault, the replica that is sending most of its list, and when it last sent a part.
+    /// For each vault whose list this node lacks entirely, the one replica from which it accepts that list, and when
+    /// that replica last sent a part.
     list_senders: BTreeMap<VaultTag, (NodeId, Instant)>,
 }
 
@@ -160,7 +165,8 @@ impl InventoryState {
     }
 }
 
-/// Compares two live sets by their contents, because a vault that was ended gets a new, empty one at each update.
+/// Compares two live sets by their contents, because a vault that the cluster has deleted gets a new, empty one at each
+/// update.
 fn is_same_live_set(old: Option<&Arc<LiveSet>>, new: Option<&Arc<LiveSet>>) -> bool {
     match (old, new) {
         (Some(old), Some(new)) => Arc::ptr_eq(old, new) || old == new,
@@ -206,8 +212,11 @@ impl Inventory {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the members, the `vaults` to track, and each vault's live set. Returns whether the set of tracked vaults
-    /// has changed.
+    /// Updates the members, the `vaults` to track, and each vault's live set. Schedules the polls and clean-ups that
+    /// follow from that, and decides anew whether the lists are reconciled with the holders. Returns whether the set of
+    /// tracked vaults has changed.
+    ///
+    /// Only the first `MAX_VAULTS_PER_CALL` vaults are tracked, because a poll cannot name more.
     pub(crate) fn update(
         &self,
         view: &View,
@@ -216,6 +225,7 @@ impl Inventory {
     ) -> bool {
         let state = &mut *self.state.lock();
         let tracked: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
+        // This is true if a node has left or was removed by the cluster key. A vote that it is lost is not enough.
         let has_lost_members = state.sources.sync_with_members(view);
         for tag in &state.tracked_vaults {
             let has_holders_to_forget = has_lost_members || !tracked.contains(tag);

@@ -43,6 +43,7 @@ impl std::str::FromStr for LogFormat {
 enum TextStyle {
     Plain,
     Coloured,
+    /// Lines for systemd's journal, each with its priority.
     Journal,
 }
 

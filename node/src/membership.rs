@@ -8,11 +8,12 @@
 //! Terms:
 //!
 //! - A node's *record* has its addresses and capacity. The record's `generation` rises whenever the node signs it anew.
-//!   Its *incarnation* (`start_count`) rises only when the node restarts, loses shards or supersedes a rival's record.
+//!   Its *incarnation* number rises only when the node restarts, loses shards or answers a rival's record.
 //! - A node's *advertisement* is a second signed entry, with its report about itself and its vote on the scheme.
 //! - A node is *vetted* once it has been a member for long enough to be trusted.
 //! - A node has *caught up* once it has fetched the changes that it missed while it was off.
-//! - A *rival* is another process that runs with this node's key.
+//! - A *rival* is another process that runs with this node's key. This process is *superseded* when peers know a later
+//!   incarnation of the node. It then signs a record with a still later one (see `network::rival`).
 
 pub(crate) mod absence;
 pub(crate) mod backoff;
@@ -81,7 +82,7 @@ pub(crate) struct LocalTime {
 }
 
 impl LocalTime {
-    /// Returns whether this moment is recent on both clocks.
+    /// Returns whether less than `CAUGHT_UP_LIFETIME` has passed since this moment, on both clocks.
     fn is_recent(&self, now: Self) -> bool {
         let by_wall = Duration::from_millis(now.wall_ms.abs_diff(self.wall_ms));
         now.running.duration_since(self.running).max(by_wall) < CAUGHT_UP_LIFETIME
@@ -114,9 +115,11 @@ pub struct Membership {
     caught_up_at: watch::Sender<Option<LocalTime>>,
     /// Notified when a call is waiting for such an exchange.
     catch_up_requested: Notify,
-    /// The last member that has sent gossip although the table lacks its record.
+    /// The last member that has sent gossip although the table lacks its record. `swim` sets it, and a task in
+    /// `exchange` then fetches that member's table.
     unknown_sender: watch::Sender<Option<NodeId>>,
-    /// Held while the pages of a long table are fetched, so that each page is fetched from only one member.
+    /// Held by `exchange` while the pages of a long table are fetched, so that each page is fetched from only one
+    /// member.
     paging: tokio::sync::Mutex<()>,
     rival_sighting: Mutex<Option<RivalSighting>>,
     /// This node's public addresses, as peers report them.
@@ -265,8 +268,10 @@ impl Membership {
     /// Publishes a record with a new capacity and `full` flag without saving it, because the disk may be completely
     /// full.
     ///
-    /// If the node restarts before the record is saved, it supersedes the record as it would a rival's.
+    /// If the node restarts before the record is saved, peers know a record that its disk lacks. The node then treats
+    /// it like a rival's, and signs a later one.
     pub(crate) fn renew_capacity_unsaved(&self, capacity: u64, full: bool) {
+        // This lock serializes all renewals of the record, even if they save nothing.
         let _write_guard = self.saved_digest.lock();
         let old = self.table.lock().record(&self.me).map(|old| MemberRecord::clone(old));
         if let Some(old) = old.filter(|old| (old.capacity, old.full) != (capacity, full)) {
@@ -298,7 +303,8 @@ impl Membership {
         table.record(&self.me).filter(|record| **record != signed_here).cloned()
     }
 
-    /// Records that peers know a later incarnation of this node, and therefore do not believe that it is up.
+    /// Records that peers know a later incarnation of this node, and therefore do not believe that it is up. This wakes
+    /// the task in `network::rival`, which signs a record with a new incarnation.
     pub(crate) fn set_superseded(&self) {
         self.is_superseded.store(true, Ordering::Relaxed);
         self.superseded_signal.notify_one();

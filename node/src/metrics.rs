@@ -93,15 +93,15 @@ pub struct Metrics {
     pub(crate) full: IntGauge,
     /// Live shards.
     pub(crate) shards: IntGauge,
-    /// Stripes that this node is first responsible for, so that a sum over nodes counts each once.
+    /// Stripes of which this node is the first reachable holder, so that a sum over nodes counts each once.
     pub stripes: Family<StripeState, IntGauge>,
-    /// The ones that still lack shards, by reason.
+    /// The stripes that lack shards and of which this node is the first reachable holder, by reason.
     pub(crate) short_stripes: Family<Reason, IntGauge>,
-    /// Bytes of the shards that these lack.
+    /// Bytes of the shards that the stripes in `short_stripes` lack.
     pub(crate) short_bytes: Family<Reason, IntGauge>,
     /// Nodes in this node's member table that are admitted and not lost, left or evicted.
     pub(crate) members: IntGauge,
-    /// Those that this node believes up, itself included.
+    /// Members that this node believes up, itself included.
     pub(crate) members_up: IntGauge,
     /// Times that this node refuted a claim that it was down.
     pub refutations: IntCounter,
@@ -113,9 +113,9 @@ pub struct Metrics {
     pub(crate) repair_queue: IntGauge,
     /// Shards rebuilt and placed.
     pub repaired_shards: IntCounter,
-    /// Their bytes.
+    /// Bytes of the shards that were rebuilt and placed.
     pub repaired_bytes: IntCounter,
-    /// Bytes of other shards that were read to rebuild those.
+    /// Bytes of shards that were read to rebuild others.
     pub repair_read_bytes: IntCounter,
     /// Seconds from finding a stripe incomplete to beginning its repair.
     pub repair_wait_seconds: Histogram,
@@ -139,9 +139,9 @@ pub struct Metrics {
     pub(crate) scrubbed_bytes: IntCounter,
     /// Segments of the store.
     pub(crate) store_segments: IntGauge,
-    /// Their bytes.
+    /// Bytes of the store's segments, live or awaiting compaction.
     pub(crate) store_bytes: Family<StoreBytes, IntGauge>,
-    /// Gaps and unusable files found at startup.
+    /// Parts of the log that the last start could not read: damaged regions and unusable segment files.
     pub(crate) store_gaps: IntGauge,
     /// Segments in the index.
     pub(crate) store_indexed: IntGauge,
@@ -171,7 +171,7 @@ pub struct Metrics {
     uptime_seconds: Gauge,
     /// Bytes of packets that were relayed for others.
     pub(crate) relayed_bytes: IntCounter,
-    /// Bytes of shards that it has passed on for devices.
+    /// Bytes of shards that this node has sent to their holders as a device's helper.
     pub helped_bytes: IntCounter,
     /// Packets dropped because the relay budget was used up.
     pub(crate) relay_drops: IntCounter,
@@ -286,9 +286,11 @@ impl Metrics {
             failed_requests: AtomicU64::new(0),
             last: Mutex::default(),
             descriptions: Vec::new(),
+            // This registry and the descriptions are placeholders. The registrar's own replace them below.
             registry: Registry::new(),
         };
         for call in Call::ALL {
+            // Asking for a series creates it, so that it is shown at zero before the first call.
             metrics.requests.with_label_values(&[call.text(), "ok"]);
         }
         Ok(Self { descriptions: r.descriptions, registry: r.registry, ..metrics })
@@ -310,6 +312,7 @@ impl Metrics {
 
     /// Records that a loop started at `uptime`. Its age grows from then until it finishes a round.
     pub(crate) fn loop_started(&self, which: Loop, uptime: Duration) {
+        // Asking for the series creates it at zero.
         self.loop_runs.with_label_values(&[which.text()]);
         self.last.lock().loops.insert(which, uptime);
     }
@@ -375,6 +378,8 @@ struct Registrar {
 }
 
 impl Registrar {
+    /// Registers a metric and records its description. `closed` has the labels whose values are all known, each with
+    /// those values.
     fn add<C: Collector + Clone + 'static>(
         &mut self,
         kind: Kind,
@@ -393,6 +398,7 @@ impl Registrar {
         Ok(collector)
     }
 
+    /// Returns a label's name and all its values.
     fn closed<L: Label>() -> (&'static str, Vec<String>) {
         (L::NAME, L::ALL.iter().map(|value| value.text().to_string()).collect())
     }
@@ -401,6 +407,7 @@ impl Registrar {
         self.add(Kind::Gauge, IntGauge::with_opts(opts(name, help))?, &[])
     }
 
+    /// Creates a gauge with a floating-point value.
     fn float(&mut self, name: &str, help: &str) -> Result<Gauge, prometheus::Error> {
         self.add(Kind::Gauge, Gauge::with_opts(opts(name, help))?, &[])
     }
@@ -413,6 +420,7 @@ impl Registrar {
         self.add(Kind::Histogram, Histogram::with_opts(histogram_opts(name, help, buckets))?, &[])
     }
 
+    /// Creates one gauge for each value of the label `L`. `counters` and `histograms` do the same for their kinds.
     fn gauges<L: Label>(&mut self, name: &str, help: &str) -> Result<Family<L, IntGauge>, prometheus::Error> {
         let vec = IntGaugeVec::new(opts(name, help), &[L::NAME])?;
         let vec = self.add(Kind::Gauge, vec, &[Self::closed::<L>()])?;
@@ -436,17 +444,21 @@ impl Registrar {
         Family::new(|value| vec.get_metric_with_label_values(&[value]))
     }
 
+    /// Creates counters whose series appear on first use. The description lists the values of the labels `call` and
+    /// `loop`, if they are among the `labels`.
     fn counter_vec(&mut self, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec, prometheus::Error> {
         let closed = [Self::closed::<Call>(), Self::closed::<Loop>()];
         let closed: Vec<_> = closed.into_iter().filter(|(label, _)| labels.contains(label)).collect();
         self.add(Kind::Counter, IntCounterVec::new(opts(name, help), labels)?, &closed)
     }
 
+    /// Creates floating-point gauges with the label `loop`, whose series appear on first use.
     fn age_vec(&mut self, name: &str, help: &str) -> Result<GaugeVec, prometheus::Error> {
         let vec = GaugeVec::new(opts(name, help), &[Loop::NAME])?;
         self.add(Kind::Gauge, vec, &[Self::closed::<Loop>()])
     }
 
+    /// Creates histograms with the label `loop`, whose series appear on first use.
     fn loop_histogram(&mut self, name: &str, help: &str) -> Result<HistogramVec, prometheus::Error> {
         let vec = HistogramVec::new(histogram_opts(name, help, &REPAIR_BUCKETS), &[Loop::NAME])?;
         self.add(Kind::Histogram, vec, &[Self::closed::<Loop>()])

@@ -33,7 +33,8 @@ pub(crate) struct Network {
     /// The ports that the router forwards to this node.
     pub(crate) mapping: Arc<Mapping>,
     pub(crate) last_reach_test: Mutex<LastReachabilityTest>,
-    /// Whose choice counts for publishing on the DHT while the node's owner has not set `dht`.
+    /// Whose choice counts for publishing on the DHT while `dht` is not set: the founder's, as under version 0.5, or
+    /// only the owner's.
     pub(crate) dht_consent_source: dht::ConsentSource,
 }
 

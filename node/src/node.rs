@@ -130,6 +130,7 @@ impl Node {
             move || open(&config.data, &config, progress)
         };
         let store = parts.executor.run(open_store).await.map_err(io::Error::other)??;
+        // Joining leaves the member table in a file, which is now merged into the store.
         import::import_table_file(&config.data, cluster, &store)?;
 
         let (subsystems, gossip) = Subsystems::open(config, identity, parts, store, rng, http)?;
@@ -171,6 +172,7 @@ impl Node {
             tracing::error!(%error, "the store was not closed cleanly");
         }
         let saved = self.subsystems.inventory_sync.blocking(|sync| {
+            // Write the inventory's pending entries, and its record of who holds each stripe.
             sync.inventory.flush_list();
             sync.inventory.save_holders()
         });
@@ -180,6 +182,7 @@ impl Node {
         tracing::info!("the node has stopped");
     }
 
+    /// Saves the running time, the peers' scores, and the member table, both in the log and in its own file.
     fn save_state(&self) -> io::Result<()> {
         let Subsystems { ctx, membership, own_record, repair, .. } = &self.subsystems;
         own_record.save_running_time()?;

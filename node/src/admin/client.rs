@@ -104,7 +104,8 @@ impl AdminClient {
         }
     }
 
-    /// Fetches the node's member table.
+    /// Fetches the node's member table. A long table comes in pages, one for each call. Fails if a page adds nothing
+    /// although more are announced, because the calls would then never end.
     pub async fn members(&self) -> Result<MemberTable, AdminError> {
         let mut table = MemberTable::new(self.cluster);
         let mut sync = TableRequester::new(None);

@@ -1,4 +1,5 @@
-//! Saves the flags of `init`, `join` and `set` in `node.toml`, so that `run` needs only the data folder.
+//! Saves the flags of the `potluck node` commands init, join and set in `node.toml`, so that running the node needs
+//! only the data folder.
 //!
 //! In an existing file only the values of the given flags change. Comments and all other settings stay.
 
@@ -41,6 +42,7 @@ impl ConfigFileEdit {
         let addresses = config.advertise.iter().copied().map(Address::Numeric).chain(names);
         let advertise = sources.settings.advertise.as_ref().map(|_| addresses.collect());
         let mut given = Table::try_from(Settings { advertise, ..sources.settings.clone() })?;
+        // Take the metadata of a link itself, so that a link is refused below. A dangling link counts as no file.
         let existing_file = path.symlink_metadata().ok().filter(|_| path.exists());
 
         // Only explicit flags change an existing file, because a container's image sets environment variables that its
@@ -52,7 +54,8 @@ impl ConfigFileEdit {
 
         let (mut text, saved) = if existing_file.is_some() { config::read(&path)? } else { Default::default() };
         let saved = Table::try_from(saved)?;
-        // The zone is stored in the certificate. It is written to the file only to replace a different value.
+        // Keep only the values that differ from the saved ones, or that the file lacks. The zone is an exception: it is
+        // stored in the certificate, so it is written to the file only to replace a different value.
         given.retain(|key, value| saved.get(key).map_or(key != "zone", |saved| saved != value));
         if given.is_empty() {
             return Ok(None);

@@ -2,7 +2,8 @@
 //!
 //! The *data folder* has all of a node's files, and the store is a subfolder of it. The store's log consists of files
 //! called *segments*. The user names an additional disk by any folder on it, and the store gets a *segment directory*
-//! in that folder. The node uses the new disks from its next start.
+//! in that folder. The store's module `data_dirs` manages those directories. The node uses the new disks from its next
+//! start.
 
 use std::path::{Path, PathBuf};
 
@@ -79,6 +80,7 @@ impl PlannedMove {
 
         let space = data_dirs::space(store_folder, disk_paths)?;
         let bytes_to_move = sources.iter().map(|dir| segment_bytes_in(dir)).sum::<Result<u64, _>>()?;
+        // The store always leaves a reserve of each disk free, so the segments must fit beside that.
         let needed = bytes_to_move.saturating_add(disk_reserve(space));
         if needed > space.free {
             return Err(AdminError::DiskTooSmall { needed, free: space.free });

@@ -58,6 +58,7 @@ pub async fn test_reachability(client: &AdminClient) -> Result<Diagnosis, AdminE
     let port = client.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
     // Only the founder has the cluster key. The founder may have locked it, which removes it from the disk.
     let is_founder = identity::has_cluster_key(&client.data) || identity::is_key_locked(&client.data);
+    // The wire calls a node's reachability its "way".
     let reachability = findings.way();
     let this_node = TestedNode { id: client.peer.key.into(), reachability, port, is_founder };
     let Advice { steps, suggested_delegate } = advise(&table, &this_node);

@@ -44,8 +44,10 @@ pub enum AdminError {
     OutdatedNode,
     #[error("the node does not say how it is reached")]
     NoReachability,
+    /// The node has failed to fetch another member's status, which a preview needs.
     #[error("the node did not ask the others (if it runs an older version, restart it)")]
     NoReports(#[source] Box<Self>),
+    /// The cluster allows no choice of a scheme. The text says why.
     #[error("{0}")]
     NoSchemeChoice(String),
 
@@ -68,6 +70,7 @@ pub enum AdminError {
     NeverAMember,
     #[error("this token works only inside the inviter's own network, and {0}")]
     LanOnlyToken(#[source] JoinError),
+    /// None of the given host names could be resolved. The text is the first one's error.
     #[error("{0}")]
     Lookup(String),
     #[error("{0}")]
@@ -133,6 +136,7 @@ impl AdminError {
         match self {
             Self::NoAnswer(_) => FailureKind::NoAnswer,
             Self::Refused(refusal) => match refusal.code() {
+                // The node refuses a dismissal with this code while it reaches at most half of the members.
                 Code::Overloaded => FailureKind::TooFewNodes,
                 Code::UnsupportedVersion => FailureKind::OutdatedNodes,
                 _ => FailureKind::Other,

@@ -176,6 +176,7 @@ fn clock_warning(status: &wire::StatusReply) -> Option<String> {
 
 /// Returns whether any node that supplies the cluster's bootstrap addresses is publicly reachable.
 fn has_public_bootstrap_node(table: &MemberTable) -> bool {
+    // Name no inviter, and count every node as up.
     let bootstrap_nodes = table.routes().bootstrap_addresses(None, |_| true);
     bootstrap_nodes.iter().any(|(node, _)| table.routes().reachability(node).is_public())
 }
@@ -227,7 +228,7 @@ fn lan_only_problem(addresses: &[Address]) -> Option<String> {
         Address::Numeric(address) if address.ip().is_loopback() && addresses.len() == 1 => {
             Some(format!("this token works only on this machine, as it leads to {address}"))
         }
-        // The founder has deliberately set the cluster up on that private network.
+        // The address is in a VPN, such as Tailscale, on which the founder has deliberately set the cluster up.
         Address::Numeric(address) if is_in_private_network(address.ip()) => None,
         address => Some(format!("this token works only inside this network, as it leads to {address}")),
     }

@@ -40,6 +40,7 @@ pub fn read_from_disk(folder: &Path) -> Result<SecretKey, AdminError> {
 
 /// Makes the running node a delegate, and closes the connection to it.
 async fn make_delegate(client: AdminClient) -> Result<(), AdminError> {
+    // `admin::State` is the wire message that holds just a node's id.
     let this_node = admin::State { node: client.peer.key.0.to_vec().into() };
     client.admin(admin::Kind::Delegate(this_node)).await?;
     client.close().await;

@@ -26,6 +26,7 @@ pub async fn cancel(client: &AdminClient) -> Result<(), AdminError> {
 
 /// Returns the node's explanation of why it could not hand over all its shards, or `None` if it could.
 pub async fn find_blocker(client: &AdminClient) -> Result<Option<String>, AdminError> {
+    // The call `Weigh` is a dry run of the departure. It changes nothing.
     Ok(Some(client.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 

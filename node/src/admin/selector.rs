@@ -92,6 +92,7 @@ impl NodeSelector {
     /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
     /// current one.
     pub fn find(&self, table: &MemberTable) -> Result<NodeId, NodeSelectorError> {
+        // Node names are compared like zone names, so case and surrounding blanks and quotes do not matter.
         let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0));
         // Nodes that were voted lost still count as current, because they may come back.
         let named: Vec<NodeId> = table.members_including_voted_lost().filter(is_named).collect();

@@ -141,8 +141,8 @@ pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, Admi
 
 /// Saves settings in `node.toml` for the next start, and returns whether any has changed.
 ///
-/// If the file exists, only those settings change whose flag `is_explicit`: the user gave that flag, and it did not
-/// merely come from the environment.
+/// If the file exists, only the settings change for whose flag `is_explicit` returns true. That means that the user
+/// typed the flag, and that the value did not merely come from the environment.
 pub fn save_settings(sources: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
     let config = sources.load()?;
     let (_, cert) = identity::read_credentials(&config.data)?;

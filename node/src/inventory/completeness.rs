@@ -1,16 +1,17 @@
 //! Decides whether this node's list of each vault's acknowledged stripes is complete. Each head replica keeps such a
 //! list, and they compare theirs. With an incomplete list, the verdict could overlook a stripe that lies only on absent
-//! nodes.
+//! nodes. The result is one for all of the node's vaults together, so "the list" below means all their lists.
 //!
 //! A complete list meets two independent conditions:
 //!
-//! - It is not *behind the replicas*. A node that was off, suspended or leaving may have missed commits. Most replicas
-//!   list each acknowledged stripe, so any half of them includes one that does. This node has therefore caught up once
-//!   half of the replicas, counting itself, have at some time matched its list.
-//! - It is *reconciled* with the holders: no holder knows an acknowledged stripe that the list lacks. This is in doubt
-//!   if the node has lost its disk, which may have had the only list with some stripe. The list is reconciled again
-//!   once all members have been up for `CATCH_UP_TIME`, or once it has matched the reconciled lists of half of the
-//!   replicas.
+//! - It is not *behind the replicas*. A node that was off, suspended or leaving may have missed commits. A majority of
+//!   the replicas lists each acknowledged stripe, so any half of them includes one that does: if four of six have a
+//!   stripe, one of any three has it. This node has therefore caught up once half of the replicas, counting itself,
+//!   have at some time matched its list.
+//! - It is *reconciled* with the holders, the nodes that store shards: it has every acknowledged stripe that some
+//!   holder knows. This is in doubt if the node has lost its disk, which may have had the only list with some stripe.
+//!   The list is reconciled again once all members have been up for `CATCH_UP_TIME`, or once it has matched the
+//!   reconciled lists of half of the replicas.
 //!
 //! A node *rejoins* when it cancels its departure from the cluster, or finds that its data directory is an older copy.
 
@@ -39,7 +40,8 @@ pub(super) struct Completeness {
     agreeing_replicas: BTreeSet<(VaultTag, NodeId)>,
     /// Those among them whose list was reconciled.
     reconciled_replicas: BTreeSet<(VaultTag, NodeId)>,
-    /// The vaults that existed when this node first saw most members up. It has missed nothing of later ones.
+    /// The vaults that existed when this node first saw most members up. A later vault has made all its commits while
+    /// this node was reachable, so the node has missed none of them.
     vaults_at_first_majority: Option<BTreeSet<VaultTag>>,
     /// Since when the list is not reconciled, or `None` if it is.
     unreconciled_since: Option<Instant>,
@@ -72,7 +74,7 @@ impl Completeness {
         self.has_rejoined = true;
     }
 
-    /// Records the wall clock time minus the uptime. Returns whether this node was suspended since the last call.
+    /// Records the current `boot_time_ms`. Returns whether this node was suspended since the last call.
     pub(super) fn detect_suspension(&mut self, boot_time_ms: u64) -> bool {
         let previous_ms = self.boot_time_ms.replace(boot_time_ms);
         let was_suspended =
@@ -96,7 +98,7 @@ impl Completeness {
     }
 
     /// Records that another replica has the same list of a vault. Returns whether that is new evidence of a reconciled
-    /// list.
+    /// list, in which case the caller has `update` run again.
     pub(super) fn record_agreement(&mut self, vault: VaultTag, node: NodeId, is_reconciled: bool) -> bool {
         self.agreeing_replicas.insert((vault, node));
         is_reconciled && self.reconciled_replicas.insert((vault, node))
@@ -159,7 +161,8 @@ impl Completeness {
 }
 
 impl Inventory {
-    /// Records that this node has rejoined, and may lack any commit of the time that it missed.
+    /// Records that this node has rejoined, and may lack any commit of the time that it missed. Wakes the loop that
+    /// compares the list with the other replicas.
     pub(crate) fn record_rejoin(&self) {
         let mut state = self.state.lock();
         state.completeness.record_rejoin(Instant::now());
@@ -167,7 +170,8 @@ impl Inventory {
         self.replication_due.notify_one();
     }
 
-    /// Records the wall clock time minus the uptime. That value jumps when the node has been suspended.
+    /// Checks whether the node was suspended, which makes `boot_time_ms`, the wall clock time minus the uptime, jump.
+    /// If so, the list is compared with the other replicas again, and all nodes are asked for their shards.
     pub(crate) fn check_for_suspension(&self, boot_time_ms: u64) {
         if self.state.lock().completeness.detect_suspension(boot_time_ms) {
             self.replication_due.notify_one();

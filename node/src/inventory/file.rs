@@ -29,8 +29,8 @@ const CHECKSUM_LEN: usize = 4;
 /// The number of entries that are read at once.
 pub(crate) const ENTRIES_PER_PAGE: u64 = 4096;
 
-/// One entry: the first eight bytes of a vault's id, and a stripe of that vault. The stripe has its id, its size, and
-/// the number of the live set as of which it is needed.
+/// One entry: the first eight bytes of a vault's id, and a stripe of that vault. The stripe has its id, its size, and a
+/// live set number. Only a live set with a higher number can make the stripe garbage.
 pub(crate) type FileEntry = (VaultTag, ListedStripe);
 
 pub(super) struct InventoryFile {

@@ -6,8 +6,9 @@
 //!
 //! Its first block lists the node ids. Each further block begins with a vault's *tag*, the first eight bytes of its id,
 //! and has one *row* for each stripe. A row has the stripe's *prefix* (the first eight bytes of its id), its scheme and
-//! size, the number of the live set as of which it is needed, whether it has lost a shard, and its holders. It names a
-//! holder by its position in the first block. In memory, the scheme, the loss and the holders form the row's `class`.
+//! size, its live set number (only a later live set can prune it), whether it has lost a shard, and its holders. It
+//! names a holder by its position in the first block. In memory, the scheme, the loss and the holders form the row's
+//! `class`.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};

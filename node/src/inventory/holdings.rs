@@ -25,7 +25,7 @@ pub(crate) const MAX_VAULTS_PER_CALL: usize = 1 << 16;
 pub(crate) struct Holding {
     pub(crate) vault: VaultTag,
     pub(crate) prefix: Prefix,
-    /// `None` if it has no live shard.
+    /// `None` if the node has no live shard of the stripe. That is how it reports that its shards were removed.
     pub(crate) shards: Option<HeldShards>,
 }
 
@@ -34,10 +34,10 @@ pub(crate) struct Holding {
 pub(crate) struct HeldShards {
     pub(crate) scheme: Scheme,
     pub(crate) indices: SmallVec<[u8; 8]>,
-    /// Bytes of the stripe's data; 0 if that is not known.
+    /// The size of the stripe's data, over all its data shards; 0 if that is not known.
     pub(crate) bytes: u32,
-    /// The number of the newest live set under which a writer has stored or reused the shards. Only a later live set
-    /// can make them garbage. The store calls this number `touched`, and the format "sweep".
+    /// The number of the newest live set that a writer knew when it stored or reused the shards. Only a later live set
+    /// can make them garbage: with the number 7, they survive if live set 7 omits them, but not if 8 does.
     pub(crate) live_set_number: u32,
 }
 
@@ -101,6 +101,7 @@ pub(crate) fn decode(vaults: &[VaultTag], encoded: &[u8]) -> Result<Vec<Holding>
             let scheme =
                 Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
             let bytes = decoder.u32("bytes")?;
+            // "sweep" is the format's older name for the number of a live set.
             let live_set_number = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
             shards = Some(HeldShards { scheme, indices: indices.into(), bytes, live_set_number });
         }

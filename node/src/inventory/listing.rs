@@ -7,6 +7,9 @@
 //!   its holders and whether it is listed. Each vault also has checksums of its listed ids, which replicas compare.
 //! - The inventory file has an *entry* with the full id. An entry is *outdated* once a live set has dropped its stripe,
 //!   or the stripe is listed again under a newer live set. The file is rewritten when most entries are outdated.
+//!
+//! A vault is identified by its *tag*, the first eight bytes of its id. The *sources* are the nodes that are polled for
+//! their shards, and a row names each holder by the small number that `Sources` has given it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,8 +59,8 @@ impl Inventory {
         })
     }
 
-    /// Returns whether `replica` may send a vault's list, which it may unless another replica is the sender. If it may
-    /// and it `has_sent_stripes`, it becomes the sender for `SENDER_LEASE`.
+    /// Returns whether `replica` may send a vault's list, which it may unless another replica is the sender. As a side
+    /// effect, a replica that may send and `has_sent_stripes` becomes the sender for `SENDER_LEASE`.
     pub(crate) fn try_accept_sender(&self, vault: VaultTag, replica: NodeId, has_sent_stripes: bool) -> bool {
         let senders = &mut self.state.lock().list_senders;
         let has_other_sender =
@@ -76,7 +79,9 @@ impl Inventory {
         let mut has_listed_all = true;
         let mut has_changed = false;
         let mut state = self.state.lock();
-        // The listed stripes without any holder are limited, so that a lying writer cannot fill this node's memory.
+        // A listed stripe without any holder is *unproven*: only the writer or replica that lists it
+        // (`Claimant::Lister`) says that it exists. Their number is limited, so that a liar cannot fill this node's
+        // memory.
         let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven_count(Claimant::Lister));
         let InventoryState { vaults, sources, unwritten_entries, outdated_entry_count, .. } = &mut *state;
         let vault = vaults.entry(tag).or_default();
@@ -92,6 +97,7 @@ impl Inventory {
             match vault.add_to_list(&entry.stripe, entry.live_set_u32(), entry.bytes) {
                 ListChange::Unchanged => continue,
                 ListChange::Renumbered => *outdated_entry_count += 1,
+                // Ask all nodes for their shards, to find the new stripe's holders.
                 ListChange::Added { has_unknown_holders: true } => sources.poll_all(),
                 ListChange::Added { has_unknown_holders: false } => {}
             }
@@ -100,6 +106,7 @@ impl Inventory {
             }
             has_changed = true;
         }
+        // The version counts changes. By it, repair and `save_holders` notice that the inventory has changed.
         state.version += u64::from(has_changed);
         drop(state);
         if has_changed {

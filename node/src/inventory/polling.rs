@@ -4,6 +4,9 @@
 //!
 //! A poll normally fetches only recent changes. If that is impossible, both sides split the stripe ids into ranges and
 //! compare a checksum of each, and the source resends the ranges that differ.
+//!
+//! Polls cover the *tracked* vaults, those whose holders this node records. A stripe is identified by its *prefix*, the
+//! first eight bytes of its id, and a vault likewise by its *tag*. One `Holding` is what a node has of one stripe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +33,8 @@ pub(crate) struct HoldingsReport<'a> {
     pub(crate) holdings: Vec<Holding>,
     /// The vaults that the node was asked about.
     pub(crate) vaults: &'a [VaultTag],
-    /// The first and last prefix of each range in which the node has no other holdings of those vaults.
+    /// The first and last prefix of each range for which `holdings` is complete: there, the node holds nothing else of
+    /// those vaults.
     pub(crate) exhaustive_ranges: &'a [(Prefix, Prefix)],
 }
 
@@ -71,7 +75,7 @@ impl Inventory {
         unreported.map(|(node, source)| (*node, source.is_unresponsive())).collect()
     }
 
-    /// Schedules a poll of all nodes. No count is exact until they have answered.
+    /// Schedules a poll of all nodes. Until a node has answered, the inventory's summary marks its holdings as stale.
     pub(crate) fn poll_all(&self) {
         self.state.lock().sources.poll_all();
         self.poll_due.notify_one();
@@ -83,7 +87,8 @@ impl Inventory {
         self.poll_due.notify_one();
     }
 
-    /// Returns the nodes to poll now. Each is polled at least once in a `period`.
+    /// Returns the nodes to poll now. Each is polled at least once in a `period`. As a side effect, this records the
+    /// time if the holdings of all sources are current.
     pub(crate) fn nodes_due_for_poll(&self, view: &View, period: Duration) -> Vec<NodeId> {
         let state = &mut *self.state.lock();
         state.update_all_reported_at(view);
@@ -137,6 +142,7 @@ impl Inventory {
         for &tag in vaults {
             let Some(vault) = state.vaults.get(&tag) else { continue };
             vault.stripes.for_each_shard_of(source, (first, last), &mut |prefix, scheme, index| {
+                // If the width overflows, a single range covers all prefixes.
                 let range_index = span.checked_add(1).map_or(0, |width| (prefix - first) / width);
                 let sum = &mut ranges.sums[range_index as usize];
                 *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
@@ -145,17 +151,20 @@ impl Inventory {
         ranges
     }
 
-    /// Applies a node's report. Returns `None` if that node is not a source, or if some holdings were ignored because
-    /// of `UNPROVEN_LIMIT`.
+    /// Applies a node's report. Returns `None` if that node is not a source, in which case nothing is applied. Also
+    /// returns `None` if some holdings were ignored because of `UNPROVEN_LIMIT`, in which case the others are applied.
     pub(crate) fn apply_holdings(&self, mut report: HoldingsReport<'_>, local_node: &NodeId) -> Option<AppliedReport> {
         let state = &mut *self.state.lock();
         let source = state.sources.number(&report.node)?;
         let local_number = state.sources.number(local_node);
         state.add_implied_removals(source, &mut report);
         if !report.holdings.is_empty() {
+            // By the version, repair and `save_holders` notice that the inventory has changed.
             state.version += 1;
         }
 
+        // A stripe is *unproven* if it is not listed and only this source reports it. A source at the limit may still
+        // change known stripes, but adds no new ones, so that a liar cannot fill this node's memory.
         let may_add_stripes = state.unproven_count(Claimant::Holder(source)) < UNPROVEN_LIMIT;
         let mut has_accepted_all = true;
         let mut has_lost_shard = false;

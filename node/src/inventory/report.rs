@@ -5,6 +5,16 @@
 //!
 //! The summary also says how far it can be trusted: whether the list of stripes is complete, and how current the
 //! information from each *source* is. A source is a node that this node polls for the shards that it stores.
+//!
+//! The wire has its own names for those facts:
+//!
+//! | on the wire | meaning |
+//! |---|---|
+//! | `lags` | other replicas may list stripes that were acknowledged without this node |
+//! | `is_whole` | the list is *reconciled*: it has every acknowledged stripe that some holder knows |
+//! | `complete_age_ms` | how long ago no source was stale |
+//! | a source's `is_behind` | the information from it is stale |
+//! | a source's `is_counted` | it is up, and has answered since it last came up |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,9 +61,11 @@ impl CachedSummaries {
 }
 
 impl InventoryState {
-    /// Returns whether the information from a responsive source is stale. That is so if a poll is outstanding, or if
-    /// the source has a newer live set than this inventory. The shards that it has deleted by that live set would look
-    /// lost.
+    /// Returns whether the information from a responsive source is stale. That is so if it has yet to answer a poll
+    /// that is due, or if it has a newer live set than this inventory. The shards that it has deleted by that live set
+    /// would look lost.
+    ///
+    /// A source that is down or unresponsive is never stale, because its shards do not count as available anyway.
     fn is_source_stale(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
         let is_unapplied = |(tag, live_set): (&VaultTag, &u64)| {
             self.vaults.get(tag).is_some_and(|vault| vault.applied_live_set < *live_set)
@@ -95,7 +107,8 @@ impl InventoryState {
     fn summary_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> SummaryInputs {
         let max_sets = MAX_SETS_PER_VAULT.min(MAX_SETS / vault_count.max(1));
         let mut inputs = SummaryInputs { max_sets, ..SummaryInputs::default() };
-        // A summary names a source by its position in `describe_sources`, and a zone by that of its first source.
+        // The stripe tables name a source by its `number`. A summary instead names it by its position in
+        // `describe_sources`, and names a zone by the position of its first source.
         let mut zone_positions = BTreeMap::new();
         for ((node, source), position) in self.sources.by_node.iter().zip(0..) {
             let zone_name = view.table.record(node).map(|record| record.cert.zone()).filter(|name| !name.is_empty());
@@ -105,7 +118,9 @@ impl InventoryState {
                     .nodes
                     .insert(source.number, NodeInfo { position, is_available: source.is_available(view, node), zone });
             }
-            // Only if the list may lack stripes can a silent source prove that an unlisted stripe was acknowledged.
+            // While the list is not reconciled, an unlisted stripe may have been acknowledged, and a source that has
+            // not reported may hold one more of its shards. If these sources could give the stripe enough holders, the
+            // summary includes it as doubtful instead of ignoring it.
             if !self.is_reconciled && !self.sources.is_up_to_date(view, node, source) {
                 inputs.unreported_node_count += 1;
             }
@@ -144,9 +159,7 @@ impl Inventory {
             sources: state.describe_sources(view),
             // A leaving node may lack new stripes, since no commit waits for it.
             lags: is_leaving || state.completeness.is_behind_replicas(view),
-            // This is true if no holder knows an acknowledged stripe that the list lacks.
             is_whole: state.is_reconciled,
-            // This is how long ago no source was stale.
             complete_age_ms: state.all_reported_at.map(|at| at.elapsed().as_millis() as u64),
             ..InventorySummary::default()
         }
@@ -170,7 +183,8 @@ pub(crate) fn margin(summary: &InventorySummary) -> Margin {
     let is_unreadable =
         |set: &HolderSet| !set.is_doubtful && set.holders.iter().filter(is_available).count() < set.needed as usize;
     let damaged = summary.vaults.iter().filter(|vault| vault.sets.iter().any(is_unreadable));
-    // Version 0.6 lists the affected vaults in a `Share`, each by the first four bytes of its id.
+    // Version 0.6 lists the vaults with unreadable data in a `Share`, each by the first four bytes of its id. That
+    // message has nothing to do with a member's share of the space.
     let vaults = Vec::from_iter(damaged.map(|vault| vault.vault as u32));
     let unreadable = (!vaults.is_empty()).then(|| Share { vaults, ..Share::default() });
     Margin { narrowest, unreadable, ..Margin::default() }

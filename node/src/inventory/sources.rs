@@ -3,7 +3,8 @@
 //!
 //! This file decides which nodes are due for a *poll*, a request for their holdings, and `sync::poll` sends it. A
 //! node's holdings count only if it has answered in its current *session*, that is, since it last came up or restarted.
-//! A new *round* begins whenever all nodes must be polled again.
+//! A new *round* begins whenever all nodes must be polled again, as after a lost shard, a newly listed stripe with
+//! unknown holders, a change of the tracked vaults, or a suspension of this node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub(crate) struct PollResult {
     pub(crate) cursor: Cursor,
     /// The number of the newest live set that the node has accepted, for each vault that it was asked about.
     pub(crate) live_set_numbers: BTreeMap<VaultTag, u64>,
-    /// When all its holdings were last compared.
+    /// When the checksums of all its holdings were last compared with this inventory's record of them.
     pub(crate) compared_at: Instant,
 }
 

@@ -1,11 +1,12 @@
-//! A compact table of one vault's stripes and their holders, with 28 bytes for each stripe.
+//! A compact table of one vault's stripes and their holders, with 28 bytes for each stripe. The inventory, a head
+//! replica's record of which stripes must exist and where they are, has one such table for each vault.
 //!
 //! In a small cluster, nearly all stripes have one of a few sets of holders. So the holders are interned: a row only
 //! points to its *class*. A summary of the vault then reads the classes, and not the rows.
 //!
 //! Stripes with the same holders differ in which holder has which shard. So a class numbers its shards from 0 up, and
-//! each row packs the real indices. For example, the stripes "A has shard 0, B has 1" and "A has 1, B has 0" share the
-//! class "A has 0, B has 1". Their rows pack the indices `[0, 1]` and `[1, 0]`.
+//! each row packs the real indices. For example, the stripes "A has shard 3, B has 5" and "A has 1, B has 0" share the
+//! class "A has 0, B has 1". Their rows pack the indices `[3, 5]` and `[1, 0]`.
 //! A stripe with more than 16 shards does not fit that packing, so its class keeps the real indices.
 //!
 //! A stripe is *listed* if its upload is known to have been acknowledged. It is *unproven* if only one party claims
@@ -60,7 +61,7 @@ pub(crate) enum ListState {
     /// Only its holders have reported it.
     #[default]
     Unlisted,
-    /// A live set omits it.
+    /// It was pruned: a live set, a prune's numbered list of the stripes that are still needed, omits it.
     Dropped,
 }
 
@@ -148,7 +149,8 @@ impl StripeClass {
         self.shards.chunk_by(|left, right| left.node == right.node).map(|shards| shards[0].node)
     }
 
-    /// Returns whether such a stripe has enough holders for its writer to have considered the upload successful.
+    /// Returns whether such a stripe has enough holders for its writer to have considered the upload successful. That
+    /// takes k plus half of m, rounded up.
     pub(crate) fn has_enough_holders(&self) -> bool {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
@@ -228,10 +230,12 @@ impl StripeTable {
     pub(crate) fn set(&mut self, prefix: Prefix, row: StripeRow) {
         let StripeRow { mut class, bytes, live_set_number } = row;
         let full_shard_count = class.scheme.map_or(0, Scheme::n);
+        // A holder may report any index. One outside the scheme names no shard, and might not fit the packed row.
         class.shards.retain(|shard| usize::from(shard.index) < full_shard_count);
         let replaced_row = if class.shards.is_empty() && class.list_state != ListState::Listed {
             self.rows.remove(&prefix)
         } else {
+            // Bring the class into its canonical form, so that equal classes are interned only once.
             class.shards.sort_unstable();
             class.shards.dedup();
             if class.holders().count() >= full_shard_count {

@@ -90,6 +90,8 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
 /// this node's own lost shards, so that a reader can tell whether other replicas' summaries have missed them.
 pub(crate) fn summary(sync: &InventorySync, view: &View) -> wire::Count {
     detect_missed_commits(sync);
+    // The shards of the nodes that are excluded for failing audits do not count. `wire::Count` is the summary's
+    // message.
     let summary = sync.inventory.summary(view, &sync.scores.excluded(), sync.own_record.is_leaving());
     let local_shards = &sync.inventory.local_shards;
     wire::Count { run: local_shards.run_id, losses: local_shards.reportable_losses(Instant::now()), ..summary }
@@ -121,7 +123,7 @@ fn update_inventory(sync: &InventorySync) {
         vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.followed_live_set(&vault))).collect();
     let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);
     if have_vaults_changed {
-        // Local stripes of a newly tracked vault may be missing from its list.
+        // Local stripes of a newly tracked vault may be missing from its list, so `maintenance` must check them all.
         sync.inventory.local_shards.make_all_listing_candidates();
         sync.inventory.poll_due.notify_one();
     }

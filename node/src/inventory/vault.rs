@@ -3,10 +3,11 @@
 //! A stripe is *listed* once its upload is known to have been acknowledged, *unlisted* while only its holders have
 //! reported it, and *dropped* once a live set has pruned it. Each stripe has a row, found by the first eight bytes of
 //! its id (`Prefix`). The row's `class` has its state, scheme and holders, and is stored once for all rows that share
-//! it.
+//! it. A holder is named by a small `NodeNumber`.
 //!
-//! A live set is a numbered list of the stripes that a vault still needs. It cannot know later uploads, so each row has
-//! a `live_set_number`. For example, a stripe with the number 7 is pruned if live set 8 omits it, but not if 7 does.
+//! A live set names the stripes that a vault still needs, and has a number. It cannot know later uploads, so each row
+//! has a `live_set_number`. For example, a stripe with the number 7 is pruned if live set 8 omits it, but not if 7
+//! does.
 
 use std::sync::Arc;
 
@@ -51,6 +52,7 @@ impl VaultInventory {
         // A live set looks only at prefixes, so any id with this prefix will do.
         let stripe = lowest_id_with_prefix(prefix);
         let written_under = u64::from(live_set_number);
+        // A row has only one number, which stands for both the stripe's upload and its last reuse.
         let last_reused_under = written_under;
         live_set.is_unreferenced(&stripe, written_under, last_reused_under)
     }
@@ -95,7 +97,8 @@ impl VaultInventory {
         let mut stripe = previous.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
         if let Some(HeldShards { scheme, indices, bytes, live_set_number }) = shards {
-            // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
+            // If this node holds a shard, it has read the header itself, and ignores what others claim about it. Its
+            // own report still counts, because the reporting node's shards were removed above.
             if !stripe.class.holders().any(|holder| Some(holder) == local_node) {
                 stripe.class.scheme = Some(*scheme);
                 if *bytes > 0 {
@@ -111,6 +114,8 @@ impl VaultInventory {
             }
         }
         let has_lost = previous.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
+        // The flag stays set until the stripe has all its holders again. It tells a lost shard from one that is not
+        // reported yet.
         stripe.class.has_lost_shard |= has_lost;
         if stripe != previous {
             self.store_row(prefix, stripe);
@@ -130,7 +135,8 @@ impl VaultInventory {
     /// Applies the live set to up to `limit` stripes from `first` on, and removes the holders that `should_keep_holder`
     /// rejects.
     ///
-    /// Adds the stripes that leave the list to `dropped`. Returns the prefix at which the next batch starts.
+    /// Adds the stripes that leave the list to `dropped`. The caller must remove those from the checksums, because a
+    /// row lacks the full id. Returns the prefix at which the next batch starts.
     pub(super) fn clean_up_batch(
         &mut self,
         first: Prefix,

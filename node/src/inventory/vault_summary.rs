@@ -1,11 +1,15 @@
-//! Summarizes one vault's stripes for the verdict.
+//! Summarizes one vault's stripes for the verdict, the answer to whether the data is safe.
 //!
 //! The summary groups the stripes into *holder sets*. For example, the set "A, B and C; 2 needed; 5 GB" says that 5 GB
 //! can be read while two of those nodes are up. The weakest sets are reported individually, and the rest are merged
 //! pessimistically.
 //!
-//! The input is a `StripeTable`, which already groups the stripes with the same scheme and holders into a *class*. The
-//! summary is sent together with a list of nodes, and names each node by its position in that list.
+//! The input is a `StripeTable`, which already groups the stripes with the same scheme and holders into a *class*. A
+//! class also says whether its stripes are *listed* (their upload was acknowledged), *unlisted* (only holders have
+//! reported them) or *dropped* (pruned).
+//!
+//! The table names a node by its `NodeNumber`. The summary is sent together with a list of nodes, and instead names
+//! each node by its position in that list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,6 +77,9 @@ struct RankedHolderSet {
 impl SummaryInputs {
     /// Pairs each holder with one shard that no other holder is paired with. The verdict counts nodes, so neither two
     /// copies of a shard nor two shards on a node may count twice.
+    ///
+    /// For example, if A has the shards 0 and 1 and B has only shard 1, B is paired with 1 and A with 0. If both have
+    /// only shard 1, just one of them counts.
     fn distinct_holders(&self, class: &StripeClass) -> DistinctHolders {
         let by_node = class.shards.chunk_by(|left, right| left.node == right.node);
         let mut candidates: SmallVec<[(NodeInfo, &[Shard]); 16]> =
@@ -87,6 +94,7 @@ impl SummaryInputs {
         for (node, shards) in candidates {
             let mut shard_bits = shards.iter().map(|shard| 1_u128 << shard.index);
             if node.is_available {
+                // A node's shards have different indices, so the sum of their bits is their union.
                 available_shards |= shard_bits.clone().sum::<u128>();
             }
             if let Some(bit) = shard_bits.find(|bit| paired_shards & bit == 0) {
@@ -95,8 +103,9 @@ impl SummaryInputs {
             }
         }
 
-        // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
+        // The scheme is unknown if no holder has reported the stripe. Any k above 0 then shows it as unreadable.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
+        // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
         let available_count = nodes.iter().filter(|node| node.is_available).count();
         if available_count < k && available_shards.count_ones() as usize >= k {
             nodes.truncate(available_count);
@@ -177,7 +186,8 @@ impl SummaryInputs {
             .iter()
             .filter(|(set, _)| set.tolerated_failures < 0 || set.tolerated_failures <= min_tolerated_failures);
         let bytes = most_at_risk.map(|(_, bytes)| bytes).sum();
-        // Choose `needed` so that exactly `min_tolerated_failures` of the holders may fail.
+        // Choose `needed` so that exactly `min_tolerated_failures` of the holders may fail. With five holders, 2 gives
+        // 3, and -1 gives 6, which marks the set as unreadable.
         let needed = (holders.len() as i64 - min_tolerated_failures) as u32;
         Some(HolderSet { needed, holders, bytes, is_doubtful, is_rest: true })
     }

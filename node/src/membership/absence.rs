@@ -33,8 +33,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Per day, one in this many of the ring's nodes may be declared lost, and always at least one.
 const RING_NODES_PER_DAILY_LOSS: usize = 10;
 
-/// After a gap in its checks, a witness must itself see a node down for `lost_after` divided by this, and at most for
-/// `MAX_OWN_OBSERVATION`. By then gossip would have reported a return.
+/// After a gap in its checks, a witness must itself see a node down for a 24th of `lost_after`, or for an hour if that
+/// is less. By then gossip would have reported a return.
 const OWN_OBSERVATION_DIVISOR: u32 = 24;
 const MAX_OWN_OBSERVATION: Duration = Duration::from_secs(3600);
 
@@ -80,7 +80,11 @@ impl Observation {
 #[derive(Debug, Default)]
 struct WitnessState {
     down: BTreeMap<NodeId, Absence>,
-    /// How long ago each node was picked or seen to be lost. Those of the last day use up the daily limit.
+    /// How long ago each node was picked, or was first seen to be lost. The rules are:
+    ///
+    /// - An entry that is younger than a day uses one of the day's slots.
+    /// - A node that has an entry is not picked again.
+    /// - An entry is dropped once it is a day old and its node is neither down nor lost.
     pick_ages: BTreeMap<NodeId, Duration>,
     /// The date of the last check that reached a majority, in milliseconds since 1970.
     checked_ms: Option<u64>,
@@ -106,7 +110,8 @@ impl WitnessState {
             Duration::from_millis(self.checked_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
         let gap = elapsed_wall_time.saturating_sub(watched_time).min(MAX_GAP);
         let has_gap = !self.had_majority_at_last_check || gap > INTERVAL;
-        // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself.
+        // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself. With
+        // 30 days, a gap counts towards an absence only up to 29 days and 23 hours.
         let max_absence = if has_gap {
             lost_after - MAX_OWN_OBSERVATION.min(lost_after / OWN_OBSERVATION_DIVISOR)
         } else {
@@ -129,6 +134,7 @@ impl WitnessState {
             self.advance_absences(observation, elapsed_uptime, lost_after);
         }
         self.had_majority_at_last_check = observation.has_majority;
+        // The picks age even without a majority. Only the absences and the votes need one.
         self.update_pick_ages(observation, elapsed_uptime);
         if !observation.has_majority {
             return Vec::new();
@@ -177,7 +183,8 @@ impl WitnessState {
     /// Picks at most `count` nodes that have been down for `lost_after`.
     ///
     /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and reserve a slot
-    /// for a node that is about to be due.
+    /// for a node that is about to be due. For example, A and B fail together, and there is one slot. A witness that
+    /// has noticed B a minute earlier still waits for A, which has the lower id.
     fn pick_due_nodes(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
         let almost_due_after = lost_after - SIMULTANEOUS_WINDOW.min(lost_after / 2);
         let candidates = self
@@ -190,9 +197,9 @@ impl WitnessState {
     }
 }
 
-/// In a newly joined node, repeats the votes that most of a node's earlier witnesses have cast. In a small cluster the
-/// newcomer is a witness too, and without its vote the votes on a lost node would fall below a majority, which would
-/// put that node back on the ring.
+/// If this node has just joined, repeats each vote on a lost node that most of the earlier witnesses have cast. In a
+/// small cluster the newcomer is a witness too. Without its vote, the votes would fall below a majority, which would
+/// put the lost node back on the ring.
 fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;

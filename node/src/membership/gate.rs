@@ -1,12 +1,15 @@
 //! Decides which peers may connect, and in which role. The transport asks its `Gate` during each handshake.
 //!
 //! The transport authenticates keys. The gates here check that certificates belong to this cluster and are neither
-//! revoked nor evicted. A *stranger*, who has no certificate, may connect too, but `rpc` lets it only ask for
-//! admission.
+//! revoked nor evicted. An evicted node passes the handshake, but `still_admitted` refuses each of its calls and
+//! datagrams. A *stranger*, who has no certificate, may connect too, but `rpc` lets it only ask for admission.
 //!
 //! A *delegate* is a member to which the cluster key has given the right to invite, and its *delegation* is the proof
 //! of that right. When the cluster key *dismisses* a delegate, the certificates that the delegate has issued become
 //! *void*, except for those that the dismissal lists as known.
+//!
+//! So a device's chain of trust is: the cluster key, possibly a delegate, the vault's certificate, and the device's
+//! certificate. The *issuer* of a certificate is the cluster key or the delegate, and messages call it the inviter.
 
 use std::sync::Arc;
 
@@ -40,7 +43,12 @@ impl MemberGate {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
     }
 
-    /// Checks a device's certificate and its vault's encoded certificate, which it adds to the member table.
+    /// Checks a device's certificate and its vault's encoded certificate. What happens to the latter depends on its
+    /// issuer:
+    ///
+    /// - If the issuer is valid, the certificate is added to the member table.
+    /// - If the issuer was dismissed and the table has a valid certificate for the vault, that one counts.
+    /// - Otherwise the device is refused.
     fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault_cert: &[u8]) -> Result<PeerRole, wire::Error> {
         let vault = VaultCert::decode(vault_cert)?;
         if vault.cluster() != self.cert.cluster() {
@@ -62,6 +70,8 @@ impl MemberGate {
             // The issuer was dismissed, and the table has no other certificate for this vault.
             return Err(void_vault_error(vault.vault()));
         }
+        // Check against the table in every case. What counts is the vault's certificate there, which may be another
+        // than the one that the device has shown.
         self.check_device_and_vault(&cert)?;
         Ok(PeerRole::Device(cert))
     }

@@ -41,7 +41,7 @@ impl SwimHandle {
     }
 }
 
-/// The receiving end of the queue.
+/// The receiving end of the queue, and a sending handle with which the failure detector's own probes report back.
 pub(crate) struct SwimQueue(pub(super) mpsc::Receiver<SwimInput>, pub(super) SwimHandle);
 
 /// Creates the queue.

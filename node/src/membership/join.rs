@@ -79,7 +79,7 @@ pub(crate) fn explain_call_error(error: &CallError) -> String {
 }
 
 /// Redeems a token for the node in `folder`, and puts its certificate and the member table there. The node gets `zone`
-/// unless the invite names one; if both are empty, it gets a zone of its own.
+/// unless the invite names one; if both are empty, it gets a zone of its own. `bind` opens the endpoint for the call.
 pub async fn join(
     folder: &Path,
     token: impl Into<Invitation>,
@@ -91,7 +91,7 @@ pub async fn join(
     check_kind(token)?;
     let key = identity::prepare_node_key(folder, rng)?;
     let (cert, table) = fetch_certificate(&key, token, zone, bind).await?;
-    // There is no log yet. The node imports this file when it starts.
+    // The node has no store yet. It imports this file when it starts.
     durable::replace(&folder.join(TABLE_FILE), &table.encode_to_vec())?;
     identity::save_certificate(folder, &cert)?;
     Ok(cert)

@@ -40,9 +40,9 @@ pub(crate) enum Renewal {
     Change,
     /// The node has started, has lost shards, or must supersede a record that this process did not sign.
     NewIncarnation,
-    /// The leaving node is empty, so the record says `left`. This has no such effect after a `Stay`.
+    /// The leaving node is empty, so the record says `left`. It does not if the departure was cancelled first.
     Left,
-    /// The operator cancels the departure. This has no such effect after a `Left`.
+    /// The operator cancels the departure. That is ignored if the record already says `left`.
     Stay,
 }
 
@@ -56,7 +56,8 @@ pub(crate) struct OwnRecord {
     store: Arc<SegmentStore>,
     add_mapped_addresses: AddMappedAddresses,
     uptime: UptimeMeter,
-    /// The capacity that was derived from the free space. Only used if none is configured. Held while it is saved.
+    /// The capacity that was derived from the free space. Only used if none is configured. The lock is held while the
+    /// value is saved.
     measured_capacity: std::sync::Mutex<Option<MeasuredCapacity>>,
     /// Limits a configured capacity to what the disk can hold.
     capacity_limiter: Mutex<CapacityLimiter>,
@@ -217,13 +218,16 @@ impl OwnRecord {
         let discovered_before =
             Vec::from_iter(published.iter().filter(|address| !configured.contains(address)).copied());
         let peer_count = view.ring.len().saturating_sub(1);
+        // The number of peers decides how many reports must agree on an address. The earlier addresses supply the
+        // router's address while no peer reports one.
         let mut discovered = self.membership.public_addresses.addresses(
             self.ctx.endpoint.local_address(),
             peer_count,
             &discovered_before,
         );
         if !configured.is_empty() {
-            // Beside configured addresses, loopback is of no use, and neither is one of their IPs with another port.
+            // Beside configured addresses, loopback is of no use. Neither is a discovered address that has the IP of a
+            // configured one, whose port the operator has chosen.
             discovered.retain(|address| {
                 !address.ip().is_loopback() && configured.iter().all(|known| known.ip() != address.ip())
             });

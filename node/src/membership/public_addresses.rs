@@ -2,6 +2,10 @@
 //!
 //! Behind a port-forwarding router or in a container, the machine does not know its public address, and a home
 //! provider changes it without warning. The result goes into this node's member record.
+//!
+//! The addresses are ordered like this: the machine's address in a VPN, if the members meet only there; its own IPv4
+//! and IPv6 addresses; and the addresses that peers report. A typical list is 192.168.1.2, 2001:db8::2, and then the
+//! router's 203.0.113.7.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,7 +22,8 @@ const MAX_REPORTS: usize = 256;
 /// The number of reports that must agree, if there are that many peers. A single one may be wrong.
 const MIN_AGREEING_REPORTS: usize = 2;
 
-/// The maximum number of accepted addresses: for each IP version the current one, and for a while the previous one.
+/// The maximum number of accepted addresses. That is enough for the current and the previous address of each IP
+/// version. If there are more, the lowest are taken.
 const MAX_ADDRESSES: usize = 4;
 
 /// The address that each peer last reported.
@@ -71,7 +76,8 @@ impl PublicAddresses {
     }
 }
 
-/// Returns the router's public IPv4 address among the `addresses` of a member record. The first is the machine's own.
+/// Returns the router's public IPv4 address among the `addresses` of a member record. The first is skipped, because it
+/// is the machine's own address, on its LAN or in a VPN.
 pub(crate) fn routers_address(addresses: &[SocketAddr]) -> Option<IpAddr> {
     addresses.iter().skip(1).map(SocketAddr::ip).find(|ip| is_global_ipv4(*ip))
 }
@@ -98,7 +104,9 @@ fn merge_addresses(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut repor
 
 /// Returns whether a reported address is worth publishing beside the machine's own.
 fn adds_information(reported: IpAddr, own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>) -> bool {
+    // A reported IPv4 address is new unless it is the machine's own.
     let IpAddr::V6(reported_v6) = reported else { return Some(reported) != own_ipv4 };
+    // If the machine knows no IPv6 address of its own, any that is not link-local is of use.
     let Some(IpAddr::V6(own_v6)) = own_ipv6 else { return !reported_v6.is_unicast_link_local() };
     // Peers normally see a temporary IPv6 address that changes daily, which is of no use. But if the machine's own
     // address is unique local (private), a reported one in another network is the router's translation of it.

@@ -20,6 +20,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     let on_each_change = async {
         while views.changed().await.is_ok() {
             if abandoned_nodes(&membership.view().table).next().is_some() {
+                // A node that was off may not know yet that the old node has run again.
                 membership.wait_until_caught_up().await;
                 declare_lost(&membership, key.as_ref());
             }

@@ -162,8 +162,8 @@ impl PeerScore {
 
     /// Returns the peer's uptime relative to the cluster's `mean_uptime`, at most 1.
     ///
-    /// Until a week is known, the result is a weighted mean with `NEWCOMER_SHARE_FRACTION`. For example, after two days
-    /// those days weigh 2/7, and `NEWCOMER_SHARE_FRACTION` 5/7.
+    /// Until a week is known, the result is a weighted mean with `NEWCOMER_SHARE_FRACTION`, the credit of 0.8 that an
+    /// unobserved node gets. For example, after two days those days weigh 2/7, and that credit 5/7.
     fn uptime_credit(&self, mean_uptime: f64) -> f64 {
         let windows = self.window_counts();
         let credited_windows = (windows.up as f64 / mean_uptime).min(windows.total() as f64);
@@ -277,8 +277,9 @@ impl PeerScores {
     /// passed. For example, a peer that passes all audits and is up 40 % of the time gets 0.5 if the mean is 80 %. The
     /// mean downtime costs nothing, because the scheme's parity covers it.
     ///
-    /// A peer without audits gets at most `NEWCOMER_SHARE_FRACTION`. It gets nothing after a month if it
-    /// `should_have_been_audited`, because it ought to hold enough shards for that.
+    /// A peer without audits gets at most `NEWCOMER_SHARE_FRACTION`. `should_have_been_audited` means that the peer
+    /// ought to hold so many shards that some audit was certain. Such a peer gets nothing if it has had no audit in a
+    /// month.
     pub(crate) fn credited_fraction(&self, node: &NodeId, should_have_been_audited: bool, mean_uptime: f64) -> f64 {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return NEWCOMER_SHARE_FRACTION };

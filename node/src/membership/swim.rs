@@ -2,7 +2,7 @@
 //!
 //! Gossip identifies a node by a `GossipIdentity`: its id and an *incarnation* number. A node that is wrongly declared
 //! down *refutes* that by switching to a higher incarnation. Each restart also raises the incarnation, through the
-//! `start_count` in the node's member record.
+//! `start_count` in the node's member record. Log messages call an incarnation a "life".
 //!
 //! foca trusts every peer, so this file adds three checks. A datagram counts only if it names the sender that TLS has
 //! authenticated. A node that SWIM declares down is only a *suspect* until a direct probe fails too (see `probe`). And
@@ -79,9 +79,9 @@ const REFUTATION_QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// After this many refutations in a row, a node raises the `start_count` in its record.
 const MAX_REFUTATIONS: u32 = 3;
 
-/// In a cluster of N, a node contacts each peer about twice in N probe periods. A peer that is silent for
-/// `SILENCE_ROUNDS` times as long, plus `SILENCE_MARGIN`, is probed, since gossip may be the only evidence that it is
-/// up.
+/// In a cluster of N, a node contacts each peer about twice in N probe periods. So a peer is probed once it has been
+/// silent for `SILENCE_ROUNDS` × N probe periods plus `SILENCE_MARGIN`, since gossip may be the only evidence that it
+/// is up.
 const SILENCE_ROUNDS: u32 = 3;
 const SILENCE_MARGIN: Duration = Duration::from_secs(30);
 
@@ -128,7 +128,8 @@ fn config(size: u32) -> foca::Config {
     let size = NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN);
     foca::Config {
         max_packet_size: PACKET_LIMIT,
-        // foca forgets nodes that have been down for a day, so `exchange::search` does this.
+        // foca could try to reach the nodes that are down, but forgets them after a day. So
+        // `exchange::retry_down_members` tries them instead.
         periodic_announce_to_down_members: None,
         probe_period: PROBE_INTERVAL,
         probe_rtt: DIRECT_PROBE_TIMEOUT,
@@ -237,9 +238,11 @@ impl Swim {
         let recorded_start_count =
             |identity: &GossipIdentity| view.table.record(&NodeId(identity.node)).map(|record| record.start_count);
         if recorded_start_count(&sender).is_none() {
+            // Have `exchange::contact_unknown_senders` fetch the sender's member table, which has its record.
             self.membership.unknown_sender.send_replace(Some(from));
         }
         let is_recorded = |member: &Member<GossipIdentity>| recorded_start_count(member.id()).is_some();
+        // An incarnation is implausible if it is far ahead of the `start_count` in its node's record.
         let is_plausible = |member: &Member<GossipIdentity>| {
             is_plausible_incarnation(member.id(), recorded_start_count(member.id()).unwrap_or(0))
         };
@@ -301,6 +304,7 @@ impl Swim {
             !suspects.nodes.contains(&node) && self.membership.view().is_up(&node)
         };
         if !is_known_up && self.foca.iter_members().any(|member| member.id().node == node.0) {
+            // `apply_effects` marks the nodes in this list up.
             self.effects.up.push(node);
         }
     }
@@ -312,6 +316,7 @@ impl Swim {
         self.last_contact.retain(|node, _| view.table.record(node).is_some());
         self.suspects.lock().failed_probes.retain(|node, _| view.table.record(node).is_some());
         let max_silence = SILENCE_MARGIN + SILENCE_ROUNDS * config(self.size).probe_period * self.size;
+        // `view.up` has the time at which each node came up, which also counts as evidence.
         let last_evidence = |node: &NodeId| self.last_contact.get(node).copied().max(view.up.get(node).copied());
         let silent = view
             .others_up()
@@ -325,14 +330,15 @@ impl Swim {
     /// incarnation.
     fn handle_goodbye(&mut self, identity: GossipIdentity) {
         let from = NodeId(identity.node);
+        // The `true` makes foca pass the news on to other nodes.
         if let Err(error) = self.foca.apply_many(std::iter::once(Member::down(identity)), true, &mut self.effects) {
             tracing::debug!(%error, from = %from.short(), "a goodbye was refused");
         }
-        // Ignore a goodbye from a past incarnation. Gossip may have brought this one already, and a probe may be
-        // running.
+        // Ignore a goodbye from a past incarnation, which foca has not recorded as down.
         if !self.foca.iter_membership_state().any(|member| *member.id() == identity && member.state() == State::Down) {
             return;
         }
+        // Gossip may have brought the news first, and made the node a suspect. No probe is needed any more.
         self.effects.down.retain(|node| *node != from);
         self.suspects.lock().nodes.remove(&from);
         if self.membership.set_liveness(from, false) {
@@ -379,8 +385,8 @@ impl Swim {
         self.switch_identity(GossipIdentity { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
         tracing::info!("peers considered this node down: it announced that it is up");
-        // Refuting has not helped, so peers must know a far higher incarnation. Request a record with a higher
-        // `start_count`.
+        // Refuting has not helped, so peers must know a far higher incarnation. Have the task in `network::rival` sign
+        // a record with a higher `start_count`.
         if self.refutation_backoff.attempts() > MAX_REFUTATIONS {
             self.membership.set_superseded();
         }

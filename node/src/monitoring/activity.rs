@@ -1,6 +1,6 @@
 //! The node's recent history for people: figures for each hour, and events in plain words.
 //!
-//! `changes` derives the events, the task in `follow` records them, and `json` serves them. No decision depends on the
+//! `changes` derives the events, the task in `sampler` records them, and `json` serves them. No decision depends on the
 //! history, so losing its file does no harm.
 
 mod changes;

@@ -72,6 +72,7 @@ fn update_store_and_transport(monitor: &Monitor) {
     metrics.store_segments.set(gauge_value(store.segments));
     metrics.store_bytes.with(StoreBytes::Live).set(gauge_value(store.live));
     metrics.store_bytes.with(StoreBytes::Dead).set(gauge_value(store.bytes.saturating_sub(store.live)));
+    // Gaps are regions of the log that recovery could not read, and `unusable` counts whole segment files.
     metrics.store_gaps.set(gauge_value(store.gaps + store.unusable));
     metrics.store_indexed.set(gauge_value(store.indexed));
     let transport = monitor.ctx.endpoint.stats();

@@ -37,8 +37,8 @@ pub(crate) struct GatheredOverview {
     /// The verdict, and the totals of stripes, vaults and nodes. Clients compute this part in the same way; the other
     /// fields are the details that a node's HTTP server adds.
     pub(crate) summary: ClusterOverview,
-    /// The verdict as it is worded for a dashboard, split into its parts. `None` if the verdict has expired and was
-    /// replaced by "unknown".
+    /// The same verdict as in `summary`, but worded for a dashboard and split into its parts. `None` if the verdict has
+    /// expired and was replaced by "unknown".
     pub(crate) dashboard_verdict: Option<VerdictText>,
     /// The verdict on each vault by itself.
     pub(crate) vault_verdicts: BTreeMap<VaultId, Verdict>,

@@ -100,6 +100,7 @@ impl PageSource for NodePage {
         })
     }
 
+    /// Waits until the overview of the cluster is current. Returns at once while the node is starting.
     fn wait_until_current(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(monitor) = self.running.get() {

@@ -2,8 +2,8 @@
 //!
 //! Each node announces a *beacon*, an mDNS service whose name is a rotating *tag* derived from the cluster's id. It
 //! never carries a key or a host name. Only members can recognize a tag, and a tag only makes an address worth trying:
-//! the certificate there decides. Nothing is sent unless the setting `beacon` is on and the node listens on all
-//! addresses.
+//! the peer there must still authenticate. Nothing is sent unless the setting `beacon` is on and the node listens on
+//! all addresses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

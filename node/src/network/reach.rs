@@ -3,6 +3,8 @@
 //! The node asks some members, the *witnesses*, to dial it from a fresh socket. `verdict` concludes from their reports
 //! whether it is publicly reachable or behind a router. A node behind a router stays connected to *rendezvous nodes*,
 //! which introduce callers to it. The result goes into the node's *advertisement*, a signed entry of the member table.
+//!
+//! The module `verdict` has nothing to do with the verdict on whether the data is safe.
 
 mod verdict;
 

@@ -48,8 +48,8 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
     let mut rng = network.ctx.rng();
     let mut last_logged = None;
     loop {
-        // A conflict shows in one of two ways: the member table gets a record that this process did not sign, or gossip
-        // says that this process is *outlived*, which means that peers know a later start of this node.
+        // A conflict shows in one of two ways. The member table gets a record that this process did not sign. Or gossip
+        // finds that this process has itself been superseded, which means that peers know a later start of this node.
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -62,6 +62,7 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
             continue;
         }
 
+        // This only computes the delay. The task sleeps for it below.
         let delay = backoff.wait(Instant::now(), rng.random());
         if let Some(record) = foreign_record {
             // The record's signer may have acknowledged heads that this process lacks. So the head replicas here stop

@@ -76,9 +76,11 @@ pub(super) struct GossipInputs {
 
 /// Returns the random amount by which the node's step counter jumps at this start.
 ///
-/// Peers remember that counter, and so reveal a data folder that was rolled back. Without the jump, an older copy would
-/// count through the very values that they remember. The amount reuses bits of the gossip seed, because another draw
-/// would change every seeded simulation.
+/// That counter rises as the node accepts heads, and peers remember its last value. So the head replicas can detect a
+/// data folder that was rolled back: a copy from step 100 has never taken the step 130 that a peer reports. Without the
+/// jump, the copy would soon count up to 130 again and notice nothing.
+///
+/// The amount reuses bits of the gossip seed, because another draw would change every seeded simulation.
 fn step_counter_jump(gossip_seed: u64) -> u32 {
     (gossip_seed >> 32) as u32
 }
@@ -104,9 +106,12 @@ impl Subsystems {
         mut seed_rng: StdRng,
         http: Option<SocketAddr>,
     ) -> Result<(Self, GossipInputs), StartError> {
+        // `Parts` is the injected environment. `bind` opens the network endpoint, with the connection and rate
+        // `limits`.
         let Parts { bind, executor, clock, limits, .. } = parts;
         let folder = config.data.clone();
 
+        // The membership, the head replicas and the endpoint do not need the context, and come first.
         let empty_table = MemberTable::new(identity.cert.cluster());
         let membership = Arc::new(Membership::open(store.clone(), identity.key.clone(), empty_table, clock.clone())?);
         let gossip_seed = seed_rng.next_u64();
@@ -120,6 +125,7 @@ impl Subsystems {
         let gate = new_gate();
         // `swim` is a handle, through which subsystems queue their reports for the failure detector.
         let (swim, swim_queue) = handle::queue();
+        // This says whose choice allows the node to publish its address on the DHT.
         let dht_consent_source = dht::ConsentSource::load_or_decide(&folder, config.dht, &membership.view());
         heads.load_history(&folder);
 
@@ -128,6 +134,7 @@ impl Subsystems {
         let ran_before_ms = earlier_running_ms(&folder, &store)?;
         let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seed_rng, ran_before_ms)?);
 
+        // State that several subsystems share.
         let mapping = Arc::new(Mapping::new(&ctx.config, ctx.endpoint.local_address()));
         let add_mapped_addresses = {
             let mapping = mapping.clone();
@@ -140,6 +147,7 @@ impl Subsystems {
         let alerts = Arc::new(Alerts::default());
         let inventory = Arc::new(Inventory::open(&folder, run_id));
 
+        // The subsystems, from the bottom up.
         let vaults = Arc::new(Vaults {
             ctx: ctx.clone(),
             membership: membership.clone(),
@@ -257,6 +265,7 @@ impl Subsystems {
         let Rpc { swim, .. } = &**rpc;
         let endpoint = &ctx.endpoint;
         let cluster_key = &ctx.identity.cluster_key;
+        // This metric counts how often the node has denied a claim that it is down.
         let refutations = ctx.metrics.refutations.clone();
         let detector = Swim::new(gossip.swim_queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
         reach::install_route_lookup(network);
@@ -279,7 +288,8 @@ impl Subsystems {
             exchange::contact_unknown_senders(membership.clone(), swim.clone(), endpoint.clone(), stop.clone()).boxed(),
         );
 
-        // Take nodes off the ring that are absent for long or were replaced, and revoke the rights of former delegates.
+        // Take nodes off the ring that are absent for long or were replaced, and revoke the right to invite from nodes
+        // that are no longer members.
         spawn(absence::run(ctx.clone(), membership.clone(), repair.scores.clone(), stop.clone()).boxed());
         spawn(dismissals::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
         spawn(replacements::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
@@ -305,11 +315,12 @@ impl Subsystems {
         spawn(live_sets::task::run(vaults.clone(), stop.clone()).boxed());
         spawn(history::task::run(vaults.clone(), stop.clone()).boxed());
 
-        // Decide which members are old enough to be trusted, and vote on the cluster's scheme.
+        // Decide which nodes have been members for long enough to be trusted, and vote on the cluster's scheme.
         spawn(vetting::run(ctx.clone(), membership.clone(), stop.clone()).boxed());
         spawn(scheme_vote::run(vaults.clone(), stop.clone()).boxed());
 
-        // Watch for overdue backups, count down to the deletion of ended vaults, and record the node's activity.
+        // Watch for overdue backups, count down for the vaults that are scheduled for deletion, and record the node's
+        // activity.
         spawn(stale_backups::run(vaults.clone(), stop.clone()).boxed());
         spawn(endings::task::run(vaults.clone(), stop.clone()).boxed());
         spawn(activity::sampler::run(monitor.clone(), stop.clone()).boxed());

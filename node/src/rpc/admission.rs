@@ -2,7 +2,8 @@
 //!
 //! An invite is handed over as one of two kinds of token. A *long* token admits either a node or a vault, and its
 //! secret is sent to the inviter (`redeem`). A *short* token admits both, in two separate steps. Its secret is the seed
-//! of a key pair and is never sent: the newcomer signs a *claim* with that key, which says what it wants (`claim`).
+//! of a key pair and is never sent: the newcomer signs a *claim* with that key, which says what it wants (`claim`). A
+//! new device of an existing vault also gets a short token, with which it claims its encrypted keys.
 //!
 //! Only the node that issued an invite redeems it, and other members forward the call to that node. `issue` creates
 //! invites, `certify` issues the certificate for a redeemed one, and `recovery` serves owners who have lost a computer.
@@ -36,7 +37,7 @@ use crate::vaults::key_bundles::KeyBundles;
 /// The timeout for forwarding an invite to the inviter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node that does not answer within this time may be replaced.
+/// The timeout of the probe in `is_down`. A node that does not answer in time may be replaced or voted lost.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The state of the calls that admit new nodes, vaults and devices.
@@ -108,7 +109,7 @@ async fn is_down(admission: &Admission, node: NodeId) -> bool {
     result.is_err_and(|error| error.code().is_none())
 }
 
-/// Redeems a token whose secret is sent.
+/// Redeems a long token, whose secret is in the call. Forwards the call if another node has issued the invite.
 pub(super) async fn redeem(
     admission: &Arc<Admission>,
     caller: &Caller,
@@ -149,8 +150,11 @@ pub(super) async fn claim(
     caller: &Caller,
     call: wire::Claim,
 ) -> Result<reply::Kind, wire::Error> {
+    // `token` is the public key that is derived from the token's secret, and `key` is the newcomer's own.
     let TokenClaim { cluster, token, kind, key, zone } = TokenClaim::decode(&call.claim)?;
     check_cluster(admission, cluster.as_bytes())?;
+    // A node may be forwarding the claim of a newcomer, so it may name another key than its own. A device's claim is
+    // never forwarded.
     let is_forwarded = matches!(caller.role, PeerRole::Node(_)) && kind != ClaimKind::Device;
     if key != caller.key && !is_forwarded {
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
@@ -189,6 +193,7 @@ async fn fetch_key_bundle(admission: &Arc<Admission>, token: PublicKey) -> Resul
 async fn preview_invite(admission: &Arc<Admission>, view: &View, hash: InviteHash) -> Result<reply::Kind, wire::Error> {
     let terms =
         admission.blocking(move |admission| admission.invites.zone_and_quota(hash, admission.ctx.now_ms() / 1000));
+    // The outer error is that of the executor, and the inner one the refusal of the invite.
     let (zone, quota) = terms.await.map_err(internal_error)??;
     let table = view.table.exchange().for_newcomer(view.contacts());
     Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }))

@@ -1,12 +1,14 @@
-//! The calls that list, prove and check shards, and the parts that all shard calls share. `write` stores shards, and
-//! `read` reads them.
+//! The calls that list, prove and check shards, that alert repair or assign a rebuild, and the parts that all shard
+//! calls share. `write` stores shards, and `read` reads them.
 //!
-//! A damaged shard counts as missing in all calls but reads. A device sees only the stripes of its own vault, except
-//! through the calls for *gifts*, with which a member reads data that another has given to it.
+//! A damaged or unreadable shard, which the store calls *impaired*, counts as missing in all calls but reads. A device
+//! sees only the stripes of its own vault, except through the calls for *gifts*, with which a member reads data that
+//! another has given to it.
 //!
 //! Each prune publishes a *live set* with the next number, which lists the stripes that the vault still needs. A stripe
-//! is *condemned* once a live set omits it and the grace period has passed. A *hold* is a writer's request to keep a
-//! stripe whatever the live sets up to a given number say. It takes the stripe out of the trash again.
+//! is *condemned* once a live set omits it and the grace period has passed. A writer that still needs a stripe places a
+//! *hold* on it. A hold with the number n protects the stripe from the live sets 1 to n, and takes it out of the trash
+//! again unless a later one condemns it.
 
 mod read;
 mod write;
@@ -112,6 +114,7 @@ fn belongs_to_other_vault(rpc: &Rpc, stripe: &StripeId, visibility: Visibility) 
 /// the device read other vaults' shards for a gift reveals nothing new.
 fn check_gift_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = require_rights(caller, Rights::READ)?.device_vault();
+    // The vault has no such zone if its member has no node any more, or if the vault is scheduled for deletion.
     if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().zone_of_active_owner(&vault).is_none()) {
         return Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts"));
     }
@@ -218,6 +221,8 @@ fn is_home(view: &View, stripe: &StripeId, shards: &[ShardInfo]) -> bool {
 
 /// Describes a stripe's local `shards` for the reply, apart from `home`.
 fn describe_stripe(rpc: &Rpc, stripe: &StripeId, shards: &[ShardInfo], visibility: Visibility) -> wire::Holding {
+    // On the wire, `waiting` means that only the grace period keeps the stripe, and `complete` that k of its shards
+    // were once confirmed to exist. `needed` is k, and `width` is k + m.
     let index = |shard: &ShardInfo| shard.index as u32;
     wire::Holding {
         live: shards.iter().filter(|shard| shard.state == ShardState::Live).map(index).collect(),
@@ -259,6 +264,7 @@ pub(super) async fn prove(
 ) -> Result<wire::ProveShardReply, wire::Error> {
     on_shard(rpc, caller, &call.stripe, call.index, move |rpc, key| {
         let challenged_byte = call.offset..call.offset.saturating_add(1);
+        // Read through the live sets, so that the read does not take a condemned shard out of the trash.
         let read = rpc.vaults.live_sets.read(key, challenged_byte, VerifyBy::Store).map_err(|error| {
             if error.is_shard_lost() {
                 rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
@@ -305,11 +311,12 @@ pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) ->
         let stripe: StripeId = wire::id("stripe", &moved.stripe)?;
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
-        // Only nodes move shards, and only nodes that are up can be asked.
+        // Only nodes move shards, and here only a node sees all vaults. Only nodes that are up can be asked.
         if visibility == Visibility::AllVaults && !rpc.store.shards_of(&stripe).is_empty() {
             rpc.repair.alerts.add_move(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
+    // A call may report only moves. Otherwise `stripe` names a stripe that has lost a shard.
     if call.stripe.is_empty() && !call.moved.is_empty() {
         return Ok(wire::AlertReply {});
     }

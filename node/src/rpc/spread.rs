@@ -61,6 +61,7 @@ pub(super) async fn answer(
     let Some(permit) = rpc.helper_budget.begin(header.id(), upload_bytes) else {
         return Ok(wire::SpreadReply { ready: false });
     };
+    // `enrolls` tells the holders that the device is going to commit the stripe.
     let put_template = wire::PutShard { enrolls: call.enrolls, ..put_on_behalf_of_device(&header) };
     let encoded_shards = run_blocking(rpc, move |_| encode_and_verify(&header, &data)).await?;
     let time_limit = Duration::from_millis(call.timeout_ms.into());

@@ -1,7 +1,11 @@
 //! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
 //!
-//! The reply holds the vault's heads, its policy, and the number of the newest live set whose deletion grace period is
-//! over (`delay_elapsed` on the wire). On request, it has the vault's earlier heads instead.
+//! The reply holds the vault's heads and its *policy*, which sets the deletion grace period. On request, it has the
+//! vault's earlier heads instead.
+//!
+//! Each prune publishes a *live set* with the next number, which lists the stripes that are still needed. The reply
+//! also has the number of the newest live set whose grace period is over (`delay_elapsed` on the wire). From it, the
+//! caller learns which pruned data this node may have deleted.
 //!
 //! A policy's *rank* is its version number. A device that wants to change the policy attaches a `PrepareRequest`, as in
 //! Paxos. This replica then *promises* the next rank to that device, and reports its earlier promise, if any.
@@ -45,6 +49,7 @@ pub(crate) async fn answer_read_heads(
         });
     }
     let mut reply = vaults.heads.read(call).await?;
+    // On the wire, the call's `promise` is the `PrepareRequest`, and the reply's `promised` is the earlier promise.
     let view = if call.promise.is_empty() {
         vaults.membership.view()
     } else {
@@ -59,7 +64,7 @@ pub(crate) async fn answer_read_heads(
 }
 
 /// Adds the vault's policy and the progress of its grace period to a reply. `known_rank` is the rank of the policy that
-/// the caller has.
+/// the caller has. The policy itself is sent only if it is newer, and never if `known_rank` is `None`.
 fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault: VaultId, known_rank: Option<u64>) {
     let policy = view.table.vault_states().vault_policy(&vault);
     reply.vault_policy_rank = Some(policy.map_or(0, VaultPolicy::rank));

@@ -6,11 +6,14 @@
 //!
 //! Two flags warn callers of a real loss:
 //!
-//! - A replica is *forgotten* if its own disk has lost heads, by damage or a rollback. Other replicas can restore them.
-//! - It is *behind* if so many replicas were lost at once that acknowledged heads may be gone everywhere.
+//! - `forgotten` means that this replica has forgotten heads, because its own disk was damaged or rolled back. Other
+//!   replicas can restore them.
+//! - `behind` means that so many replicas were lost at once that acknowledged heads may be gone everywhere.
+//!   `Replica::has_lost_heads` returns this flag.
 //!
 //! `potluck_proto::replica` holds those rules. This file stores the replicas and answers calls. `loading` reads them at
 //! the start, `settling` runs the exchanges, and `steps` detects a data directory that was restored from an older copy.
+//! For that, each node has a *step counter*, which rises as it accepts heads and which its peers remember.
 
 mod digests;
 mod loading;
@@ -50,10 +53,11 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of exchanges of one vault's heads at once.
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
 
-/// The maximum number of bytes of `former` heads in one reply: heads of guests that a newer head has superseded.
+/// The maximum number of bytes of superseded heads in one reply. These are heads of guests, and the wire calls them
+/// `former`.
 const MAX_FORMER_HEADS_BYTES: usize = 512 << 10;
 
-/// The maximum number of nodes that a caller may name as its list.
+/// The maximum number of nodes that the caller of an exchange may name as its list.
 const LIST_LIMIT: usize = 64;
 
 /// The number of replicas in each state.
@@ -135,7 +139,8 @@ impl HeadReplicas {
         }
     }
 
-    /// Persists the step counters, as a head record under this node's own id. Only then may they be sent to peers.
+    /// Persists the step counters in the store's log, as a head record under this node's own id. Only then may they be
+    /// sent to peers.
     async fn persist_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let store = self.store.clone();
         let me = self.membership.view().me;
@@ -218,9 +223,12 @@ impl HeadReplicas {
             list: Bytes::copy_from_slice(replica.list().id().as_bytes()),
             settled: replica.settled(),
             past: replica.past().iter().map(list_of).collect(),
+            // This says whether the replica has ever held a head of the vault.
             known: !replica.heads().is_empty(),
             behind: replica.has_lost_heads(),
+            // If it is behind, this is the number by which the owner can accept the loss, and otherwise 0.
             loss: replica.loss_number(),
+            // Only `exchange` fills in the step, the value of the caller's step counter that this node remembers.
             memory: Some(wire::Memory { step: 0, forgotten: replica.forgotten() }),
             ..Default::default()
         }
@@ -264,7 +272,8 @@ impl HeadReplicas {
             Ok(is_new_head) => is_new_head,
             // The replica has a newer head. The reply shows that one, and is not marked as accepted.
             Err(RefusedHead::Dominated) => return Ok(Self::build_reply(&replica)),
-            // The head names an older live set than the replica's heads do, so the writer has missed a prune.
+            // The head names an older live set than the replica's heads do, so the writer has missed a prune. The error
+            // code calls a live set a "sweep".
             Err(error @ RefusedHead::WrongLiveSet) => {
                 return Err(wire::Error::new(Code::StaleSweep, error.to_string()));
             }
@@ -310,6 +319,7 @@ impl HeadReplicas {
         caller: NodeId,
         call: &wire::ExchangeHeads,
     ) -> Result<wire::HeadsReply, wire::Error> {
+        // A call with a digest names no vault. It compares all vaults that both nodes replicate.
         if !call.digest.is_empty() {
             return Ok(self.answer_digest(caller, call).await);
         }
@@ -317,6 +327,7 @@ impl HeadReplicas {
         // to it.
         self.last_comparisons.lock().remove(&caller);
         let vault = wire::id("vault", &call.vault)?;
+        // In this call `list` has the nodes themselves. In a read or a write, it has only the list's id.
         if call.list.len() > LIST_LIMIT {
             return Err(wire::Error::new(Code::BadRequest, "a replica list longer than its limit"));
         }
@@ -360,7 +371,8 @@ impl HeadReplicas {
             .collect()
     }
 
-    /// Marks all replicas as possibly lacking acknowledged heads. They must settle again before they count.
+    /// Marks all replicas as possibly lacking acknowledged heads. They must settle again before they count. Also
+    /// records a rollback for `take_rollback`, by which the inventory learns of it.
     pub(crate) async fn mark_forgotten(&self) {
         self.is_rolled_back.store(true, Ordering::Relaxed);
         let view = self.membership.view();

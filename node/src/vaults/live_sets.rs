@@ -6,9 +6,18 @@
 //! vault's deletion grace period has passed, and goes to the trash. A writer that wants to reuse a stripe raises its
 //! protection with a *hold*.
 //!
+//! A stripe passes through these states:
+//!
+//! | state | meaning | asked by |
+//! |---|---|---|
+//! | needed | the live set lists it, or it is protected | |
+//! | in its grace period | a live set omits it, but the owner can still undelete it | `is_in_grace_period` |
+//! | garbage, or condemned | the grace period is over, or its vault has ended | `condemns` |
+//! | trashed as garbage | its shards here are in the trash for that reason | `was_trashed_as_garbage` |
+//!
 //! The node *follows* one live set for each vault, which means that it collects garbage by it. `agreement` decides
-//! which, `collection` moves the garbage to the trash, and `task` drives both. The log messages call a live set a
-//! "sweep".
+//! which, `collection` moves the garbage to the trash, and `task` drives both. A live set is *applied* once all local
+//! stripes have been checked against it. The log messages call a live set a "sweep".
 
 mod agreement;
 pub(crate) mod calls;
@@ -46,7 +55,8 @@ const ENDED: u64 = u64::MAX;
 #[derive(Default)]
 struct GcState {
     followed: BTreeMap<VaultId, FollowedLiveSet>,
-    /// The stripes that a live set has moved to the trash, with their vaults.
+    /// The stripes that a live set has moved to the trash, with their vaults. Only these may be deleted without proof
+    /// that another node has a copy.
     trashed_as_garbage: BTreeMap<StripeId, VaultId>,
     /// Vaults that are reported to have a newer live set.
     hinted: BTreeSet<VaultId>,
@@ -104,7 +114,8 @@ impl LiveSets {
     #[must_use]
     pub(crate) fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = GcState::default();
-        // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
+        // If the log has lost records, recovery presumes trashed shards to be live. All live sets are then applied
+        // again.
         let is_log_complete = !store.with_table(LogTable::may_any_differ_from_log);
         for vault in store.fact_keys(RecordKind::LiveSet).into_iter().map(VaultId) {
             let record = store.read_fact(RecordKind::LiveSet, vault.0).map_err(|error| error.to_string());
@@ -180,12 +191,13 @@ impl LiveSets {
     }
 
     /// Returns whether a stripe must be neither repaired nor moved: it is condemned here, or its grace period is
-    /// already over on most other nodes.
+    /// already over on most other nodes, which would refuse its shards.
     pub(crate) fn is_abandoned(&self, stripe: &StripeId, shards: &[ShardInfo]) -> bool {
         let state = self.state.lock();
         state.trashed_as_garbage.contains_key(stripe)
             || state
                 .omitted_in_grace_period(stripe, shards)
+                // The stripe is garbage elsewhere if the grace period of a live set after its last one has ended there.
                 .is_some_and(|(followed, last_needed)| last_needed < followed.grace_ended_elsewhere_through)
     }
 
@@ -207,6 +219,7 @@ impl LiveSets {
                 state.trashed_as_garbage.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
             (state.followed.get(vault).cloned(), condemned.collect::<Vec<_>>())
         };
+        // `shards` and `bytes` count what the live set has moved to the trash.
         let mut progress = wire::FollowLiveSetReply::default();
         for shard in condemned.iter().flat_map(|stripe| self.store.shards_of(stripe)) {
             progress.shards += 1;
@@ -216,7 +229,9 @@ impl LiveSets {
         wire::FollowLiveSetReply {
             live_set: followed.live_set.number(),
             done: followed.is_applied,
+            // The stripe that contains the live set tells apart two live sets with the same number.
             list: Bytes::copy_from_slice(followed.stripe.as_bytes()),
+            // During a grace period, this is the number of the newest live set whose grace period is over.
             delay_elapsed: followed.is_in_grace_period().then(|| followed.newest_past_grace_period()),
             waiting: followed.bytes_in_grace_period,
             ..progress
@@ -242,8 +257,8 @@ impl LiveSets {
         self.state.lock().ended.contains(vault)
     }
 
-    /// Revives a stripe for a caller that names live set `followed_number`, unless it is still condemned. Blocks on the
-    /// disk.
+    /// Places a hold: protects a stripe through the live set with this `number`, and takes it out of the trash. Does
+    /// nothing if the stripe is condemned even with that protection. Blocks on the disk.
     pub(crate) fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
         let protected_through = self.max_protected_through(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, protected_through) {
@@ -281,7 +296,8 @@ impl LiveSets {
         self.state.lock().followed.keys().copied().collect()
     }
 
-    /// Returns the followed live sets that are not applied to all local stripes yet.
+    /// Returns the vaults whose followed live set is not applied to all local stripes yet. Each comes with a version,
+    /// by which `mark_applied` notices a change in between.
     pub(crate) fn pending_versions(&self) -> BTreeMap<VaultId, LivenessVersion> {
         let state = self.state.lock();
         let pending = state.followed.iter().filter(|(_, followed)| !followed.is_applied);
@@ -318,8 +334,9 @@ impl LiveSets {
         followed.encode().map_or(Ok(()), |record| self.store.put_fact(RecordKind::LiveSet, vault.0, &record))
     }
 
-    /// Returns whether a live set differs from the followed one and is not older. Two devices may make live sets with
-    /// the same number at once. The replicas then agree on the one whose writer has merged the other.
+    /// Returns whether a live set should replace the followed one: it has a higher number, or the same number and
+    /// another stripe. The latter happens if two devices prune at once. One of them then merges the other's commit, and
+    /// the replicas come to agree on the live set that its head names.
     pub(crate) fn is_newer(&self, vault: &VaultId, number: u64, live_set_stripe: StripeId) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
@@ -334,8 +351,8 @@ impl LiveSets {
         let mut state = self.state.lock();
         if is_newer {
             tracing::info!(vault = %vault.short(), live_set = live_set.number(), "following a newer sweep");
-            // The stripes that it lists are needed again. Like any other shard, theirs may now be deleted only if
-            // another node proves that it has a copy.
+            // The stripes that it lists are needed again, so they lose their mark as garbage. Their shards then leave
+            // the trash for good only if another node proves that it has a copy.
             state.trashed_as_garbage.retain(|stripe, owner| *owner != vault || !live_set.contains(stripe));
             let followed = FollowedLiveSet::follow(state.followed.get(&vault), live_set_stripe, live_set, now);
             state.followed.insert(vault, followed);

@@ -1,14 +1,17 @@
 //! The rules of quotas: how many bytes of a vault this node accepts, and from whom. `rpc::quota` applies them to each
 //! shard that arrives.
 //!
-//! A quota limits devices, never repair. A node may send a shard beyond the quota if other nodes hold enough of its
-//! stripe. That shows that the stripe was stored before, so nobody can add new data this way.
+//! A quota limits devices, but it does not limit repairs. Another node may send this one a shard beyond the quota if
+//! further nodes hold enough of its stripe. That shows that the stripe was stored before, so nobody can add new data
+//! this way.
 //!
 //! Deleting files writes some bytes too, so a full vault gets a *reserve* of extra space. The reserve counts from a
-//! *baseline*: the vault's usage when it began to use the reserve. Space that the vault frees refills the reserve.
+//! *baseline*: the vault's lowest usage since it began to use the reserve, but at least its quota. Space that the vault
+//! frees refills the reserve.
 //!
 //! For example, a vault at its quota of 100 MiB may grow to 132 MiB. If a prune then shrinks it to 110 MiB, it has 22
-//! MiB of its reserve again.
+//! MiB of its reserve again. If the quota of a vault with 500 MiB is lowered to 100 MiB, its baseline is 500 MiB, so it
+//! can still write the 32 MiB with which it deletes files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,7 +30,7 @@ use tokio::time::Instant;
 /// snapshots, one by one.
 const RESERVE: u64 = 32 << 20;
 
-/// Extra bytes for stripes written for the next live set, so that a vault with no reserve left can still be pruned.
+/// Extra bytes for a prune's stripes, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
 /// Each rotation of the vault's keys (a new *epoch*) adds this much to its reserve, up to `MAX_EPOCHS` times. The
@@ -41,7 +44,7 @@ const SAVE_THRESHOLD: u64 = 8 << 20;
 /// The maximum number of vaults whose reserve is tracked.
 const MAX_VAULTS: usize = 65_536;
 
-/// The maximum number of stripes asked about at once.
+/// The maximum number of stripes for which peers are asked at once whether they hold its shards.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// How long to cache that peers hold a stripe, and that they do not.
@@ -61,7 +64,8 @@ pub(crate) struct QuotaAccount {
     pub(crate) allowed: u64,
     /// The bytes of shards that the vault has on this node.
     pub(crate) used: u64,
-    /// The vault's usage when its devices began to use the reserve, or its lowest usage since.
+    /// The baseline as `Quotas` last recorded it, or `None` if the vault is not using its reserve. `effective_baseline`
+    /// brings it up to date.
     pub(crate) saved_baseline: Option<u64>,
 }
 
@@ -88,7 +92,7 @@ impl QuotaAccount {
 }
 
 /// Returns a node's part of a vault's quota, in bytes. It is twice the node's fraction of the ring, so that the node
-/// can be a fallback for absent ones, and at least enough for one shard of each stripe.
+/// can be a fallback for absent ones. It is at least 1/n of the quota, which is enough for one shard of each stripe.
 pub(crate) fn node_allowance(quota: u64, ring_fraction: f64, scheme: Scheme) -> u64 {
     let fraction = (2.0 * ring_fraction).max(1.0 / scheme.n() as f64).min(1.0);
     (quota as f64 * fraction) as u64
@@ -135,7 +139,7 @@ pub(crate) struct Quotas {
 }
 
 impl Quotas {
-    /// Reads the reserves saved in `folder`. If the file is damaged, they start out full.
+    /// Reads the baselines saved in `folder`. If the file is damaged, all reserves start out unused.
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let saved = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
@@ -216,6 +220,7 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, u64>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("reserves", 1)?;
     let count = decoder.count("vaults", MAX_VAULTS)?;
+    // "ground" is the format's older name for a baseline.
     let baselines = (0..count).map(|_| Ok((decoder.id("vault")?, decoder.u64("ground")?)));
     let baselines = baselines.collect::<Result<_, DecodeError>>()?;
     decoder.finish()?;

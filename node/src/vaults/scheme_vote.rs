@@ -1,8 +1,10 @@
-//! The task that keeps this node's vote on the cluster's erasure scheme current. The rules are in `potluck-proto`.
+//! The task that keeps this node's vote on the cluster's erasure scheme current. Each node publishes its vote in the
+//! member table, and the median vote is in force. The rules are in `potluck-proto`.
 //!
-//! A `CapacityModel` has the nodes' sizes and the scheme that this node favours, and says whether a better scheme, such
-//! as one with more parity, is possible. More parity takes more space. So before it votes for a better scheme, the node
-//! reads the other nodes' usage reports, and checks that the members' data would still fit.
+//! A `CapacityModel` has the nodes' sizes and the scheme in force, and says whether a better scheme, such as one with
+//! more parity, is possible. More parity takes more space. So the node first reads the other nodes' usage reports, and
+//! checks that the members' data would still fit. Then it switches its own copy of the model to the better scheme, and
+//! votes for that.
 //!
 //! A node is *vetted* once it has been a member for long enough to be trusted. While there are enough vetted nodes,
 //! only their votes count.
@@ -25,7 +27,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two checks. Usage and peer scores change without any change of the member table.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long votes wait for the successor of a lost node.
+/// How long votes wait for the *successor* of a lost node, the new node that its owner sets up instead.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(3600);
 /// A change of scheme that the usage reports have ruled out is checked again after this time, or when the ring changes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
@@ -72,6 +74,7 @@ impl Voter {
         self.last_rejection.take_if(|rejection| rejection.is_outdated(view));
         self.last_rejection.is_none()
             && view.has_majority()
+            // Otherwise a dead node and its successor could count as two, and the scheme would need too many nodes.
             && model.has_seen_all_voters(|node| view.is_up(node))
             && model.has_better_scheme()
     }
@@ -137,10 +140,12 @@ fn withdraw_vote(vaults: &Vaults) {
 async fn keep_voting(vaults: &Vaults) {
     let mut views = vaults.membership.watch();
     let mut voter = Voter::default();
+    // The vote depends on which nodes are vetted, which is unknown just after the start.
     vaults.membership.wait_until_vetting_is_known().await;
     loop {
         let has_other_nodes = vaults.membership.view().table.records().nth(1).is_some();
         if has_other_nodes {
+            // Do not vote by an outdated member table, as after this node was off.
             vaults.membership.wait_until_caught_up().await;
         }
         let view = views.borrow_and_update().clone();
@@ -182,7 +187,7 @@ fn awaits_successor(view: &View, now_ms: u64) -> bool {
     let mut lost_nodes: Vec<_> = table.admin_records().replaced_nodes().map(|(node, _)| node).collect();
     lost_nodes.extend(recent_reports.map(|report| report.record.node()));
     let mut zones = lost_nodes.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
-    // A successor would be in the same zone.
+    // A person's nodes share a zone, so any other node in the lost node's zone counts as its successor.
     let has_remaining_node =
         |zone: &str| table.records().any(|record| record.cert.zone() == zone && !lost_nodes.contains(&record.node()));
     zones.any(|zone| !has_remaining_node(zone))

@@ -21,14 +21,14 @@ use self::history::UsageHistory;
 use crate::membership::View;
 use crate::store::{ShardInfo, VaultTag};
 
-/// One part in this many of each disk belongs to no share. That leaves free space for bytes that no member is charged
-/// for.
+/// A fifth of each disk belongs to no share. That leaves free space for bytes that no member is charged for.
 const UNCLAIMED_DIVISOR: u64 = 5;
 
 /// The pause between two rounds of collecting usage reports.
 pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A vault's usage and allowance at the last round, in bytes.
+/// A vault's usage at the last round, with the usage and the allowance of its member, who may have several vaults. All
+/// are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShareBalance {
     /// The vault's usage on this node.
@@ -50,7 +50,8 @@ impl ShareBalance {
 /// This node's state for enforcing shares.
 pub(crate) struct ShareAccounts {
     pub(crate) history: Mutex<UsageHistory>,
-    /// Repair's survey recomputes this, and repair adjusts it for the shards that it moves in between.
+    /// Repair recomputes this in its periodic pass over the local shards, and adjusts it for the shards that it moves
+    /// in between.
     pub(crate) uncharged: Mutex<UnchargedBytes>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, ShareBalance>>,
     /// Notified to request a new round.
@@ -86,8 +87,10 @@ pub(crate) struct UnchargedBytes {
 }
 
 impl UnchargedBytes {
+    /// Starts a count with no uncharged bytes. The budget for stripes without parity follows from the capacity that
+    /// this node offers according to the member table in `view`.
     pub(crate) fn new(view: &View) -> Self {
-        // While this node is alone, all stripes lack parity, and none is exempt.
+        // While this node is alone, all stripes lack parity and none is exempt, so the budget is 0.
         let own_record = if view.ring.len() > 1 { view.table.record(&view.me) } else { None };
         let offered_bytes = own_record.map_or(0, |record| record.weight());
         Self { by_vault: BTreeMap::new(), parityless_budget: offered_bytes / UNCLAIMED_DIVISOR }

@@ -1,9 +1,13 @@
 //! The inventory's work on the disk: loading it, saving it, dropping pruned stripes, and adopting stripes.
 //!
 //! The inventory has a *list* of the stripes whose upload was acknowledged, and knows their holders. Writers normally
-//! add their stripes to the list, but a list can be lost with its disk. So this node also *adopts* local stripes: it
-//! lists them itself, once enough nodes hold them or an audit has proved them. The *candidates* for that are the
-//! stripes that have recently gained a shard or passed an audit.
+//! add their stripes to the list. But the only replica that had listed a stripe may lose its disk, while other nodes
+//! still hold the shards. So this node also *adopts* local stripes: it lists them itself.
+//!
+//! The remains of a failed upload must not be listed, or they would count as lost data. So a stripe is adopted only
+//! once it has as many holders as a writer requires (k plus half of m), or an audit has proved that k of its shards
+//! exist. The *candidates* for that are the stripes that have recently gained a shard or passed an audit. All local
+//! stripes are candidates after a start, after a change of the tracked vaults, and after too many changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,9 +55,11 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
             let pause = adopt_candidates(sync).await;
             next_adoption_at = started_at + pause;
         }
+        // Retry the new entries that could not be appended to the inventory file.
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.flush_list()).await;
         }
+        // Wait for the hours of routine disk work too, so that the save does not wake an idle disk.
         if holders_saved_at.elapsed() >= SAVE_INTERVAL
             && disk_hours::is_time_to_save(sync.ctx.now_ms(), holders_saved_at.elapsed())
         {
@@ -147,6 +153,7 @@ fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId
         if tracked_vaults.binary_search(&vault).is_err() {
             continue;
         }
+        // `complete` is set once k shards of the stripe were confirmed to exist.
         let is_proved_by_audit = shards.iter().any(|shard| shard.complete);
         match sync.inventory.entry(vault, stripe) {
             // The stripe is already listed, or has been pruned.

@@ -4,8 +4,9 @@
 //! Nothing depends on the notification: replicas also poll periodically.
 //!
 //! The same changes update `Inventory::local_shards`, this node's record of its own shards. It needs the *losses*
-//! (removals of shards) for the node's status, and the stripes that have gained a shard, to check later that the
-//! inventory lists them.
+//! (removals of shards) for the node's status, each with the number of its change, by which a reader can tell whether a
+//! replica has seen it. It also needs the stripes that have gained a shard. Those become *listing candidates*, for
+//! which `maintenance` checks later that the inventory lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,9 @@ use crate::store::VaultTag;
 /// How long changes are batched before a notification.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Watches the store, and notifies the replicas of each changed vault until they have confirmed. It never returns.
+/// Watches the store, and notifies the replicas of each changed vault until the call succeeds. A failed call is
+/// repeated after `BATCH_DELAY` if the replica is still up, and otherwise when it has returned. This function never
+/// returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let pending_nodes = &Mutex::new(BTreeSet::new());
     let mut next_change_number = 0;

@@ -56,6 +56,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
 /// Polls one node and records the result. After a failure, it also waits out the backoff.
 async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
+    // The node may have gone down or left the cluster since it was due. Pause, so that this causes no busy loop.
     let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
     let poller = Poller { sync, view: &view, node, vaults: sync.inventory.tracked_vaults() };
     let mut views = sync.membership.watch();

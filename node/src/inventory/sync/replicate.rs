@@ -4,8 +4,12 @@
 //! A writer *enrolls* its stripes, adding them to the list, when it writes its head. Replicas then compare their lists
 //! by 256 checksums, one for each first byte of a stripe id, and send each other the parts that differ.
 //!
-//! Equal checksums are recorded as an *agreement*. From enough of those, the inventory concludes that its list is
-//! complete. In a reply, `is_whole` says that no holder knows an acknowledged stripe that the sender's list lacks.
+//! The wire's `Enroll` call has three jobs. It always adds its `stripes` to the list. If it has `sums`, it also asks
+//! for a comparison of the checksums. If it sets `lacking`, it also reports that those stripes lack shards.
+//!
+//! Equal checksums are recorded as an *agreement*. From enough of those, the inventory concludes that it has missed no
+//! commit (see `completeness`). A reply also says whether the sender's list is *reconciled* (`is_whole` on the wire):
+//! whether it has every acknowledged stripe that some holder knows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +43,7 @@ const MAX_CONCURRENT_COMPARISONS: usize = 16;
 #[derive(PartialEq, Eq)]
 struct ComparedState {
     list_checksum: u64,
-    /// How often this node may have missed commits.
+    /// How often this node was suspended or has rejoined the cluster, and so may have missed commits.
     interruption_count: u64,
     replica_up_since: Instant,
     replica_start_count: u64,
@@ -48,8 +52,8 @@ struct ComparedState {
 /// The other replica and the vault of a comparison.
 type ComparisonKey = (NodeId, VaultId);
 
-/// Adds those of `stripes` to the list that no live set has made garbage. Returns whether it has added them all. It may
-/// not, because the number of listed stripes without a holder is limited.
+/// Adds those of `stripes` to the list that no prune has made garbage. Returns false if some were left out. That
+/// happens when too many listed stripes have no holder, a limit that keeps made-up stripes from filling the memory.
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
@@ -104,7 +108,7 @@ fn compare_lists(
     let differing = differing_positions(&own_sums, &call.sums);
     let Some(replica) = replica else { return Ok(differing) };
     if own_sums == call.sums {
-        // Only a reply can say whether a list is whole.
+        // A call does not say whether the caller's list is reconciled. Only a reply does.
         let is_known_whole = false;
         sync.inventory.record_agreement(tag, replica, is_known_whole);
     }
@@ -118,6 +122,8 @@ fn compare_lists(
     Ok(differing)
 }
 
+/// Returns the error that makes a replica repeat its comparison later. This node's list is not loaded yet, or has had
+/// to leave out some of the caller's stripes, or is arriving from another replica.
 fn still_filling() -> wire::Error {
     wire::Error::new(Code::Overloaded, "this node is still filling its inventory")
 }
@@ -212,7 +218,8 @@ fn due_comparisons(
     due
 }
 
-/// Sends a node the parts of a vault's list in which its own differs. Returns `None` if the node does not answer.
+/// Sends a node the parts of a vault's list in which its own differs, and records an agreement if the lists are then
+/// equal. Returns `None` if a call fails or the local list cannot be read.
 ///
 /// It reads the inventory file in pages from the end, because a node that was down lacks only the newest stripes.
 async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: VaultId) -> Option<()> {

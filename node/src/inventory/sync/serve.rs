@@ -21,7 +21,8 @@ use crate::store::{ShardInfo, VaultTag};
 /// Shards that are read from the store's table at once.
 const PAGE_SIZE: usize = 1024;
 
-/// The holdings that a call has asked for, and its reply with only the fields that say how far they reach.
+/// The holdings that a call has asked for, and a reply in which only the fields for paging and for the differing ranges
+/// are set so far.
 struct PartialReply {
     holdings: Vec<Holding>,
     reply: HoldingsReply,
@@ -45,7 +46,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
             Some(ranges) => report_differing_ranges(sync, &vaults, ranges),
             None => report_changes(sync, &vaults, &call),
         };
-        // Read the live sets last, so that the caller learns of each one that has removed one of these shards.
+        // Read the live sets last, so that the reply names every live set that explains a missing shard.
         let live_sets = live_set_numbers(sync, &vaults);
         let encoded_holdings = holdings::encode(&vaults, &reported);
         HoldingsReply { lines: encoded_holdings.into(), live_sets, run: sync.inventory.local_shards.run_id, ..reply }
@@ -53,7 +54,7 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
-/// Returns the number of each vault's newest live set on this node, or 0 for an unknown vault.
+/// Returns the number of the live set by which this node collects each vault's garbage, or 0 if there is none.
 fn live_set_numbers(sync: &InventorySync, tags: &[VaultTag]) -> Vec<u64> {
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
@@ -131,7 +132,8 @@ fn holding_checksum(holding: &Holding) -> u64 {
 
 /// Returns the stripes of these vaults that have live shards here, in order, from the prefix `first` on.
 fn holdings_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
-    // A page excludes the id `after`. That skips no stripe: ids are hashes, and none has only zeros after its prefix.
+    // A page begins behind the id `after`, which at first is the prefix padded with zeros. That skips no stripe,
+    // because ids are hashes, and so in practice none ends in zeros like that.
     let mut after = (first > 0).then(|| lowest_id_with_prefix(first));
     let pages = std::iter::from_fn(move || {
         let page = sync.store.stripe_page(after, PAGE_SIZE);

@@ -46,11 +46,13 @@ impl OwnRecord {
         }
     }
 
-    /// Returns the `configured` capacity, or less if the disk is too small for it.
+    /// Returns the `configured` capacity, or less if the disk is too small for it. The limiter remembers earlier calls:
+    /// once a capacity is published, it is cut only after a shortage of several hours.
     fn limit_to_disk(&self, configured: u64) -> u64 {
         let view = self.membership.view();
         let published = view.table.record(&view.me).map(|record| record.capacity);
-        // A failing disk must not prevent the record that says that the node is full.
+        // After a disk error, keep the published capacity, so that a record which says that the node is full can still
+        // be signed.
         let disk_limit = self.store.max_size_on_disk().unwrap_or(published.unwrap_or(configured));
         self.capacity_limiter.lock().next(published, configured, disk_limit, self.ctx.running_ms())
     }
@@ -76,8 +78,9 @@ impl OwnRecord {
     /// Returns the fill level to publish, in sixteenths of the capacity. It depends on the `published_level`, so that
     /// usage near a boundary does not cause a new record with each change.
     pub(super) fn fill_level(&self, published_level: Option<u8>, capacity: u64) -> u8 {
-        // A member may store as much as its nodes contribute, and a full node contributes only what it holds. So a full
-        // node counts its trash too, or its member would lose space whenever shards have moved away.
+        // A member may store as much as its nodes contribute, and the contribution of a full node is computed from its
+        // fill level. Shards that have moved away still occupy its disk as trash. So a full node counts the trash too,
+        // or each move would lower its member's allowance.
         let usage = self.store.usage();
         let trash = if self.store.is_full() { usage.trash } else { 0 };
         capacity::fill(published_level, usage.live + trash, capacity)

@@ -1,6 +1,6 @@
-//! Keeps each peer's current *absence*, the time for which it has been down, with its score. The task in
-//! `membership::absence` computes the absences. They are kept here so that they survive a restart, and for repair and
-//! the status to read.
+//! Stores each peer's current *absence*, the time for which it has been down, in that peer's entry of `PeerScores`. The
+//! task in `membership::absence` computes the absences. They are kept here so that they survive a restart, and for
+//! repair and the status to read.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,10 @@ impl PeerScores {
         absences.map(|(node, peer)| (*node, peer.absence)).collect()
     }
 
-    /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
+    /// Returns when a peer went down, or `now` if this node has not noticed that.
+    ///
+    /// `generation` is the version of the peer's current member record, or `None` if it has none. A stored absence
+    /// counts only for the same generation, because a newer record proves that the peer has run since.
     #[must_use]
     pub(crate) fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
         let absence = self.peers.lock().get(node).map(|peer| peer.absence);
@@ -33,7 +36,8 @@ impl PeerScores {
         }
     }
 
-    /// Returns when the absences were last checked, if that is known.
+    /// Returns when the task in `membership::absence` last updated the absences, in milliseconds since 1970. After a
+    /// restart, that task adds the time since then to them.
     pub(crate) fn absences_checked_ms(&self) -> Option<u64> {
         *self.checked_ms.lock()
     }

@@ -1,4 +1,8 @@
 //! Saves and loads the peers' scores. FORMAT.md has the file's layout.
+//!
+//! A peer's *score* has decaying counts of its passed and failed audits, its uptime history, and its current absence.
+//! Uptime is recorded in *windows* of six hours. The history has the finished windows, and the current one is stored as
+//! its number, its count of samples, and how many of those found the peer up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +50,7 @@ impl PeerScores {
     }
 }
 
-/// Encodes a sum of audits. It fits, because such sums stay below 1 / (1 - `AUDIT_DECAY`).
+/// Encodes a decaying count of audits. It fits, because such counts stay below 1 / (1 - `AUDIT_DECAY`).
 fn thousandths(sum: f64) -> u32 {
     (sum * 1000.0).round() as u32
 }
@@ -79,6 +83,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
             PeerScore { passed, failed, window, samples, up_count, history, absence, last_unanswered: None },
         );
     }
+    // The file ends with the time of the last check of the absences, or 0. Older versions lack it.
     let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
     decoder.finish()?;
     Ok(PeerScores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })

@@ -4,6 +4,7 @@
 //! foca does no I/O. It calls its `Runtime`, which `Effects` implements, and `Swim` carries the requests out
 //! afterwards.
 //!
+//! An *incarnation* is a numbered identity of a node, which gets a new one whenever it restarts or denies being down.
 //! For each incarnation that it declares down, foca sets a `RemoveDown` timer to forget it later. A lying peer could
 //! invent any number of incarnations. So only one such timer is queued for each node, and it is postponed if a later
 //! incarnation was declared down meanwhile.

@@ -1,4 +1,4 @@
-//! How gossip identifies a node: by its id and an *incarnation* number.
+//! How gossip identifies a node to foca, the SWIM library: by its id and an *incarnation* number.
 //!
 //! Once gossip has declared an incarnation down, that is final. A node that restarts, or that was wrongly declared
 //! down, therefore continues with a higher one. The upper bits of an incarnation are the `start_count` in the node's
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// The number of low bits of an incarnation that count refutations.
 const REFUTATION_BITS: u32 = 20;
 
-/// How many starts gossip may put a node ahead of its record, which may be stale here. Without a limit, a liar could
-/// give the node an incarnation that it can never exceed.
+/// The most by which a gossiped start count may exceed that in the node's record, which may be stale here. Without a
+/// limit, a liar could give the node an incarnation that it can never exceed.
 const MAX_STARTS_AHEAD: u64 = 1024;
 
 /// A node's identity in gossip: its id and its incarnation.

@@ -10,6 +10,8 @@
 //! | from `REFRESH_AGE` | it is served, and a round starts in the background |
 //! | from `WAIT_AGE` | the client waits for that round |
 //! | from `EXPIRY_AGE` | if no round has finished, it is served with the verdict "unknown" |
+//!
+//! An overview whose verdict may soon change is refreshed and awaited earlier than that. See `overview_lifetime`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,13 +96,17 @@ impl Monitor {
         }
     }
 
-    /// Returns whether the cached overview is younger than `max_age`, or than the shorter lifetime that applies to it.
+    /// Returns whether the cached overview is younger than its `overview_lifetime`, which is at most `max_age`.
     fn is_overview_fresh(&self, max_age: Duration) -> bool {
         let Some(cached) = self.overview.latest.borrow().clone() else { return false };
         cached.started_at.elapsed() < self.overview_lifetime(&cached, max_age)
     }
 
-    /// Returns for how long an overview stays fresh. That is less than `max_age` if its verdict may soon change.
+    /// Returns for how long an overview stays fresh:
+    ///
+    /// - Not at all if its verdict says that nothing is stored, although this node has shards by now.
+    /// - For `max_age` if its verdict says how many failures are tolerated, and the same nodes are still up.
+    /// - Otherwise only until the next round may start, because the verdict may soon change.
     fn overview_lifetime(&self, overview: &GatheredOverview, max_age: Duration) -> Duration {
         let verdict = &overview.summary.verdict;
         let states_tolerated_failures = verdict.tolerated_failures.is_some();
@@ -127,6 +133,7 @@ impl Monitor {
                 EarlierReports::default().build_overview(self.membership.view(), &[], node_started_at)
             }
         };
+        // The overview has expired, or has no replies. Keep its figures, but replace all verdicts by "unknown".
         expired.summary.verdict = Verdict::pending("this node is asking the other machines");
         expired.dashboard_verdict = None;
         for verdict in expired.vault_verdicts.values_mut() {
@@ -184,6 +191,7 @@ impl EarlierReports {
         replies: &[(NodeId, StatusReply)],
         now_ms: u64,
     ) {
+        // These are lengths of time, unlike the other values here, which are times since 1970.
         let confirmed_absence_ms = confirmed_absences_ms(replies);
         let has_no_gap = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
         let absent_since_ms = |node: NodeId| {
@@ -202,6 +210,7 @@ impl EarlierReports {
     /// Replaces the smallest stripe width and the HTTP address of each member that has answered.
     fn update_widths_and_addresses(&mut self, replies: &[(NodeId, StatusReply)]) {
         for (node, status) in replies {
+            // The wire calls the smallest stripe width `narrowest`.
             match status.margin.as_ref().and_then(|margin| margin.narrowest) {
                 Some(width) => self.min_stripe_width.insert(*node, width),
                 None => self.min_stripe_width.remove(node),
@@ -280,7 +289,8 @@ fn current_shares(view: &View, replies: &[(NodeId, StatusReply)]) -> Shares {
         .without_departed(&view.table, always_shown_vault)
 }
 
-/// Asks the members for their status, those that are up first. Returns the replies that arrive in time.
+/// Asks the members that are up for their status. During `STARTUP_PERIOD` it asks the others too, after them. Returns
+/// the replies that arrive in time.
 async fn fetch_statuses(monitor: &Monitor, view: &View) -> Vec<(NodeId, StatusReply)> {
     let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
     nodes.retain(|node| view.is_up(node) || monitor.ctx.uptime() < STARTUP_PERIOD);

@@ -1,7 +1,8 @@
 //! Formats the *overview*, the state of the whole cluster as combined from all members' statuses, as Prometheus metrics
 //! for `/metrics/cluster`.
 //!
-//! One scrape of any node thus describes the whole cluster. All names begin with `potluck_cluster_`.
+//! One scrape of any node thus describes the whole cluster. All names begin with `potluck_cluster_`. In the metrics
+//! about nodes, "member" means a node. In those about vaults and shares, it means a person.
 
 mod nodes;
 mod repair;
@@ -49,8 +50,8 @@ fn single_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Returns a node's name without decoration, such as `attic`, or its short id if it has no name. This is the label
-/// `machine`, for use in selectors. The label `name` instead has the form for sentences, such as `"attic"` with quotes.
+/// Returns a node's name without quotes, or its short id if it has no name. This is the value of the label "machine",
+/// for use in selectors. The label "name" instead has the form for sentences, with quotes.
 pub(super) fn plain_name(member: &MemberSummary) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }

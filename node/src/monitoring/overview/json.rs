@@ -25,6 +25,7 @@ impl Monitor {
     pub fn cluster_json(&self) -> Value {
         let overview = self.latest_overview();
         let GatheredOverview { summary, view, scheme, free_capacity, .. } = &*overview;
+        // The lead is the verdict's first words.
         let headline =
             overview.dashboard_verdict.as_ref().map(|text| json!({ "lead": text.lead(), "reason": text.reason }));
         json!({
@@ -78,7 +79,8 @@ impl Monitor {
     }
 }
 
-/// Lists the reasons why stripes lack shards, each with the number of such stripes.
+/// Lists the reasons why stripes lack shards, each with the number of such stripes. The text is a whole sentence, and
+/// the predicate is that sentence without the number, such as "are being repaired".
 fn shortfalls_json(overview: &GatheredOverview) -> Value {
     let shortfalls = overview.summary.stripes.shortfalls.iter().map(|shortfall| {
         json!({
@@ -106,6 +108,7 @@ fn vaults_json(overview: &GatheredOverview) -> Value {
     vaults.collect()
 }
 
+/// Describes a node. Its name is optional, whereas its label, by which messages refer to it, always exists.
 fn member_json(member: &MemberSummary) -> Value {
     json!({
         "id": member.id.to_string(),

@@ -32,7 +32,8 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered.
+    /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered. `error_cache`
+    /// has the router's last PCP error, during which the same PCP request must not be repeated.
     pub(super) async fn get(mapping: MappingRequest, error_cache: &mut PcpErrorCache) -> Result<Self, MappingFailure> {
         let mut failure = MappingFailure::NoAnswer;
         for protocol in [Protocol::Pcp, Protocol::NatPmp, Protocol::Upnp] {

@@ -31,7 +31,7 @@ const ADDRESS: u8 = 0;
 const MAP: u8 = 1;
 const RESPONSE: u8 = 0x80;
 
-/// The result codes, in a response's fourth byte.
+/// The result codes, in a response's fourth byte. "Offline" means that the router has no uplink.
 const SUCCESS: u8 = 0;
 const UNSUPPORTED_VERSION: u8 = 1;
 const NAT_PMP_OFFLINE: u8 = 3;
@@ -90,10 +90,13 @@ pub(super) async fn map_by_nat_pmp(
     parse_nat_pmp_grant(mapping, ip, &exchange(mapping, &request).await?)
 }
 
+/// Parses the router's external address. The response has 12 bytes: a header of 8, and the address.
 fn parse_nat_pmp_address(response: &[u8]) -> Result<Ipv4Addr, MappingFailure> {
     Ok((&check_response(&[NAT_PMP, ADDRESS], response, 12)?[8..]).get_u32().into())
 }
 
+/// Parses a granted mapping. The response has 16 bytes: a header of 8, the internal and the external port with 2 each,
+/// and the lifetime with 4.
 fn parse_nat_pmp_grant(mapping: MappingRequest, ip: Ipv4Addr, response: &[u8]) -> Result<Grant, MappingFailure> {
     let mut rest = &check_response(&[NAT_PMP, MAP], response, 16)?[8..];
     if rest.get_u16() != mapping.port {
@@ -104,6 +107,7 @@ fn parse_nat_pmp_grant(mapping: MappingRequest, ip: Ipv4Addr, response: &[u8]) -
 
 /// Encodes a MAP request (RFC 6887, 7.1 and 11.1).
 fn map_request(mapping: MappingRequest, external_port: u16, seconds: u32) -> Vec<u8> {
+    // PCP writes every address as IPv6. The unspecified one, `any`, leaves the external address to the router.
     let (own, any) = match mapping.route.own {
         IpAddr::V4(own) => (own.to_ipv6_mapped(), Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()),
         IpAddr::V6(own) => (own, Ipv6Addr::UNSPECIFIED),
@@ -127,6 +131,7 @@ fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, MappingFailure>
     if response[24..37] != request[24..37] || response[40..42] != request[40..42] {
         return Err(MappingFailure::Garbled(Protocol::Pcp));
     }
+    // The external port and address follow from byte 42. Bytes 4 to 7 are the lifetime in seconds.
     let mut outside = &response[42..];
     let port = outside.get_u16();
     let ip = Ipv6Addr::from(outside.get_u128());
@@ -137,6 +142,8 @@ fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, MappingFailure>
 fn check_response<'a>(request: &[u8], response: &'a [u8], length: usize) -> Result<&'a [u8], MappingFailure> {
     let protocol = if request[0] == PCP { Protocol::Pcp } else { Protocol::NatPmp };
     match *response {
+        // The router does not speak this protocol. That counts as no answer, so that the caller goes on to the next
+        // protocol without reporting a refusal.
         [version, _, _, result, ..] if version != request[0] || result == UNSUPPORTED_VERSION => {
             Err(MappingFailure::NoAnswer)
         }

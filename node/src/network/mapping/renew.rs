@@ -41,6 +41,7 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
 
 /// Maintains the mapping for one IP version, unless port mapping is disabled for it.
 async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: watch::Receiver<bool>) {
+    // `Asking` is the initial state of each IP version for which port mapping is enabled.
     if network.mapping.state_for(family) != State::Asking {
         return;
     }
@@ -48,6 +49,7 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
     let mut held_lease = None;
     let mut retry_delay = MIN_RETRY_DELAY;
     let mut rng = network.ctx.rng();
+    // A request that the router has refused by PCP is not repeated while that error lasts.
     let mut error_cache = PcpErrorCache::default();
     loop {
         let route = DefaultRoute::find(family);
@@ -109,6 +111,7 @@ async fn renew_or_acquire(
     };
     match result {
         Err(MappingFailure::NoAnswer) if Instant::now() < held_lease.expires_at => Ok(held_lease),
+        // If UPnP has granted another external port, the router still has the old mapping too.
         Ok(new) if held_lease.needs_release_after(&new) => {
             held_lease.release().await;
             Ok(new)

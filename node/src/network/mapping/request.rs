@@ -53,7 +53,8 @@ pub(super) fn check_external_ip(ip: IpAddr) -> Result<(), MappingFailure> {
 pub(super) fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
-            // The first range is carrier-grade NAT (RFC 6598), and the second is DS-Lite (RFC 6333).
+            // The first range is carrier-grade NAT (RFC 6598), and the second is DS-Lite (RFC 6333). The third has
+            // "this network", loopback, multicast and the reserved addresses.
             let is_special = matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _] | [0 | 127 | 224.., ..]);
             !(is_special || ip.is_private() || ip.is_link_local())
         }

@@ -67,7 +67,7 @@ pub(crate) enum MappingFailure {
 }
 
 impl State {
-    /// The more informative state, or the first if they are equal.
+    /// Returns the more informative of the states for IPv4 and IPv6, or the first if they rank the same.
     pub(crate) fn best([first, second]: [Self; 2]) -> Self {
         let rank = |state| match state {
             Self::Off | Self::NotApplicable => 0,
@@ -79,7 +79,8 @@ impl State {
         if rank(second) > rank(first) { second } else { first }
     }
 
-    /// Puts a mapped address second. The first is for the local network, or is the operator's choice.
+    /// Inserts the mapped address, if there is one, at index 1 of the published `addresses`. The first stays in its
+    /// place, because it is for the local network or is the operator's choice.
     pub(crate) fn with_mapped_address(self, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if let Self::Opened { outside, .. } = self
             && addresses.first() != Some(&outside)

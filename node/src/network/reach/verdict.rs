@@ -8,6 +8,8 @@
 //! - `Punched`: knocks do not arrive, but a rendezvous node can introduce callers (hole punching).
 //! - `Relayed`: the router uses another external port for each destination (symmetric NAT), which defeats hole
 //!   punching.
+//! - `Unknown`: no witness has reported yet.
+//! - `Nobody`: the node needs a rendezvous node or a relay, and has none. This is only shown, and never published.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

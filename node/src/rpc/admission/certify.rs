@@ -1,9 +1,10 @@
 //! Redeems one of this node's invites: issues the certificate, and records the consequences in the member table.
 //!
-//! An invite may have two *parts*, which admit a node and a vault of the same member. They are redeemed separately.
+//! An invite may have two *parts*, which admit a node and a vault of the same person. They are redeemed separately.
 //! There are two consequences, both signed *decisions*:
 //!
-//! - The vault is assigned to its *owner*, which is recorded as the member's zone and, if it has one yet, its node.
+//! - The vault is assigned to its *owner*. A person is identified by the zone that their nodes share, so the owner is
+//!   recorded as that zone and, if there is one yet, a node.
 //! - The new node may *replace* an old one that is down, which takes the old one off the ring.
 //!
 //! A *returning* vault is one that the cluster knows already, as when its owner sets up a new computer. It keeps its
@@ -167,6 +168,10 @@ fn choose_zone(view: &View, request: &Redemption, invite: &Invite, all_invites: 
 
 /// Returns the decisions that follow from the redeemed parts of the invite: who owns its vault, and whether `old_node`
 /// is replaced.
+///
+/// For example, a person has lost the computer with their node A, and joins again with a node B. If B is admitted
+/// first, nothing is decided yet. When the returning vault is admitted, `old_node` is A, so the vault is assigned to B
+/// and A is replaced.
 fn resulting_decisions(
     admission: &Admission,
     view: &View,
@@ -208,6 +213,7 @@ fn should_assign(
         Some(VaultOwner { node: None, .. }) => has_new_node,
         // The owner has a node already. Only a returning vault changes it, and only if that node is down.
         Some(VaultOwner { node: recorded_node, .. }) => {
+            // `node_to_replace` returns the recorded node only if it is down.
             let is_recorded_node_down = *recorded_node == old_node;
             let has_different_node = has_new_node && new_owner.node != *recorded_node;
             is_returning && is_recorded_node_down && has_different_node

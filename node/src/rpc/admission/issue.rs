@@ -144,7 +144,8 @@ pub(in crate::rpc) async fn invite_successor(
     let now_s = now_ms / 1000;
     let node_invite =
         Invite::new(hash, InviteKind::Node, zone, lost_record.cert.capacity_limit(), now_s + SUCCESSOR_VALIDITY_S);
-    // The existing vault takes the place of the invite's vault part, so that the successor is linked to its owner.
+    // An invite's vault part links its node to an owner. So the existing vault is stored as having redeemed that part
+    // already.
     let vault_cert = cert.clone();
     save_invites(admission, move |invites| invites.add_successor(node_invite, &vault_cert, now_s)).await?;
     Ok(wire::AdminReply { token: token.to_string(), ..Default::default() })

@@ -26,7 +26,8 @@ pub(in crate::rpc) async fn fetch_vault(
     check_cluster(admission, &call.cluster)?;
     let view = admission.membership.view();
     let vault = VaultId::from(caller.key);
-    // A vault's certificate is void if the delegate that issued it has lost the right to invite.
+    // A vault's certificate is void if a member issued it by a delegated right to invite, and has since lost that
+    // right.
     let is_certificate_void = view.table.delegations().void_vault(&vault).is_some();
     if is_certificate_void {
         return Err(void_vault_error(vault));

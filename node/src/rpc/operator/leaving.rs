@@ -120,6 +120,9 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
 
 /// Returns how many other nodes a group's stripes need before this node may give up its shards. `nodes_with_space` is
 /// the number of other nodes on the ring that are not full.
+///
+/// For example, a 2+2 stripe needs four nodes if that many remain, and otherwise three, so that it keeps one parity
+/// shard. If only two remain and the vault has no owner any more, it needs just one.
 fn nodes_needed(table: &MemberTable, group: &StripeGroup, nodes_with_space: usize) -> usize {
     let Some(min_holders) = holders_needed_to_drop(group.scheme, nodes_with_space) else {
         // There is a node for each shard, so the stripes keep their full width.
@@ -161,6 +164,7 @@ fn width_warning(rpc: &Rpc, groups: &[StripeGroup], destinations: Destinations) 
         Destinations::WholeRing => (others.total, ""),
     };
     let mut too_wide_count = 0;
+    // This is the most nodes that any group needs.
     let mut widest = 0;
     let mut vaults_to_recode = BTreeSet::new();
     for group in groups {
@@ -218,6 +222,8 @@ async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let reports = peers.map(|node| async move { Some((node, report::fetch_status(rpc, node).await.report?)) });
     let reports: Vec<_> =
         reports.buffer_unordered(super::MAX_CONCURRENT_CALLS).filter_map(std::future::ready).collect().await;
+    // The check is whether all shards of the cluster fit on the remaining nodes, each with its used and its free space.
+    // This node's shards alone would not tell, because a node can take no second shard of a stripe.
     let local_bytes = rpc.store.usage().live;
     let total_bytes = reports.iter().map(|(_, report)| report.used).fold(local_bytes, u64::saturating_add);
     let capacity_of = |(node, report): &(NodeId, wire::StatusReply)| {
@@ -227,8 +233,9 @@ async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     if shards_fit(reports.iter().filter_map(capacity_of), width as usize, total_bytes) {
         return None;
     }
-    // Try again without the full nodes. With fewer nodes than shards, stripes omit some parity and so need less space.
-    // For example, stripes of four shards cannot grow if one of four nodes is full, but may fit on the other three.
+    // Try again without the full nodes. With fewer nodes than shards, stripes omit some parity and so need less space,
+    // which `shards_fit` takes into account by itself. For example, stripes of four shards cannot grow if one of four
+    // nodes is full, but may fit on the other three.
     let reports_with_space = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
     let fits_without_full_nodes = shards_fit(reports_with_space.filter_map(capacity_of), width as usize, total_bytes);
     (!fits_without_full_nodes).then(|| {

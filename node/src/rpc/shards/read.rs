@@ -1,12 +1,18 @@
 //! The calls that read a range of a shard, or its header.
 //!
-//! A read returns the shard as it is on disk, even if it is damaged, because the reader verifies every byte anyway.
+//! A read returns the shard as it is on disk, even if it is damaged, because the reader verifies every byte anyway. The
+//! store calls a damaged or unreadable shard *impaired*.
 //!
 //! A device reads only its own vault's stripes (`Visibility::OnlyVault`). Nodes may read any stripe, and so may the
 //! recipients of *gifts*, data that another member has shared (`Visibility::AllVaults`).
 //!
-//! A pruned stripe stays readable for its owner for as long as it is on disk. Its gifts end at once, and nodes are
-//! refused once it is in the trash.
+//! Who may read a stripe depends on its stage:
+//!
+//! | stage | its vault's devices | nodes | gift recipients |
+//! |---|---|---|---|
+//! | needed | yes | yes | yes |
+//! | pruned, but in its grace period | yes | yes | no |
+//! | *condemned*: in the trash as garbage | yes | no | no |
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,9 +51,11 @@ pub(in crate::rpc) async fn get(
 /// gift.
 fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
     let live_sets = &rpc.vaults.live_sets;
+    // The stripe is in the trash as garbage, or is waiting for the end of the grace period.
     if live_sets.was_trashed_as_garbage(stripe) || live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe)) {
         return true;
     }
+    // Those checks do not cover damaged shards, which the store lists separately.
     let damaged_shards = rpc.store.impaired_shards(stripe);
     damaged_shards.iter().any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
 }
@@ -103,6 +111,7 @@ fn read_intact(
         return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(store_error)?));
     }
     let key = ShardKey { stripe, index: wanted.index };
+    // A plain read would take a shard out of the trash. Reading through the live sets leaves a condemned one there.
     let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), VerifyBy::Reader).map_err(|error| {
         if error.is_shard_lost() {
             rpc.storage.report_corrupt(stripe, FoundBy::Read);
@@ -145,6 +154,7 @@ fn header_answer(shard: &ShardInfo, header: &SignedHeader) -> ServiceResponse {
 }
 
 fn range_answer(shard: &ShardInfo, ShardRead { header, tree, offset, data }: ShardRead) -> ServiceResponse {
+    // These are the hashes of the shard's blocks, with which the reader verifies the range.
     let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
     let reply = wire::GetShardReply { header, index: shard.index as u32, offset, chaining_values };
     ServiceResponse { reply: reply::Kind::GetShard(reply), payload: vec![data] }

@@ -1,7 +1,9 @@
 //! The `PutShard` call (a *put*), which checks the sender's rights and quota, verifies the shard, and stores it.
 //!
-//! A vault's live sets are numbered. A put names the newest one that its writer knew, and only a later live set can
-//! make the stripe garbage. A stripe is *condemned* once a live set has done that and the grace period has passed.
+//! Each prune publishes a *live set* with the next number, which lists the stripes that the vault still needs. A put
+//! names the newest one that its writer knew, and only a later live set can make the stripe garbage. For example, a
+//! stripe that is put with the number 5 survives if live set 5 omits it, but not if 6 does. It is then *condemned* once
+//! the grace period has passed.
 
 use std::sync::Arc;
 
@@ -39,8 +41,8 @@ fn put_error(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
 enum Sender {
     /// A device of this vault.
     Device(VaultId),
-    /// A helper node, for a device of this vault. The shard must pass the same checks as the device's own, including
-    /// the quota.
+    /// A helper node, which encodes and distributes a stripe for a device of this vault. The shard must pass the same
+    /// checks as the device's own, including the quota.
     Helper(VaultId),
     /// A node that repairs or moves the shard.
     Repair,
@@ -79,6 +81,8 @@ pub(in crate::rpc) async fn put(
         rpc.throttle.note_client_activity();
         check_named_live_sets(rpc, vault, &call).await?;
     }
+    // A repair's header is read early, because the quota check may have to ask other nodes about its stripe. That
+    // cannot happen in the blocking job below, which reads the header for all other senders.
     let repair_header = match (sender, &caller.role) {
         (Sender::Repair, PeerRole::Node(cert)) => Some(authorize_repair(rpc, &call, cert.node()).await?),
         _ => None,
@@ -157,10 +161,11 @@ fn verify_and_store(
     let result = rpc.store.put(header, index, payload, &tree, call.live_set);
     let is_new = result.map_err(|error| put_error(rpc, error, shard_record_len(call.header.len(), payload.len())))?;
     if is_new {
-        // If the shard was admitted as a repair, this keeps it from using up the space that a full vault has left.
+        // If the shard was admitted as a repair, this raises the level from which a full vault's reserve counts. So the
+        // repair takes none of the space that the vault's devices have left.
         quota::after_put(rpc, header, admission_reason);
     }
-    // If the put has named a newer live set, the stripe is no longer condemned.
+    // If the put has named a newer live set, the stripe is no longer condemned, so remove its mark as garbage.
     if !rpc.vaults.live_sets.condemns_local_shards(header) {
         rpc.vaults.live_sets.clear_trashed_as_garbage(&header.id());
     }
@@ -196,8 +201,8 @@ pub(in crate::rpc) fn read_header(
 /// Fails unless the caller may store this stripe. A device (`writer` is its vault) may store its own vault's stripes,
 /// signed by any of its unrevoked devices. A node (`None`) may pass on the stripes of any vault in the cluster.
 ///
-/// The holder of the cluster key can *end* a vault. Devices are refused as soon as the member table says so. Repair
-/// goes on until this node's countdown is over and it collects the vault as garbage.
+/// The holder of the cluster key can *end* a vault, which schedules its deletion. Devices are refused as soon as the
+/// member table says so. Repair goes on until this node has counted down 90 days and collects the vault as garbage.
 fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
     let view = rpc.membership.view();
     if view.table.vault(&header.vault).is_none() {

@@ -50,6 +50,8 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
     let before = vaults.endings.countdowns.lock().clone();
     let running_ms = vaults.ctx.running_ms();
     let (countdowns, expired) = update_countdowns(ended_vaults(&view.table), &before, running_ms);
+    // An ended vault is *expired* once its 90 days are over. One that was expired and no longer is has had its ending
+    // cancelled. The live sets treat only the expired vaults as ended.
     let was_expired =
         before.iter().filter(|(_, countdown)| countdown.remaining(running_ms).is_zero()).map(|(vault, _)| *vault);
     let cancelled: BTreeSet<VaultId> = was_expired.filter(|vault| !expired.contains(vault)).collect();
@@ -85,7 +87,8 @@ fn revive(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) 
     let mut revived = 0;
     for stripe in stripes {
         match vaults.store.header(stripe) {
-            // A hold takes the stripe out of the trash. The 0 leaves its live set number unchanged.
+            // `hold` takes the stripe out of the trash, unless the vault's own live set makes it garbage. The 0 gives
+            // it no further protection from live sets.
             Ok(header) if vault_ids.contains(&header.vault) => vaults.live_sets.hold(stripe, 0)?,
             // A stripe with a damaged header is left to repair.
             Err(error) if !error.is_shard_lost() => return Err(error),

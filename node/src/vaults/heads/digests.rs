@@ -1,12 +1,14 @@
 //! Compares digests with the other head replicas, so that the periodic exchange of heads covers only vaults that
 //! differ.
 //!
-//! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply carries a
-//! *fingerprint* of each vault's heads. A node that lies here only withholds its heads, which it always could.
+//! A *fingerprint* is a hash of one vault's heads, and a *digest* is a hash of the fingerprints of all vaults that two
+//! nodes both replicate. If their digests differ, the reply carries the fingerprints. A node that lies here only
+//! withholds its heads, which it always could.
 //!
 //! The same call lets the caller detect that its data directory was restored from an older copy. It sends its *step
 //! counter*, which rises as it accepts heads, and the peer replies with the last value that it remembers. `steps` then
-//! checks that the caller really had that value.
+//! checks that the caller really had that value. For example, a copy from step 5 has never had the step 9 that a peer
+//! remembers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +27,10 @@ pub(super) type AgreedVaults = BTreeSet<(NodeId, VaultId)>;
 
 /// The last comparison with a peer. It lets this node skip its own call if the peer has just made an equal one.
 pub(super) struct LastComparison {
-    /// This node's step counter, as it was last sent to that peer.
+    /// This node's step counter, as it was last sent to that peer. It comes with the ranges of values that the node has
+    /// had.
     sent_steps: wire::Steps,
-    /// The digest that the peer has sent since this node's last round, if it was the same as here.
+    /// The peer's digest, if the peer has called since this node's last comparison with it, and the digests were equal.
     matching_peer_digest: Option<Bytes>,
 }
 

@@ -2,11 +2,12 @@
 //!
 //! Each is a *fact*, a keyed record in the log. A replica's key is its vault's id. Every replica starts *unsettled*: it
 //! may have missed heads while the node was off, so it asks the other replicas before it counts in quorums. If the log
-//! is damaged, it may even have lost heads that it has acknowledged. It is then also marked as *forgotten*, so that
-//! others do not rely on it.
+//! is damaged, it may even have lost heads that it has acknowledged. It is then also marked as having *forgotten*
+//! heads, so that others do not rely on it.
 //!
-//! The *step counters* have this node's own id as their key. One rises as this node accepts heads, and the others are
-//! the last values that peers have sent. With them, nodes detect a data directory that was restored from an older copy.
+//! The *step counters* have this node's own id as their key. This node's own counter rises as it accepts heads, and the
+//! others are the last values that peers have sent. With them, nodes detect a data directory that was restored from an
+//! older copy.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -6,7 +6,8 @@
 //! *refresh*.
 //!
 //! Each round also handles a *rollback*: the data directory was restored from an older copy. To detect that, every call
-//! carries this node's *step counter*, and the peer replies with the last value that it remembers (see `steps`).
+//! carries this node's *step counter*, and the peer replies with the last value that it remembers (see `steps`). After
+//! a rollback, each replica is marked as having *forgotten* heads, and must settle again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,7 +54,8 @@ enum Round {
 /// The state of a replica after a round.
 struct ReplicaStatus {
     is_settled: bool,
-    /// It has settled although so many replicas were lost at once that acknowledged heads may be missing.
+    /// It has settled although so many replicas were lost at once that acknowledged heads may be missing. `Replica`
+    /// calls this `has_lost_heads`.
     is_behind: bool,
 }
 
@@ -125,7 +127,8 @@ impl HeadReplicas {
             "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
         );
         // The shards that were stored after the copy was made are gone too. The store's lineage id tells peers whether
-        // it is still the store that they know, so a new id makes them ask again which shards it has.
+        // it is still the store that they know, so a new id makes them ask again which shards it has. The counter's new
+        // value (`now` on the wire) serves to make that id unique.
         let lineage_nonce = new_steps.to_wire().now;
         self.store.renew_lineage(lineage_nonce);
         self.mark_forgotten().await;
@@ -171,8 +174,8 @@ impl HeadReplicas {
     }
 }
 
-/// Returns whether this node must keep refreshing its replica of a vault with this `list`. Any request creates a
-/// replica, but most of those outside the list are of no use.
+/// Returns whether this node must keep refreshing its replica of a vault with this `list`. A request for any vault
+/// creates a replica here, even if this node is not on its list. Most such replicas are of no use.
 fn must_stay_fresh(view: &View, list: &ReplicaList, has_heads: bool) -> bool {
     if list.contains(&view.me) {
         return true;
@@ -213,7 +216,7 @@ impl VaultExchange<'_> {
     }
 
     /// Asks the nodes of the replica's lists, and any further nodes that their answers make necessary, and merges their
-    /// heads. Returns `None` if those cannot be stored.
+    /// heads into the replica on disk. Returns `None` if those cannot be stored.
     async fn collect_answers(&self, agreed: &AgreedVaults) -> Option<BTreeMap<NodeId, ReplicaAnswer>> {
         let lists: BTreeSet<ReplicaList> = self.before.past().iter().chain([self.before.list()]).cloned().collect();
         let mut wanted: BTreeSet<NodeId> = lists.iter().flat_map(|list| list.members()).collect();
@@ -247,8 +250,9 @@ impl VaultExchange<'_> {
             if self.before.settled() {
                 return Some(answers);
             }
-            // A list without a quorum is given up only if hardly any node that is up is silent, whether it is on a list
-            // or not. If that is all that prevents settling, ask those nodes too.
+            // The replica may do without a list's quorum only when all or nearly all nodes that are up have answered,
+            // even those that are on no list. So if it would settle with no silent node, but not with many, ask all
+            // nodes that are up.
             let settles_despite_silent_nodes = self.would_settle(&answers, usize::MAX);
             let no_silent_nodes = 0;
             if !settles_despite_silent_nodes && self.would_settle(&answers, no_silent_nodes) {

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::membership::View;
 
-/// The pause between two attempts is the stall's age divided by this. The refresh once a minute makes an attempt in any
-/// case.
+/// The pause between two attempts is the stall's age divided by this. Once a minute, when all replicas exchange heads,
+/// a stalled one makes an attempt in any case.
 const PAUSE_DIVISOR: u32 = 4;
 
 /// The maximum number of stalls in a status reply.
@@ -45,7 +45,8 @@ impl Stall {
 pub(super) struct Stalls(BTreeMap<VaultId, Stall>);
 
 impl Stalls {
-    /// Records that only `answered` nodes of a list have answered, which is too few to settle.
+    /// Records that only `answered` nodes of a list have answered, which is too few to settle. If absent nodes are not
+    /// the cause, this removes the vault's stall instead.
     pub(super) fn record(&mut self, view: &Arc<View>, vault: VaultId, list: &ReplicaList, answered: usize) {
         let earlier = self.0.remove(&vault).filter(|stall| stall.is_unchanged_in(view));
         let is_up = |node: &NodeId| *node == view.me || view.is_up(node);

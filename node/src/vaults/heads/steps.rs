@@ -31,7 +31,8 @@ const MAX_STEPS_AHEAD: u64 = 1 << 48;
 /// The steps that a node knows to be its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    /// The last step that was found on disk. All steps up to it count as this node's own.
+    /// The last step before this run's leap: the one found on disk, or after a detected rollback the highest known one.
+    /// All steps up to it count as this node's own.
     loaded: u64,
     /// The steps of this run are `run_first..=current`.
     run_first: u64,
@@ -103,8 +104,10 @@ impl StepCounters {
         self.has_new_heads = true;
     }
 
-    /// Records a peer's steps, and returns the step that is remembered for it. If the peer does not know the step that
-    /// was remembered so far, that step stays, so that the peer learns of its rollback.
+    /// Records a peer's current step, and returns the step that is now remembered for it.
+    ///
+    /// If the peer has no record of the step that was remembered so far, it was rolled back. The old step is then kept
+    /// and returned, so that the peer learns of that.
     pub(super) fn exchange_peer_step(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let remembered = self.peer_steps.get(&node).copied().unwrap_or(0);
         if steps.now == remembered || !Steps::from_wire(steps).knows(remembered) {
@@ -127,7 +130,8 @@ impl StepCounters {
         (has_new_heads || has_unsaved_peers).then(|| (next, self.encode(next)))
     }
 
-    /// Records the last step of this node that `peer` remembers.
+    /// Checks the last step of this node that `peer` remembers. If this node has never taken it, records a pending
+    /// rollback.
     pub(super) fn check_own_step_report(&mut self, peer: NodeId, step: u64) {
         let is_forged = step >= self.own.current.saturating_add(MAX_STEPS_AHEAD);
         if !self.own.knows(step) && !is_forged && self.reporters.insert(peer) {

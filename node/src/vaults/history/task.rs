@@ -28,6 +28,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         let is_last = tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok();
         unsaved.append(&mut vaults.heads.history.unsaved.lock());
         for (vault, timeline) in vaults.heads.history.timelines.lock().iter_mut() {
+            // Heads that name an older live set than the newest one whose grace period is over begin to expire.
             let has_changed = timeline.expire(
                 vaults.ctx.running_ms(),
                 vaults.live_sets.newest_past_grace_period(vault),
@@ -51,6 +52,7 @@ fn save(vaults: &Vaults, vault: &VaultId) -> io::Result<()> {
     let folder = vaults.ctx.config.data.join(FOLDER);
     if !folder.exists() {
         durable::make_folder(&folder)?;
+        // If the node runs as root, give the new folder to the owner of the data folder.
         owner::hand_over(&folder);
     }
     durable::replace(&folder.join(vault.to_string()), &vaults.heads.history.with(vault, Timeline::encode))

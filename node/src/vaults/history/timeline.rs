@@ -1,13 +1,14 @@
 //! The earlier heads of one vault (its *timeline*), from which the owner can get back deleted or overwritten data. It
 //! is limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
-//! Over the budget, heads are dropped. A head's *span* is the time from its device's previous head to the next one. For
-//! example, of heads at 1:00, 2:00 and 9:00, the second has a span of eight hours. Dropping it would leave a gap of
-//! that length. Two rules apply, which use only this node's clock:
+//! Over the budget, heads are dropped. A head's *span* is the time from the arrival of its device's previous head to
+//! that of the next one. For example, of heads at 1:00, 2:00 and 9:00, the second has a span of eight hours. Its *gap*
+//! is measured in the same way, but between the heads that are still kept, so it grows as its neighbours are dropped.
+//! Two rules apply, which use only this node's clock:
 //!
 //! - Half of the budget protects the recent heads with the longest spans. A device that floods the vault with commits
 //!   makes only short spans, and so cannot push out the earlier heads.
-//! - Of the other heads, those go first whose span is shortest relative to their age. So the timeline gets sparser with
+//! - Of the other heads, those go first whose gap is shortest relative to its age. So the timeline gets sparser with
 //!   age.
 //!
 //! Each prune publishes a numbered *live set*, the list of stripes that are still needed. A head expires once a later
@@ -128,8 +129,9 @@ impl Timeline {
     fn protected_entries(&self, now_ms: u64) -> Vec<bool> {
         let is_recent = |(_, entry): &(usize, &TimelineEntry)| now_ms.saturating_sub(entry.superseded_ms) < RECENT_MS;
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
-        // Sort by the span per KiB, longest first. It is rounded to a power of two and the sort is stable, so of two
-        // similar heads the older one comes first.
+        // Sort by the span per KiB, longest first, because the budget is in bytes and one large head would displace
+        // many small ones. The value is rounded to a power of two and the sort is stable, so of two similar heads the
+        // older one comes first.
         recent.sort_by_key(|(_, entry)| {
             let span_ms = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
             Reverse((span_ms / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
@@ -149,6 +151,8 @@ impl Timeline {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
             let is_garbage = entry.live_set < effective_live_set;
+            // The timer starts when the head's data first counts as garbage, and is cleared if it no longer does. A
+            // start in the future means that the running time was lost, so the timer restarts now.
             let since_ms = match entry.garbage_since_running_ms {
                 _ if !is_garbage => NOT_YET,
                 NOT_YET => running_ms,
@@ -162,7 +166,8 @@ impl Timeline {
         has_changed
     }
 
-    /// Adds the heads of other nodes' histories. Of two times for one head, the earlier counts.
+    /// Adds the heads of other nodes' histories, each with its time of arrival in milliseconds since 1970. Of two times
+    /// for one head, the earlier counts.
     pub(crate) fn adopt(&mut self, mut heads: Vec<(u64, SignedHead)>) {
         let own_entries = std::mem::take(&mut self.0).into_iter();
         heads.extend(own_entries.filter_map(|entry| Some((entry.arrival_ms, SignedHead::decode(entry.head).ok()?))));

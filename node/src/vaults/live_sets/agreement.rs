@@ -1,13 +1,17 @@
 //! Decides by which live set, a prune's list of needed stripes, this node may safely collect a vault's garbage.
 //!
-//! Each head names a live set. Only *settled* head replicas vote, which have caught up with the others. It is safe to
-//! use the live set that a quorum of them votes for:
+//! Each head names a live set, and a replica has several heads if devices have written concurrently. Only the replicas
+//! vote that are *settled*, which means that they have caught up with the others. It is safe to use the live set that a
+//! quorum of them votes for:
 //!
-//! 1. A replica votes only if all its heads name that live set. A head that names another might need stripes that it
-//!    lacks.
-//! 2. From then on, the replica accepts no head that names an older live set.
+//! 1. A replica votes only if all its heads name that live set. A head that names another might need stripes that this
+//!    live set omits.
+//! 2. Once its heads name that live set, the replica accepts no head that names an older one. `Replica::write` enforces
+//!    that.
 //! 3. Any two quorums overlap. So the live set covers every commit that was acknowledged earlier, and every later
 //!    writer knows it.
+//!
+//! The same replies also tell how far the deletion grace period has advanced on most replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,9 +70,11 @@ pub(crate) fn agreed_on(
     quorum: usize,
 ) -> Option<(u64, StripeId)> {
     let mut votes: BTreeMap<(u64, Digest), usize> = BTreeMap::new();
+    // A replica whose heads name several live sets abstains.
     for mut named in replicas.into_iter().filter(|named| named.len() < 2) {
         *votes.entry(named.pop_first().unwrap_or((0, Digest([0; ID_LEN])))).or_default() += 1;
     }
     let ((number, list), _) = votes.into_iter().find(|(_, votes)| *votes >= quorum)?;
+    // The hash by which a head names a live set is the id of the stripe that contains it.
     Some((number, StripeId(list.0)))
 }

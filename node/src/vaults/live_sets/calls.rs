@@ -1,9 +1,9 @@
 //! Handles the live set numbers that devices send. Each prune publishes a *live set* with the next number, the list of
 //! the stripes that the vault still needs.
 //!
-//! After a prune, a device announces the new number, so that this node collects the garbage soon. A device also names a
-//! number with each stripe that it stores, and only a later live set can remove that stripe. So too high a number is
-//! refused.
+//! After a prune, a device announces the new number, so that this node collects the garbage soon. A device also
+//! *claims* a number with each stripe that it stores, and only a later live set can remove that stripe. A number far
+//! ahead would keep the stripe for ever, so it is refused.
 
 use std::sync::Arc;
 
@@ -17,7 +17,9 @@ use super::claims::{QuorumAnswer, is_far_ahead};
 use crate::context::Subsystem;
 use crate::vaults::Vaults;
 
-/// Answers a `FollowLiveSet` call: accepts a device's hint of a new live set, and returns this node's progress.
+/// Answers a `FollowLiveSet` call: accepts a device's hint of a new live set, which the garbage collection task then
+/// verifies. Returns how far this node has collected the vault's garbage, with the seconds left of the grace period in
+/// `waits_s`.
 pub(crate) async fn answer_hint(
     vaults: &Arc<Vaults>,
     vault: VaultId,
@@ -44,8 +46,8 @@ pub(crate) async fn answer_hint(
     })
 }
 
-/// Fails if a device names a live set that its vault has not reached, according to a settled quorum of head replicas.
-/// They are asked only if the number is well ahead of the followed live set.
+/// Fails if a device names a live set that its vault has not reached, according to a quorum of up-to-date head
+/// replicas. They are asked only if the number is well ahead of the live set by which this node collects garbage.
 pub(crate) async fn check_claimed_live_set(
     vaults: &Arc<Vaults>,
     vault: VaultId,
@@ -54,7 +56,7 @@ pub(crate) async fn check_claimed_live_set(
     if !is_far_ahead(number, vaults.live_sets.followed_number(&vault)) {
         return Ok(());
     }
-    // If the cache is full, the claim is accepted unchecked.
+    // The replicas' answer is cached for each vault. If that cache is full, the claim is accepted unchecked.
     let Some(answer) = vaults.live_sets.claims.entry(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {

@@ -2,9 +2,9 @@
 //!
 //! Each prune publishes a live set, the list of the stripes that are still needed, with the next number. A stripe
 //! survives all live sets up to the number that was claimed for it. With a number far ahead, a device could store data
-//! that no prune removes, even after the device is revoked. So a high number is checked against the head replicas, and
-//! their answer is cached here. Numbers from nodes are not checked: nodes only pass them on, and a refusal could cost a
-//! stripe that has few shards left.
+//! that no prune removes, even after the device is revoked. So `calls::check_claimed_live_set` checks a high number
+//! against the head replicas, and their answer is cached here. Numbers from nodes are not checked: nodes only pass them
+//! on, and a refusal could cost a stripe that has few shards left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,14 @@
 //! Applies the vaults' live sets, their lists of needed stripes, to the local shards, and moves the garbage to the
 //! trash.
 //!
+//! Live sets are numbered, and this node *follows* one for each vault, by which it collects garbage. Each shard stores
+//! the number through which it is *protected*, and only a higher live set can trash it. For example, a shard that is
+//! protected through 5 survives if live set 5 omits it, but not if 6 does. A writer that reuses a stripe raises that
+//! number, which is called a *hold*.
+//!
 //! A stripe is *condemned* if its vault's live set omits it and the grace period has passed, or if the whole vault was
-//! deleted (it has *ended*).
+//! deleted (it has *ended*). A condemned stripe is marked in `trashed_as_garbage`, which allows the trash to delete its
+//! shards without proof of another copy. Clearing that mark restores no shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,13 +109,16 @@ impl LiveSets {
             self.clear_trashed_as_garbage(stripe);
             return Ok(0);
         }
+        // This is the live set that condemns the stripe. `ENDED` is the highest possible number, and stands for a
+        // deleted vault.
         let number = if self.has_ended(&header.vault) { ENDED } else { self.followed_number(&header.vault) };
         let mut trashed_count = 0;
         for shard in shards.iter().filter(|shard| shard.state == ShardState::Live) {
             let key = ShardKey { stripe: *stripe, index: shard.index };
             trashed_count += u64::from(self.store.trash_unless_protected(key, number, running_ms)?);
         }
-        // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
+        // Check again before marking the stripe, since a hold may have protected it meanwhile. A later hold clears the
+        // mark itself.
         let mut state = self.state.lock();
         if state.condemns(header, self.max_protected_through(stripe)) {
             state.trashed_as_garbage.insert(*stripe, header.vault);
@@ -117,8 +126,9 @@ impl LiveSets {
         Ok(trashed_count)
     }
 
-    /// If a stripe is in its grace period, protects its live shards through the last live set that needed it, so that
-    /// the period survives a restart or a move. Returns the bytes of those shards. Blocks on the disk.
+    /// If a stripe is in its grace period, protects its live shards through the last live set that needed it. That
+    /// number tells which live set's grace period applies, and it is stored with each shard, so the period survives a
+    /// restart or a move. Returns the bytes of those shards. Blocks on the disk.
     fn protect_for_grace_period(&self, header: &SignedHeader, shards: &[ShardInfo]) -> Result<u64, StoreError> {
         let protected_through = self.max_protected_through(&header.id());
         let mut bytes = 0;
@@ -126,6 +136,7 @@ impl LiveSets {
             return Ok(0);
         };
         for shard in shards.iter().filter(|shard| shard.state == ShardState::Live) {
+            // The shard is live already, so this only raises its protection.
             self.store.revive_and_protect(ShardKey { stripe: header.id(), index: shard.index }, last_needed)?;
             bytes += u64::from(shard.len);
         }

@@ -1,4 +1,5 @@
-//! Reads a whole stripe from the cluster. A node needs that for a vault's live set, which is stored as a stripe.
+//! Reads a whole stripe from the cluster. A node needs that for a vault's live set, the list of the stripes that are
+//! still needed, which is itself stored as a stripe.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub(super) async fn read_stripe(
     let no_limit = usize::MAX;
     let preference_list: Vec<NodeId> =
         view.ring.preference_list(stripe.as_bytes(), no_limit, no_limit).iter().collect();
+    // Any of these nodes may hold a shard. The likeliest are asked first.
     let holders = preference_list.into_iter().filter(|node| view.is_up(node));
     let answers = stream::iter(holders)
         .map(|node| fetch_any_shard(vaults, view, node, stripe))
@@ -76,6 +78,7 @@ async fn fetch_any_shard(
         read.await.ok()??
     } else {
         let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+        // This call transfers a whole shard, so it gets a longer timeout.
         let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
         let (reply, shard) =
             vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * CALL_TIMEOUT).await.ok()?;

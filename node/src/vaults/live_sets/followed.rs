@@ -12,6 +12,10 @@
 //!
 //! A live set is *applied* once the node has checked all its stripes against it: it has saved the raised numbers, and
 //! moved the garbage to the trash. It is applied again whenever a grace period ends, since that makes more garbage.
+//!
+//! Until the raised numbers are saved, a `PendingRaise` stands in for them. If live set 7 arrives before 6 is applied,
+//! the node no longer knows which of the two first omitted the stripe. It raises the number to 6, which only keeps the
+//! stripe for longer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +39,11 @@ const MAX_GRACE_PERIODS: usize = 512;
 /// A vault's newest live set, and how far this node has applied it.
 #[derive(Debug, Clone)]
 pub(crate) struct FollowedLiveSet {
-    /// The stripe that contains the live set.
+    /// The stripe in which the live set itself is stored.
     pub(crate) stripe: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
-    /// It is applied, and no grace period has ended since.
+    /// It is applied, and no grace period has ended since. While this is false, the local stripes must be checked
+    /// again.
     pub(crate) is_applied: bool,
     /// The bytes of shards that were in their grace period when it was last applied.
     pub(crate) bytes_in_grace_period: u64,
@@ -66,6 +71,7 @@ struct GracePeriod {
 struct PendingRaise {
     /// The last live set that was applied at least once. The stripes that it omitted already have their number.
     previously_applied: Option<Arc<LiveSet>>,
+    /// The number to which the newly omitted stripes are raised.
     last_needed: u64,
 }
 
@@ -115,7 +121,8 @@ impl FollowedLiveSet {
         }
     }
 
-    /// Returns the newest live set whose raised numbers are on disk.
+    /// Returns the newest live set whose raised numbers are on disk. That may be the followed one even while
+    /// `is_applied` is false, after a grace period has ended.
     fn last_applied_live_set(&self) -> Option<&Arc<LiveSet>> {
         match &self.pending_raise {
             Some(raise) => raise.previously_applied.as_ref(),
@@ -150,8 +157,8 @@ impl FollowedLiveSet {
         has_corrected_start
     }
 
-    /// Corrects each period's start that lacks its wall clock time, or lies in the future. Returns whether there was
-    /// one.
+    /// Corrects each period's start that lacks its wall clock time, or whose running time lies in the future. Returns
+    /// whether there was one.
     fn correct_starts(&mut self, now: DualTimestamp) -> bool {
         let mut has_corrected_start = false;
         for period in &mut self.grace_periods {
@@ -199,6 +206,8 @@ impl FollowedLiveSet {
     ///
     /// Returns `None` while a pending raise still keeps stripes from being garbage. The record has no place for the
     /// raise, so a restart from it would end their grace period early. The caller then leaves the older record on disk.
+    /// For example, a raise from 3 to 5 is pending, and the grace period of live set 4 is over. After a restart, the
+    /// stripe would have the number 3 and be garbage at once.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let would_lose_raise =
             self.pending_raise.as_ref().is_some_and(|raise| raise.last_needed >= self.grace_ended_through);

@@ -63,8 +63,8 @@ impl Schedule {
         Self { next_full_check, backoff: RETRY_INTERVAL, rng }
     }
 
-    /// Plans the next full check after a pass. `should_retry_soon` means that known work is left. Without that, a pass
-    /// that has only checked hints changes nothing.
+    /// Plans the next full check after a pass. `should_retry_soon` means that known work is left, and brings the next
+    /// check forward. A pass that has checked only the hinted vaults and left no work does not change the schedule.
     fn plan(&mut self, pass: &Pass, should_retry_soon: bool) {
         let interval = (INTERVAL_PER_VAULT * pass.vault_count as u32).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let pause = if should_retry_soon {
@@ -145,8 +145,9 @@ async fn check_vaults(vaults: &Arc<Vaults>, view: &View, is_full_check: bool) ->
     pass
 }
 
-/// Works out again which of the stripes in the trash are there because of a prune. `collect_garbage` records that, but
-/// only in memory, so a restart loses it.
+/// Works out again which of the stripes in the trash are *condemned*: garbage because of a prune. Only those may be
+/// deleted without proof that another node has a copy. `collect_garbage` marks them as a side effect, but only in
+/// memory, so a restart loses the marks.
 async fn reclassify_trash(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut after = None;
     let vault_ids = Arc::new(vaults.live_sets.followed_vaults());
@@ -206,6 +207,7 @@ async fn apply_pending(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
 /// Follows a vault's newer live set if there is one, and advances its grace period. Returns `None` if that fails now.
 pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<()> {
     let agreed = query_replicas(vaults, view, vault).await?;
+    // `is_newer` compares the agreed live set with the one that this node follows.
     let follows_agreed = || !vaults.live_sets.is_newer(&vault, agreed.number, agreed.stripe);
     if !follows_agreed() {
         let (header, data) = read_stripe(vaults, view, agreed.stripe).await?;

@@ -35,7 +35,7 @@ pub(crate) struct UsageSample {
 struct Growth {
     bytes: u64,
     daily: i64,
-    /// The days that `daily_growth` is the mean of.
+    /// The number of days that `daily` is the mean of.
     days: u64,
 }
 

@@ -27,7 +27,8 @@ impl Vaults {
     pub(crate) fn usage_report(&self) -> Option<UsageReport> {
         let UsageSample { taken: usage, earned: measured_contributions } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
-        // A contribution may fall only slowly, so the history has a floor for each.
+        // A contribution may fall only slowly. So the history has a floor for each: its value at the last daily sample,
+        // less the allowed fall.
         let mut smoothed_contributions = measured_contributions.clone();
         history.raise_to_floors(&mut smoothed_contributions);
         let usage = usage.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily_growth(vault) });
@@ -68,7 +69,8 @@ impl Vaults {
         for record in view.table.members() {
             // A stripe has at most one shard on a node, so a disk that is far larger than the others cannot be filled.
             let usable_bytes = disks.usable(&record.node());
-            // A peer should hold a part of this node's stripes that is proportional to its size.
+            // A peer should hold a part of this node's stripes that is proportional to its size. If that part is large
+            // and the peer has still had no audit in a month, it evidently holds nothing, and contributes nothing.
             let expected_shared_stripes = usable_bytes as f64 * local_stripes_per_cluster_byte;
             let should_have_been_audited = expected_shared_stripes >= MIN_STRIPES_FOR_AUDIT;
             let reliability = self.scores.credited_fraction(&record.node(), should_have_been_audited, mean_uptime);
@@ -90,7 +92,7 @@ impl Vaults {
 fn capacity_of_full_node(used: u64, offered: u64) -> u64 {
     // The node's record rounds its usage down to a sixteenth of its offer, so round up.
     let stored = used.saturating_add(offered / FILL_PARTS);
-    // Shares may fill only four fifths of a capacity, so add a quarter.
+    // A share is four fifths of a capacity. So add a quarter, which makes the share equal to what the node stores.
     stored.saturating_add(stored / 4)
 }
 

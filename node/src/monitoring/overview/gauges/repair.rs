@@ -27,7 +27,8 @@ pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview) -> String {
 /// nodes.
 fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
     let Some(worst) = stripes.shortfalls.first() else {
-        // For some seconds after a node has gone down, the counts are from before that.
+        // For some seconds after a node has gone down, the counts are from before that. A node is "unsurveyed" until it
+        // has counted its stripes again.
         let is_done =
             is_known && stripes.unsurveyed_node_count == 0 && stripes.whole == stripes.confirmed_stripe_count();
         return if is_done {
@@ -45,6 +46,7 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
             let what = if is_running { "The rest begins" } else { "It begins" };
             return (RepairStage::Pending, format!("{what} within {}", at_most(worst.wait_ms)));
         }
+        // The shards are lost only if every node has answered. Otherwise a silent one may have them.
         Reason::TooFewShards if stripes.silent_node_count == 0 => "Too many pieces are lost",
         Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
         Reason::Full | Reason::Quota => "It lacks room",

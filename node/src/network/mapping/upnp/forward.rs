@@ -139,6 +139,7 @@ impl UpnpService {
                     let is_renewal = self.created.is_some() && external_port == preferred_port;
                     match self.entry(internal_port, external_port).await?.resolve_conflict(is_renewal) {
                         ConflictResolution::Adopt { is_created_by_us } => {
+                            // This node cannot or need not renew such an entry, so it is recorded as permanent.
                             self.created = Some(CreatedMapping {
                                 created_at: Instant::now(),
                                 lifetime_s: PERMANENT,

@@ -75,6 +75,7 @@ impl Url {
         format!("{method} /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.path, self.host)
     }
 
+    /// Sends one request. `rest` has any further headers, the blank line and the body.
     async fn request(&self, route: DefaultRoute, method: &str, rest: &str) -> Result<HttpResponse, MappingFailure> {
         let port = self.port;
         let request = self.head(method) + rest;
