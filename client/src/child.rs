@@ -22,7 +22,7 @@ pub(crate) fn sends_messages() -> bool {
 /// One line of a child's output.
 #[derive(Debug, PartialEq)]
 pub(crate) enum ChildEvent {
-    /// The child waits for an answer on its standard input.
+    /// The child has asked the user something, and waits for the answer on its standard input.
     Question(Value),
     /// A progress report, as `--json` prints it.
     Progress(Value),

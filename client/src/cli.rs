@@ -391,6 +391,7 @@ fn parse_and_run() -> std::process::ExitCode {
     };
 
     let awake = properties.is_long_job.then(StayAwake::begin);
+    // The watchdog ends the process after a signal even if the command is blocked, as on a hung disk.
     if let Command::Backup(backup) = &arguments.command {
         start_watchdog(backup.stop_timeout());
     } else if let SignalHandling::Cancel(_) = properties.on_signal {

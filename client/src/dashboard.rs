@@ -1,7 +1,7 @@
 //! Serves the main panels of the Grafana dashboard on loopback, without Grafana, with values from a Prometheus server.
 //!
-//! `potluck cluster dashboard` and the demo use this. The browser chooses only the period; the queries come from the
-//! bundled grafana.json.
+//! `potluck dashboard` and the demo use this. The browser chooses only the period; the queries come from the bundled
+//! grafana.json.
 
 mod panels;
 mod prometheus;

@@ -3,7 +3,7 @@
 //! An error's `Display` text only states what went wrong, in technical terms. Everything else is in its
 //! `Explanation`. The explanation is chosen by the error's type, never by its text. An error of an unknown type has
 //! none; the web UI then shows a generic failure and collapses the text. Code that wants a specific wording fails with
-//! a `Message`, which pairs a wording for the web UI (its field `with_web_text`) with one for a terminal.
+//! a `Message`, which pairs a wording for the web UI (its field `plain`) with one for a terminal (`text`).
 
 mod engine;
 mod system;
@@ -129,6 +129,8 @@ pub(crate) fn terminal_text(error: &anyhow::Error) -> String {
 
 /// Returns the message for an `anyhow` error, including a `Message` that was attached as context.
 pub(crate) fn message_for_anyhow(error: &anyhow::Error) -> Message {
+    // The context's sentence comes first, and then the cause's. Both may be the same `Message`, which is said only
+    // once.
     let mut sentences = Vec::from_iter(error.downcast_ref::<Message>().map(|context| context.plain.clone()));
     sentences.extend(first_web_text(error.as_ref()));
     sentences.dedup();
@@ -140,9 +142,11 @@ pub(crate) fn message_for_error(error: &(dyn Error + 'static)) -> Message {
     build_message(first_web_text(error).unwrap_or_default(), error_line(error))
 }
 
-/// Pairs the two wordings. An empty `web_text` makes the web UI show a generic failure.
+/// Pairs the two wordings. An empty `web_text` makes the web UI show a generic failure. `terminal_text` is the error
+/// with its causes, but without advice.
 fn build_message(web_text: String, terminal_text: String) -> Message {
-    // If both say the same, the web UI must not repeat the terminal's text as details.
+    // If both say the same, the web UI must not repeat the terminal's text as details. `Message::plain` derives both
+    // wordings from one text.
     let is_same_wording = web_text == sentence(&terminal_text);
     if is_same_wording { Message::plain(terminal_text) } else { Message::new(web_text.trim(), terminal_text) }
 }

@@ -251,7 +251,7 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
         let pending = staging_server.volume().pending_changes();
         if pending.changes > 0 && self.shutdown != Shutdown::Immediate {
             (self.notify)(MountEvent::Ending(pending));
-            // The folder is unmounted, so the next Ctrl-C should stop the upload.
+            // The folder is unmounted, so act as if one Ctrl-C had arrived. The next one then stops the upload.
             if self.shutdown == Shutdown::None {
                 self.shutdown = Shutdown::WhenIdle;
             }

@@ -67,7 +67,8 @@ impl AccessKey {
     }
 }
 
-/// Compares two strings in constant time, so that the timing does not reveal a secret.
+/// Compares two strings in constant time, so that the timing does not reveal a secret. It compares their hashes,
+/// because those have a fixed length, and `==` on a `blake3::Hash` takes constant time.
 pub(crate) fn constant_time_eq(first: &str, second: &str) -> bool {
     blake3::hash(first.as_bytes()) == blake3::hash(second.as_bytes())
 }

@@ -62,8 +62,9 @@ impl Service {
             return refuse(error);
         }
 
-        // Work around three limits of `s3s`: it drops CDATA in XML, refuses uploads without a length, and buffers whole
-        // chunks.
+        // Work around three limits of `s3s`. It drops CDATA in XML, so a POST's body is made to fail at CDATA, and
+        // `body_error` receives the reason. It refuses uploads without a length, so such a body bypasses it. It buffers
+        // whole chunks, so the chunks of any other body are kept short.
         let body_error = Arc::new(OnceLock::new());
         head.extensions.insert(admit);
         let body = match head.method {

@@ -26,7 +26,8 @@ pub struct SelfIssuedCertificate {
     pub file: PathBuf,
     /// The SHA-256 fingerprint of the server certificate, in OpenSSL's format.
     pub fingerprint: String,
-    /// The fingerprint of `file`, if that is a certificate authority. Phones can install only those.
+    /// The fingerprint of `file`, if that is a certificate authority. Phones can install only those. It is `None` for
+    /// the self-signed server certificate of version 0.3.
     pub authority: Option<String>,
     /// The host names and addresses that the certificate is valid for.
     pub names: BTreeSet<String>,

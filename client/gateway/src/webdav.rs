@@ -78,6 +78,7 @@ impl WebdavState {
             rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(path_key).starts_with(b"._");
         if is_finder_probe && let Some((requested_at, files)) = view {
             let is_fresh = requested_at.elapsed() < MAX_CACHED_MISS_AGE && Some(requested_at) > changed_at;
+            // A miss in a view that is recent, and newer than the last WebDAV change, needs no call to the nodes.
             if is_fresh && matches!(files.lookup(path_key).await, Ok(None)) {
                 return Ok(files);
             }
@@ -104,7 +105,9 @@ pub(crate) async fn answer(state: Arc<WebdavState>, caller: Caller, request: Req
     }
 
     // After a failed PUT, rclone deletes the file, because it expects a partial one. That would lose the intact old
-    // version. So this guard blocks the deletion for a while, unless it is released.
+    // version. So this guard blocks the deletion while the PUT runs, and for a minute after the guard is dropped.
+    // Releasing it instead lifts the block: `execute` does so if there is nothing to lose, and this function after a
+    // success or a clean refusal.
     let mut overwrite_guard = (method == "PUT").then(|| state.overwrites.begin(&caller.access_key.id, &path_key));
     let operation = Operation { state: &state, caller, method, path_key, rights };
     let mut response = operation.execute(request, &mut overwrite_guard).await.into_response();
@@ -223,7 +226,8 @@ impl Operation<'_> {
         Ok(!tree.key_in_tree.is_empty() && tree.files.lookup(&tree.key_in_tree).await?.is_some())
     }
 
-    /// Starts a plan. That of a conditional request can be committed only while the file is still `old_entry`.
+    /// Starts a plan that has no steps yet. The plan of a conditional request can be committed only while the file is
+    /// still `old_entry`.
     fn empty_plan(&self, headers: &HeaderMap, old_entry: Option<Entry>, mtime_ns: Option<i64>) -> ChangePlan {
         let is_conditional = CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(*name));
         let precondition = is_conditional.then(|| Precondition { path_key: self.path_key.clone(), entry: old_entry });
@@ -302,6 +306,7 @@ impl Operation<'_> {
 }
 
 /// Returns the rights that a request's method needs at least. Overwriting and removing are checked again later.
+/// DELETE is open to an append-only access key, because such a key may remove restic's locks, though nothing else.
 fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => AccessRights::ReadOnly,

@@ -2,6 +2,9 @@
 //!
 //! A *tick* is one pass of the loop. It reads the settings again, so no change needs a restart. A *job* is a child
 //! process that ends by itself: a backup, a health check or the update of a local copy. The gateway is not a job.
+//!
+//! The agent re-executes itself for two reasons: to load an upgraded program, and to return the memory that the web UI
+//! has used.
 
 mod vault;
 
@@ -51,7 +54,8 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         is_ending |= folder.is_lock_file_gone(&agent_lock);
         supervisors.tick(&home, &folder, program, is_ending).await;
 
-        // Re-executing changes the web UI's port, so it must wait until the user has opened any login URL.
+        // Re-executing changes the web UI's port, so it must wait until the user has opened any login URL. The web UI
+        // is open while it has a session, and idle once nobody has used it for some time, which also ends its sessions.
         let is_busy = web_ui.expire_sessions_and_check_open() || supervisors.has_running_jobs();
         let may_reexec = !is_busy && installed_version().is_some() && !folder.has_unused_login_code();
         let should_upgrade = may_reexec && installed_version() != running_version;
@@ -85,9 +89,11 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
 struct TickFacts {
     /// The agent has received a stop signal, or its lock file was deleted.
     is_ending: bool,
-    /// The web UI is in use, or some vault has work for the agent.
+    /// A job runs, the web UI is in use or is offered on the LAN, or some vault has work for the agent.
     is_needed: bool,
+    /// The program's file has been replaced. Like the next field, this is false while a job runs or the web UI is open.
     should_upgrade: bool,
+    /// The web UI has been used, and only a re-execution returns its memory.
     should_free_web_ui_memory: bool,
 }
 
@@ -97,7 +103,8 @@ enum NextStep {
     Reexec,
 }
 
-/// Decides what follows a tick. The agent never exits or re-executes itself while a child process runs.
+/// Decides what follows a tick. The agent never exits or re-executes itself while a child process runs: a running
+/// job makes `is_needed` true, and both reasons to re-execute false.
 fn next_step(supervisors: &Supervisors, facts: &TickFacts) -> NextStep {
     if supervisors.has_running_gateway() {
         NextStep::Continue

@@ -182,6 +182,7 @@ async fn run_in_foreground(context: &CommandContext<'_>) -> anyhow::Result<()> {
 }
 
 fn start_in_background(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    // Without any vault, this fails with the usual advice on setting one up.
     if context.home.vaults()?.is_empty() {
         require_vault(context)?;
     }

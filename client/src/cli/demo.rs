@@ -64,6 +64,7 @@ pub(super) struct DemoArgs {
     keep: bool,
 }
 
+/// Runs `potluck demo`. With `--keep`, the cluster then runs on until a signal arrives.
 pub(super) async fn run(demo: DemoArgs, screen: &Screen) -> anyhow::Result<ExitCode> {
     let demo_files = match &demo.folder {
         Some(folder) => DemoFiles::folder(folder)?,
@@ -93,6 +94,7 @@ pub(super) async fn run(demo: DemoArgs, screen: &Screen) -> anyhow::Result<ExitC
             () = crate::cli::signalled() => {}
             Err(why) = watching::watch(&mut nodes, screen), if !screen.json => screen.note(format!("{why:#}")),
         }
+        // If watching has ended early, keep the cluster running until the signal. After a signal, this returns at once.
         crate::cli::signalled().await;
         watching::unmount(&nodes, &home(&nodes, LAST_CLIENT), screen).await;
     }

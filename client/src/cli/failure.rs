@@ -43,7 +43,8 @@ pub(super) fn exit_code(error: &anyhow::Error) -> ExitCode {
     error.chain().find_map(code_of).unwrap_or(ExitCode::Fault)
 }
 
-/// Returns the exit code for one cause, or `None` if its type does not determine one.
+/// Returns the exit code for one cause, or `None` if its type does not determine one. `explain` knows the types of the
+/// layers below.
 fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
     if cause.is::<UsageError>() {
         Some(ExitCode::Usage)
@@ -69,6 +70,7 @@ pub(super) fn text(error: &anyhow::Error) -> String {
 pub(super) fn message(error: &anyhow::Error) -> Message {
     let mut message = explain::message_for_anyhow(error);
     let text = text(error);
+    // The terminal's text may add causes or advice, which the web UI then offers as details.
     message.has_details |= text != message.text;
     message.text = text;
     message

@@ -33,6 +33,7 @@ impl Hosted {
         };
         let screen = Screen::plain(&arguments.all_options());
         let work = async { exit_code(Box::pin(run(arguments.command, arguments.options, &screen)).await, &screen) };
+        // Through the task-local `CURRENT`, the command finds this host instead of the real process.
         let code = CURRENT.scope(Some(self.clone()), work).await;
         let [out, err] = [&self.out, &self.err].map(|text| String::from_utf8_lossy(&text.lock()).into_owned());
         Exit { code: code.number(), out, err }

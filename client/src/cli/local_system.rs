@@ -41,7 +41,7 @@ pub(super) fn resume_node(context: &CommandContext<'_>) {
     }
 }
 
-/// Adds a problem to `status` if the node that a join has set up here is not running.
+/// Adds a problem to `status` if the node that `potluck join` has set up here is not running.
 pub(super) fn add_node_down_problem(context: &CommandContext<'_>, status: &mut HealthStatus) {
     if let Ok(node) = find_default_node(context)
         && let Some(reason) = why_node_is_down(&node)
@@ -74,7 +74,8 @@ impl SetupListener for CommandContext<'_> {
         let screen = self.screen;
         match event {
             SetupEvent::ChildWarnings(lines) => eprint!("{lines}"),
-            // The setup has searched for what the thief of a stolen computer could read.
+            // The setup has searched for what the thief of a stolen computer could read. `knows_time` is set if the
+            // user has dated the theft.
             SetupEvent::PhraseExposureSearched { exposure, knows_time } => {
                 warn_after_theft(screen, exposure, knows_time)
             }

@@ -148,8 +148,8 @@ pub(super) async fn run_profile(args: RunArgs, options: &CommonOptions, screen: 
     run_outside_agent(&profile_path(args.file, options)?, args.retry.0, &args.disk_gone, options, screen).await
 }
 
-/// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal. `retry`
-/// and `disk_gone` are the flags of `RunArgs`.
+/// Runs a profile outside the agent. For a nightly profile, the result is also entered in the agent's journal.
+/// `retry_timeout` and `disk_gone` are the values of `--retry` and `--disk-gone`.
 pub(super) async fn run_outside_agent(
     path: &Path,
     retry_timeout: Duration,
@@ -160,19 +160,20 @@ pub(super) async fn run_outside_agent(
     let context = &CommandContext::new(options.clone(), screen)?;
     let mut report = ProfileRun { context, path, is_agent_run: false, retry_timeout, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
-        // Only the agent runs the maintenance step. After a good run with a usable key, clear any earlier failure of
-        // it.
+        // Only the agent runs maintenance (retention, pruning and checks), so this run has no result for that step.
+        // After a good run with a key that needs no passphrase, an earlier failure of it is cleared from the journal.
         if report.outcome().is_good() && !lacks_key(&vault) {
             report.record_step_health(StepKind::Maintenance, ExitCode::Success);
         }
         let mut journal = AgentJournal::read(&vault);
+        // Write the journal only if its gaps, or its list of the steps that need the user's help, have changed.
         if report.record_gaps_and_stuck_steps(&mut journal, (context.environment.clock)())
             && let Err(why) = journal.write(&vault)
         {
             screen.warn(why);
         }
     }
-    // If the run has ended in the recovery or the `before` command, their error is the last line.
+    // If the run has ended in a lost computer's recovery or in the `before` command, their error is the last line.
     if report.finished_steps().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
         let _ = screen
             .remark(format!("== {}", Vec::from_iter(report.finished_steps().iter().map(describe_step)).join(", ")));
@@ -247,7 +248,8 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
     Ok(ExitCode::Success)
 }
 
-/// Returns a job name that is unique for each profile and vault. The job will pass `extra_options`.
+/// Returns a job name that is unique for each profile and vault, such as `potluck-photos-3f2a91` for `photos.toml`. The
+/// default profile of the default vault gets `potluck`. The job will pass `extra_options`.
 fn job_name(profile: &Path, extra_options: &[(&str, String)]) -> String {
     let vault: Vec<_> = extra_options.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
     if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault.is_empty() {

@@ -27,6 +27,7 @@ use crate::system::gateway::GatewayLock;
 /// How long the agent may take to start or stop the gateway.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Shown instead of the certificate authority's fingerprint if the gateway still has an old, self-signed certificate.
 const OLD_CERTIFICATE: &str = "as below. For one that phones can install, delete the file and start again";
 
 #[derive(Debug, Args)]

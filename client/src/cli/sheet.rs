@@ -82,7 +82,8 @@ pub(crate) enum SheetInput {
 }
 
 impl SheetInput {
-    /// Reads `file`, or standard input if it is `None` or `-`.
+    /// Reads `file`, or standard input if it is `None` or `-`. The text must be a sheet that names a node, unless
+    /// `--at` or `--node` gives an address. With an address, the phrase alone is enough too.
     pub(crate) fn read(context: &CommandContext<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
         let text = if has_address { read_phrase_or_sheet(file) } else { read_sheet(file) }?;

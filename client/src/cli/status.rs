@@ -45,6 +45,7 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
         query_through_node(context, &node_data_dir, &mut status).await
     } else {
         status = local_status(context, &context.vault_folder()?).await;
+        // This records the attempt, whether or not the query succeeds.
         status.local.has_queried_cluster = true;
         query_cluster(context, context.open(), &mut status).await
     };
@@ -96,8 +97,10 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     let mut status = HealthStatus::from_local_facts(LocalFacts::of(vault), now_ms);
     status.local.first_seen_ms = NotificationState::read(vault).first_seen_ms();
     let activity = AgentReport::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
+    // This is why a due backup waits, such as a pause or a low battery.
     status.local.hold_reason = activity.waits_for;
     status.local.is_working = activity.working;
+    // A mount stages its changes on the local disk until they are uploaded.
     let pending_uploads = super::mount::staged::pending_upload_lines(context.screen, vault).await;
     status.is_staging_stuck = pending_uploads.iter().any(|(_, is_stuck)| *is_stuck);
     status.pending_vault_work = pending_uploads.into_iter().map(|(description, _)| description).collect();

@@ -447,7 +447,8 @@ async fn change_passphrase(context: &CommandContext<'_>, args: PassphraseArgs) -
     Ok(ExitCode::Success)
 }
 
-/// Runs `vault open`, which only checks that the vault's newest state can be read.
+/// Runs `vault open`, which only checks that the vault's newest state can be read. If the nodes' answer may be stale,
+/// that is only a warning.
 async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let must_be_newest = false;
@@ -502,6 +503,7 @@ fn committed_text(state: &State) -> String {
     }
 }
 
+/// Returns a state's size and origin as JSON, with any reasons why it may be stale.
 fn state_object(state: &State) -> serde_json::Value {
     json!({
         "files": state.file_count,

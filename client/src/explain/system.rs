@@ -1,8 +1,8 @@
 //! The explanations of `SystemError`, which setting up this computer and leaving a cluster return.
 //!
-//! An `Explanation` adds three things to an error: an exit code, a wording for the web UI, and a suffix for the
-//! terminal. The suffix continues the error's own text, so it begins with punctuation. For example, "the node does not
-//! run" gets the suffix ": 'potluck join' starts it".
+//! An `Explanation` adds three things to an error: an exit code, a wording for the web UI, and advice for the terminal.
+//! The advice continues the error's own text, so it begins with punctuation. For example, "the node does not run" gets
+//! the advice ": 'potluck join' starts it".
 //!
 //! The web UI says "club" for the cluster, "machine" for a node, and "the words" for the recovery phrase.
 

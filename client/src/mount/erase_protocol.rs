@@ -2,7 +2,7 @@
 //! `erasing` is the client, and `serve` here is the mount's side.
 //!
 //! A mount *stages* its uncommitted changes in a *journal* in its staging folder. The protocol runs over the Unix
-//! socket in that folder.
+//! socket in that folder. A `LivePath` is the erased path as it applies to the vault's live files.
 
 use std::error::Error;
 use std::io;

@@ -3,7 +3,8 @@
 //!
 //! The order is: pause all uploads, erase the path from the vault, remove it from each staging, and upload the rest.
 //! That way no erased byte is uploaded again, and the journals that held those bytes are deleted. A staging that
-//! another process holds is reached through its socket. Any other is locked by this process.
+//! another process holds is reached through its socket. Any other is locked by this process. A `LivePath` is the erased
+//! path as it applies to the vault's live files.
 
 use std::io;
 

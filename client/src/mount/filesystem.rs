@@ -5,8 +5,8 @@
 //! A request that can be answered immediately is answered on its FUSE thread. One that must wait becomes a Tokio task.
 //! File locks are left to the kernel, which enforces them within one mount.
 //!
-//! An operation on the view never waits. If it needs a tree node that is not in memory, it returns an `Interruption`.
-//! `Volume::with_view` then fetches that node, and runs the operation again.
+//! An operation on the view never waits. If it needs a *tree node* (one page of the vault's tree of paths) that is not
+//! in memory, it returns an `Interruption`. `Volume::with_view` then fetches that node, and runs the operation again.
 //!
 //! A *stream* is an open file that the volume expects to be read or written only once. If the kernel supports it, a
 //! stream uses *direct I/O*, which bypasses the page cache.
@@ -53,7 +53,8 @@ const MAX_BACKGROUND_REQUESTS: u16 = 192;
 /// The block size that `statfs` reports, in bytes.
 const BLOCK_SIZE: u32 = 4096;
 
-/// The flags of a normal handle. The kernel may keep cached pages, because new content always gets a new inode.
+/// The flags of a normal handle. The kernel may keep cached pages, because content that another device has changed
+/// always gets a new inode.
 const CACHED_OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 
 /// This bit of a handle marks that its reads and writes bypass the page cache.
@@ -486,6 +487,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
+        // A read ignores the signals that the program handles, because failing to fill a mapped page would kill it.
         let calling_thread = CallingThread::of_read(request);
         answer!(self, calling_thread, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply
             .data(&bytes));
@@ -505,13 +507,14 @@ impl Filesystem for FuseFilesystem {
     ) {
         let write = move |view: &mut View, bytes: &[u8]| {
             if options.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+                // Clear the file's setuid and setgid bits, as a write by an unprivileged user must.
                 view.drop_privileges(ino.0)?;
             }
             view.write(ino.0, offset, bytes)
         };
         let volume = &self.volume;
         let len = bytes.len();
-        // The kernel writes mapped pages back through any handle.
+        // The kernel writes mapped pages back through any handle, so such a write is not direct even if its handle is.
         let is_direct = handle.0 & DIRECT_HANDLE != 0 && !options.contains(WriteFlags::FUSE_WRITE_CACHE);
         // The kernel follows a synchronous write with an fsync only if it went through the page cache. `O_SYNC`
         // includes `O_DSYNC`, and `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.

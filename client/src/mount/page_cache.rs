@@ -4,10 +4,10 @@
 //! error. Later reads would return data that was never stored, so the pages are invalidated before the error is sent.
 //!
 //! Invalidation locks each page, but the kernel may hold a page's lock until the write is answered: for a last page
-//! that is only partly written and was not cached, or for a mapped page under writeback. The request does not say
-//! whether that is the case. So the invalidation runs on its own thread, and the reply is sent once that thread has
-//! finished or is blocked. This is safe, because pages are invalidated in order and a locked partial page is
-//! unreadable.
+//! that is only partly written and was not cached, or for a mapped page under writeback. Waiting for the invalidation
+//! before replying would then deadlock, and the request does not say whether that is the case. So the invalidation runs
+//! on its own thread, and the reply is sent once that thread has finished or is blocked. This is safe: pages are
+//! invalidated in order, so all pages before the locked one are gone by then, and a locked partial page cannot be read.
 
 use std::ops::Range;
 use std::path::Path;
@@ -20,8 +20,9 @@ use fuser::{INodeNo, Notifier};
 
 use super::error::run_on_new_thread;
 
-/// The interval between two checks of the invalidating thread. It is short, because a process that is killed while that
-/// thread is blocked cannot exit until its FUSE connection is aborted, for example by `umount -f`.
+/// The interval between two checks of the invalidating thread. That thread stays blocked until the reply is sent. If
+/// the mount's own process is killed meanwhile, it cannot exit until its FUSE connection is aborted, for example by
+/// `umount -f`. A short interval keeps that window small.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// The thread counts as blocked after this many consecutive checks. Other holders of a page's lock release it sooner.
@@ -54,7 +55,9 @@ impl PageCache {
     }
 }
 
-/// Returns when the range is invalidated, or when the invalidation waits for a locked page.
+/// Returns when the range is invalidated, or when the invalidation waits for a locked page. It starts a thread for the
+/// invalidation, and polls that thread's state in `/proc`. The polling blocks too, so `discard` calls this on yet
+/// another thread. Fails after `INVALIDATION_TIMEOUT`.
 fn invalidate(notifier: Notifier, ino: INodeNo, range: Range<u64>) -> io::Result<()> {
     let (send_task, task) = mpsc::sync_channel(1);
     let (send_result, result) = mpsc::sync_channel(1);

@@ -1,5 +1,6 @@
-//! Limits the chunk size of an `aws-chunked` request body, because `s3s` holds each chunk in memory. These are
-//! transfer-encoding chunks, unrelated to the vault's.
+//! Limits the chunk size of an `aws-chunked` request body, because the S3 library `s3s` holds each chunk in memory.
+//! These are transfer-encoding chunks, unrelated to the vault's. Each is framed as `LEN[;SIGNATURE]\r\nDATA\r\n`, with
+//! its length in hexadecimal. A chunk of length 0 is the last, and trailers may follow it.
 //!
 //! An unsigned chunk may be a whole object, and is split into smaller ones. A signed chunk cannot be split, and is
 //! refused if it is too long.

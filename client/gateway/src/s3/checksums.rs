@@ -211,6 +211,7 @@ pub(super) async fn receive(
     let mut signed_hash_check = if unsized_body.is_some() { SignedHashCheck::new(headers) } else { None };
 
     let body = unsized_body.map(UnsizedBody::take_stream).or(sized_stream);
+    // A request without a body counts as one with an empty body.
     let mut buffers = futures_util::StreamExt::flatten(stream::iter(body));
     while let Some(buffer) = buffers.try_next().await.map_err(incomplete_body)? {
         length_check.update(&buffer)?;

@@ -58,7 +58,8 @@ impl ListQuery {
         Ok(Self { prefix, delimiter, page_len: page_len(count)?, is_encoded: encoding.is_some() })
     }
 
-    /// Encodes a key for the response, as the request's `encoding-type` demands.
+    /// Encodes a key for the response, as the request's `encoding-type` demands. The result is always `Some`, because
+    /// the response's fields are optional.
     pub(super) fn encode_key(&self, key: &str) -> Option<String> {
         Some(if self.is_encoded { utf8_percent_encode(key, URL_ENCODED).to_string() } else { key.into() })
     }
@@ -80,7 +81,8 @@ impl ListQuery {
         after_common_prefix.map_or_else(|| [last.as_bytes(), &[0]].concat(), Vec::from)
     }
 
-    /// Returns the page that starts after `marker`.
+    /// Returns the page that starts after `marker`. Each item is the lower of the next plain and the next escaped key,
+    /// or the common prefix of that key. After a common prefix, all other keys that begin with it are skipped.
     pub(super) async fn page(&self, bucket: &Bucket, marker: Option<&str>) -> GatewayResult<ListPage> {
         let view = bucket.view().await?;
         let mut cursors = [false, true].map(|is_escaped| ObjectCursor {
@@ -135,7 +137,7 @@ impl ObjectCursor<'_> {
         self.first.as_ref().map(|(key, _)| key.as_str())
     }
 
-    /// Finds the first object whose key is at least `from`.
+    /// Makes `first` the first object whose key is at least `from`. It stays `None` at the end of the scan.
     async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> GatewayResult {
         self.first.take_if(|(key, _)| key.as_bytes() < from);
         while self.first.is_none() && !self.is_exhausted {

@@ -83,7 +83,8 @@ pub(super) fn parse_tags(text: &str) -> GatewayResult<BTreeMap<String, String>> 
     Ok(tags)
 }
 
-/// Converts those notes to headers whose names `is_wanted` accepts.
+/// Converts the notes whose names `is_wanted` accepts to headers, and quotes the ETag. It also serves for any other
+/// map of header names to values.
 pub(super) fn notes_to_headers(notes: &ObjectNotes, is_wanted: impl Fn(&str) -> bool) -> HeaderMap {
     let header = |(name, value): (&String, &String)| {
         let value = if name == ETAG { format!("\"{value}\"") } else { value.clone() };
@@ -163,7 +164,7 @@ pub(super) fn part_count(object: &Object) -> Option<&str> {
     Some(object.note(ETAG)?.split_once('-')?.1)
 }
 
-/// Returns the byte range of a part, given the value of the `PART_SIZES_NOTE` note. Part numbers start at 1.
+/// Returns the byte range of a part, given the value stored under `PART_SIZES_NOTE`. Part numbers start at 1.
 pub(super) fn part_range(part_sizes: &str, part_number: u64) -> Option<Range<u64>> {
     let mut start = 0u64;
     let mut parts_to_skip = part_number.checked_sub(1)?;

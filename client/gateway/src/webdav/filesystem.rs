@@ -116,7 +116,7 @@ impl RequestFileSystem {
         }))
     }
 
-    /// Returns the first error that has occurred, if any.
+    /// Fails with the first error that has been recorded, if there is one.
     pub(super) fn first_error(&self) -> GatewayResult {
         self.0.first_error.lock().clone().map_or(Ok(()), Err)
     }

@@ -29,7 +29,9 @@ pub(super) struct HeldLock {
 }
 
 impl HeldLock {
-    /// Returns whether the lock covers `vault_path` or, if `deep`, anything below it.
+    /// Returns whether the lock applies to `vault_path`: it is on that path, or is a deep lock on a folder above it.
+    /// The parameter `deep` says that the request concerns a whole subtree, so that a lock below `vault_path` applies
+    /// too.
     fn covers(&self, vault_path: &[u8], deep: bool) -> bool {
         self.vault_path == vault_path
             || (self.lock.deep && vault_path.starts_with(&self.vault_path))
@@ -67,6 +69,7 @@ struct LockTransaction {
 impl Drop for LockTransaction {
     fn drop(&mut self) {
         if self.removed.lock().is_some() {
+            // `removed` is still `Some` if the request was never confirmed. Its new lock is then released.
             self.table.lock().retain(|held| held.lock.token != self.token);
         }
     }
@@ -115,6 +118,8 @@ impl DavLockSystem for RequestLocks {
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
         let (mut table, vault_path) = self.table_and_path(path);
         let conflict = table.iter().find(|held| held.covers(&vault_path, deep) && !(shared && held.lock.shared));
+        // `dav-server` can only refuse a lock by naming a conflicting one. So an access key that is at its limit gets
+        // one of its own locks as the conflict.
         let over_limit =
             || table.iter().filter(|held| held.lock.principal.as_deref() == principal).nth(MAX_LOCKS_PER_KEY - 1);
         if let Some(held) = conflict.or_else(over_limit) {

@@ -1,7 +1,8 @@
 //! The changes that one WebDAV request has planned, and their atomic commit on the vault's latest files.
 //!
-//! A `path_key` is a path in the vault's tree. There, a folder's ends in a slash and a file's does not. *Notes* are a
-//! file's string attributes, which hold its checksums and WebDAV properties.
+//! A `path_key` is a path in the vault's tree. The key of a folder's entry ends in a slash, which `path::dir_of`
+//! appends to a step's path key. *Notes* are a file's string attributes, which hold its checksums and WebDAV
+//! properties.
 
 use axum::http::StatusCode;
 use bytes::Bytes;

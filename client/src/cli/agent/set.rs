@@ -1,6 +1,7 @@
 //! The commands `potluck agent set` and `potluck notify`, which change and show the agent's settings.
 //!
-//! *Thinning* is applying the retention policy, which deletes old backups.
+//! *Thinning* is applying the retention policy, which forgets old backups. A prune then frees their space, so a
+//! computer needs the right to prune in order to thin.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +29,7 @@ use crate::system::migrate::ensure_no_legacy_timer;
 /// Which computer applies the retention policy to this computer's backups.
 ///
 /// The choice is stored in two flags: `AgentSettings::thin` is set for `On`, and `UserChoices::forbids_retention` for
-/// `Off`.
+/// `Off`. The latter forbids applying the retention policy, so that every backup is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thinning {
     /// This computer does.
@@ -146,6 +147,7 @@ pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()>
         new.metrics = metrics_setting(typed)?;
     }
 
+    // `save` fails if the agent is not enabled for this vault, so make the same check if there is nothing to save.
     if new == old {
         super::require_agent_enabled(context)?;
     } else {
@@ -199,6 +201,7 @@ fn show_settings(context: &CommandContext<'_>, vault: &VaultFolder, settings: &A
 /// delete backups without a passphrase.
 fn describe_retention(vault: &VaultFolder, settings: &AgentSettings) -> anyhow::Result<String> {
     let RetentionPeriods { days, weeks, months, years, .. } = settings.keep;
+    // The default number of years stands for "all years".
     let keeps_every_year = years >= RetentionPeriods::default().years;
     let years = if keeps_every_year { "every year".into() } else { human::count(years.into(), "year") };
     let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");

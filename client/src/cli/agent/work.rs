@@ -1,7 +1,9 @@
 //! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
 //!
-//! Each step is recorded in the agent's journal, from which the next run is scheduled. *Maintenance* applies retention,
-//! prunes and checks. The *ping* is a request to a monitoring service, which raises an alarm if no ping arrives.
+//! Each step is recorded in the agent's journal, from which the next run is scheduled. During the run, a `RunTracker`
+//! (`report`) collects the steps' results and decides which step may begin; its outcome is then copied to the journal.
+//! *Maintenance* applies retention, prunes and checks. The *ping* is a request to a monitoring service, which raises an
+//! alarm if no ping arrives.
 
 use std::path::Path;
 use std::time::Duration;
@@ -104,7 +106,8 @@ fn warn_if_disk_access_is_denied(screen: &Screen) {
 /// Returns whether maintenance is due after the backup, and records that decision in `report`.
 ///
 /// Maintenance is skipped if another computer has replaced this one, or the user has switched backups off. `try_begin`
-/// then applies the rules that all steps share, which go by the key, a pending recovery and the earlier steps.
+/// also skips it if every key needs a passphrase, if a recovery is pending, or if an earlier step was interrupted, has
+/// found damage, or could not reach enough nodes.
 fn plan_maintenance(vault: &VaultFolder, report: &mut RunTracker) -> bool {
     // The agent has no usable key if every key of this vault needs a passphrase.
     let lacks_key = lacks_key(vault);
@@ -122,6 +125,7 @@ fn plan_maintenance(vault: &VaultFolder, report: &mut RunTracker) -> bool {
 fn add_backup_details(journal: &mut AgentJournal, report: &RunTracker, profile_path: &Path) {
     let links = report.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link);
     journal.add_details(links.take(MAX_LISTED_LINKS).map(gaps::format_gap));
+    // A partial run has made a snapshot, but a folder or a disk was missing.
     if report.outcome() == RunOutcome::Partial {
         let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(profile_path));
         journal.add_details([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);

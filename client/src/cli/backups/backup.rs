@@ -83,6 +83,7 @@ async fn run_backup(
     let source = args.source(context, &stdin)?;
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
+    // The snapshot of a nightly backup also carries this computer's settings, for a later recovery.
     let backup = archive::Backup::new(&session, &source, options).with_setup_record(args.setup);
     if args.dry_run {
         let step_result = run_dry(context, &session, &source, &backup).await?;

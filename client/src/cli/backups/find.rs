@@ -1,5 +1,8 @@
 //! `potluck find`: searches the live files and all snapshots by name or pattern, and lists each version of a match
 //! once.
+//!
+//! The *live files* are those that `put`, a mount or the gateway stores outside any snapshot. A *forgotten* snapshot is
+//! deleted, but stays readable until the deletion grace period ends.
 
 use clap::Args;
 use owo_colors::Style;
@@ -39,11 +42,13 @@ pub(crate) struct FindArgs {
     pub(crate) options: CommonOptions,
 }
 
+/// Runs `potluck find`. The exit code also tells if nothing matches, or if parts of a tree could not be searched.
 pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow::Result<ExitCode> {
     let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
     let filter = find.filter.filter();
+    // `unlisted` holds the parts of the trees that cannot be read.
     let (mut found, mut unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
     // If plain names match nothing, search for them as substrings. Not with `--json`: a script may rely on whole names.
     let may_try_substrings =
@@ -76,7 +81,8 @@ pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow
     Ok(code)
 }
 
-/// Prints one row for each version: its newest snapshot, and as `+N` how many older snapshots have it too.
+/// Prints one row for each version: its newest snapshot, and as `+N` how many older snapshots have it too. A version
+/// that no snapshot has is shown as "now" if it is a live file, or else with a time at which it was one.
 fn print_matches(context: &CommandContext<'_>, found: &[FindMatch]) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {

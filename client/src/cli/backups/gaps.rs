@@ -1,7 +1,8 @@
 //! `potluck gaps`: lists what this computer's backups lack, and records the user's choices about it.
 //!
 //! A *gap* is a path that a backup lacks or may hold incorrectly. It is *open* until it is fixed or the user *accepts*
-//! it. The choices are saved in the vault's local folder, so they apply to this computer only.
+//! it. A backup accepts some gaps by itself; those do not affect the exit code, but are still listed. The choices are
+//! saved in the vault's local folder, so they apply to this computer only.
 //!
 //! A *rotating* folder is one in which another program keeps and deletes its own backups. It gets no daily snapshots,
 //! and mass deletions in it raise no alarm.
@@ -58,6 +59,7 @@ pub(crate) struct GapsArgs {
 
 /// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
 fn stored_path(typed_path: &Path) -> String {
+    // The second form, with resolved links, is not used: only the parent is resolved below.
     let [absolute_path, _] = absolute(&expanded(typed_path.into()));
     let real_parent = absolute_path.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
     let resolved = match (real_parent, absolute_path.file_name()) {
@@ -75,7 +77,8 @@ pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result
         .context(SAVE_FAILED)
 }
 
-/// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
+/// Runs `potluck gaps`: saves the choices among the arguments. It then lists the gaps, unless there were choices and
+/// none of them was `--accept`.
 pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.vault_folder()?;
@@ -122,7 +125,8 @@ fn save_local_choices(context: &CommandContext<'_>, vault: &VaultFolder, args: &
     Ok(())
 }
 
-/// Prints the gaps, the user's choices and the folders that are left out. Returns the number of open gaps.
+/// Prints the gaps, the user's choices, and the folders that are excluded by their kind, such as caches, which are not
+/// gaps. Returns the number of open gaps.
 fn list_gaps(screen: &Screen, vault: &VaultFolder, mut backups: ComputerBackups) -> anyhow::Result<u64> {
     let choices = UserChoices::of(vault);
     backups.gaps = choices.mark_accepted_gaps(&backups.gaps);
@@ -136,7 +140,8 @@ fn list_gaps(screen: &Screen, vault: &VaultFolder, mut backups: ComputerBackups)
     Ok(backups.gaps.open().count() as u64)
 }
 
-/// Accepts the gaps at or below `path`, and the part at `path` of a gap above it. Fails if there are none.
+/// Accepts the gaps at or below `path`. Of a gap at a folder above `path`, it accepts only `path`. Fails if no gap
+/// matches.
 fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path: String) -> anyhow::Result<()> {
     let matching_gaps = Vec::from_iter(backups.gaps.all().iter().filter(|gap| gap.touches(&path)));
     anyhow::ensure!(
@@ -185,6 +190,7 @@ fn reopen(vault: &VaultFolder, typed_path: &Path) -> anyhow::Result<()> {
 
 /// Reads the state of this computer's backups, as the device that makes the nightly backup.
 async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<ComputerBackups> {
+    // If the nightly backup has no key of its own, the vault is opened as usual, which may ask for a passphrase.
     let session = match unattended_key_folder(vault)? {
         key_folder if key_folder == *vault => context.open().await?,
         key_folder => Session::open(&context.environment, key_folder, None).await?,
@@ -252,7 +258,8 @@ fn print_gaps(screen: &Screen, backups: &ComputerBackups, choices: &UserChoices)
         return backups.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let has_no_open_gap = backups.gaps.open().next().is_none();
-    // A backup accepts some gaps by itself. List those like open gaps, until the user has accepted them too.
+    // A backup accepts some gaps by itself, and `to_notify_once` returns those as open. List them like open gaps, until
+    // the user has accepted them too.
     let unconfirmed_gaps = choices.mark_accepted_gaps(&backups.gaps.to_notify_once());
     let listed_gaps = Vec::from_iter(backups.gaps.open().chain(unconfirmed_gaps.open()));
     for group in listed_gaps.chunk_by(|left, right| left.kind == right.kind) {

@@ -2,7 +2,7 @@
 //!
 //! A *gift* lets another member read some stored files, without a new upload. The giver sends that member a *code*,
 //! which opens a list of the files' locations and keys. The *live files* are those that `put` or a mount has stored, as
-//! opposed to snapshots.
+//! opposed to snapshots. A snapshot's *gaps* are the paths that its backup failed to store.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -282,7 +282,8 @@ pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow
 
 /// Runs `give --end`.
 async fn end_gifts(context: &CommandContext<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
-    // A gift of live files has the path as typed. A gift from a backup has it absolute, with links resolved.
+    // A gift of live files has the path as typed. A gift from a backup has it absolute, with links resolved, which is
+    // the second form that `absolute` returns.
     let [_, resolved_path] = absolute(path);
     let backup_path = as_stored(&resolved_path);
     let ended_gifts =

@@ -175,7 +175,8 @@ struct RestoreSummary {
     elapsed: Duration,
 }
 
-/// Runs `potluck restore`.
+/// Runs `potluck restore`: selects the snapshot and the entries in it, restores them, warns of what the snapshot lacks,
+/// and prints a summary. Fails if the patterns match nothing.
 pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     args.accept_path_as_first_argument();
@@ -332,7 +333,7 @@ fn destination(args: &RestoreArgs, chosen: &ListedSnapshot, entries: &[(Bytes, E
     Ok(Destination { folder, stripped_prefix: StrippedPrefix::Fixed(Bytes::new()) })
 }
 
-/// Returns whether the tree's root, which has the empty key, corresponds to a local folder.
+/// Returns whether the tree's root, which has the empty key, corresponds to a local folder. On Windows it does not.
 fn has_root_folder() -> bool {
     names::local(b"").is_some()
 }

@@ -107,7 +107,8 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, args: SnapshotsArgs)
         screen.remark(empty_message)?;
     } else {
         let mut table = snapshot_table("");
-        // The list of devices is needed only to name a guest that has made a snapshot.
+        // The list of devices is needed only to name a guest that has made a snapshot. A guest is a device that may
+        // only read or add snapshots.
         let has_guest_snapshot = matching_snapshots.iter().any(|listed| listed.guest.is_some());
         let devices = if has_guest_snapshot { session.devices().list(&state).await? } else { Vec::new() };
         for listed in &matching_snapshots {

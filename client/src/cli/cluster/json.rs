@@ -20,6 +20,8 @@ pub(super) fn objects(reports: &NodeReports) -> Vec<Value> {
     nodes.chain([cluster_object(reports)]).collect()
 }
 
+/// Describes the whole cluster. The field `safety` holds the verdict, whereas the field `verdict` is only the condition
+/// of the worst stripe.
 fn cluster_object(reports: &NodeReports) -> Value {
     let stripes = &reports.overview.stripes;
     json!({
@@ -64,7 +66,8 @@ fn state(node: &NodeStatus) -> &'static str {
     }
 }
 
-/// Describes one node. `distrust` counts the other nodes that distrust it.
+/// Describes one node. `distrust` counts the other nodes that give it shards only as a last resort (`suspect`), or not
+/// at all (`excluded`).
 fn node_object(reports: &NodeReports, node: &NodeStatus, distrust: Distrust) -> Value {
     let member = reports.member(node.node);
     let mut value = json!({

@@ -1,7 +1,8 @@
 //! `potluck cluster plan`: lists the erasure-coding schemes with which a whole file reaches a required availability.
 //!
-//! A *scheme* k+m has k data and m parity shards. Availability (`readable`) is the probability that enough nodes are up
-//! to read every stripe of the file. The command contacts the cluster only if it has to count the nodes.
+//! A *scheme* k+m has k data and m parity shards. *Availability*, which the output calls "readable", is the probability
+//! that enough nodes are up to read every stripe of the file. The command contacts the cluster only if it has to count
+//! the nodes.
 
 use clap::Args;
 use owo_colors::Style;
@@ -85,6 +86,8 @@ async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow:
     })
 }
 
+/// Runs `potluck cluster plan`: prints the default scheme, and then the cheapest schemes that reach the goal, or only
+/// the one of `--scheme`. Fails if none of them reaches it.
 pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow::Result<ExitCode> {
     let PlannedNodes { nodes, planner, default } = planned_nodes(context, &plan).await?;
     let uptime = plan.online.unwrap_or(planner.uptime());
@@ -99,7 +102,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
     ))?;
     let stripes = stripes_of_file(plan.file.0);
     let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
-    // Echo the user's figures without the rounding used for probabilities.
+    // Echo the user's figures as percentages with up to six decimals, without the rounding used for probabilities.
     let exact_percent = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
     let goal = exact_percent(plan.goal);
     let online = exact_percent(uptime);

@@ -173,7 +173,8 @@ impl SimulateArgs {
         Ok(Population { churn, node_count, duration })
     }
 
-    /// Returns the scheme that a new vault would get at the start of the simulation.
+    /// Returns the scheme that a new vault would get at the start of the simulation. Of a trace's nodes, only the
+    /// founders count, which are those that are members from the start.
     fn default_scheme(&self, churn: &Churn, node_count: usize) -> Scheme {
         let (initial_node_count, uptime) = match churn {
             Churn::Trace(trace) => (trace.founders().min(node_count), 1.0 - trace.absent_fraction()),

@@ -2,6 +2,9 @@
 //!
 //! A stripe's *spare* shards are those that it can still lose. A *lost* node was given up after a long absence and may
 //! return; an *evicted* one was removed permanently.
+//!
+//! A `NodeStatus` holds a node's member record and its reply, if it has answered. A `MemberSummary` is what the verdict
+//! has concluded from those.
 
 use std::time::Duration;
 
@@ -17,7 +20,8 @@ use crate::cli::terminal::table::{Cell, Table};
 /// The longest list of nodes in one cell, in columns.
 const LIST_COLUMNS: usize = 400;
 
-/// Returns a table with a row for each node, sorted by zone.
+/// Returns a table with a row for each node, sorted by zone. Nodes that have left, and lost nodes that have a
+/// successor, have no `MemberSummary` and are omitted.
 pub(super) fn node_table(reports: &NodeReports) -> Table {
     let is_listed = |node: &&NodeStatus| node.status == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
@@ -54,7 +58,8 @@ fn usage_cells(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
     // For a node that has not replied, its last member record gives the rough usage, but no shard count.
     let used = match (node.reply(), member.used_bytes) {
         (Some(_), used) => human::size(used),
-        // The record rounds the usage to parts of the capacity, so zero means less than one part.
+        // The record gives the usage in units of the capacity divided by `FILL_PARTS`, so zero means less than one
+        // unit.
         (None, 0) => format!("under {}", human::size(node.record.capacity / FILL_PARTS)),
         (None, used) => format!("about {}", human::size(used)),
     };
@@ -111,9 +116,11 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
         facts
             .labelled_row("to spare", format!("{failure_tolerance} (stripes, by the shards that each may still lose)"));
     }
+    // A shortfall counts the stripes that still lack shards for one reason.
     for short in &stripes.shortfalls {
         facts.labelled_row("short", short.message());
     }
+    // The excess is what a node holds beyond the capacity that it offers.
     for (node, status) in reports.replies().filter(|(_, status)| status.excess > 0) {
         let node = reports.label(node);
         facts.labelled_row(
@@ -140,6 +147,7 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
             format!("has about {left} of work, once it no longer waits for nodes that may come back"),
         );
     }
+    // `trash_ready` is the part of the trash that is deleted as soon as its space is needed.
     match (reports.sum(|status| status.trash), reports.sum(|status| status.trash_ready)) {
         (0, _) => {}
         (all, 0) => facts.labelled_row("trash", format!("{}, deleted when the trash time is over", human::size(all))),

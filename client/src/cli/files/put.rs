@@ -83,6 +83,7 @@ fn check_sources(put: &PutArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs `potluck put`: stores all sources in one commit, and prints a summary.
 pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::Result<ExitCode> {
     check_sources(&put)?;
     let session = context.open().await?;
@@ -96,11 +97,13 @@ pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::R
     // `allocated` is the size without the holes of sparse files.
     let (total, allocated) =
         if context.screen.shows_progress() || session.capacity().has_quota() { job.size() } else { (0, 0) };
+    // This only warns if the files may not fit.
     check_quota(&session, allocated, context.screen).await;
     job.progress.total.store(total, Ordering::Relaxed);
     let mut console = JobReporter::new(context.screen, JobKind::Put, total);
     console.meter.follow(&job.progress, &session);
     let start_time = Instant::now();
+    // `report_stall` runs the job, and reports the first time that it waits for nodes.
     let (stats, committed) = archive::report_stall(&session, &console, job.run(writer, &console)).await?;
     drop(console);
     context.warn_of_conflicts(&committed.conflicts);
@@ -109,7 +112,8 @@ pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::R
     Ok(ExitCode::of_left_out(stats.left_out))
 }
 
-/// Pairs each source with its key in the vault.
+/// Pairs each source with its key in the vault. That is the target itself or a name inside it, as
+/// `target::destination` decides.
 async fn inputs<'a>(
     put: &'a PutArgs,
     reader: &Reader,
@@ -149,6 +153,8 @@ fn last_component(path: &Path) -> OsString {
     file_name.or_else(|| path.canonicalize().ok()?.file_name().map(OsStr::to_os_string)).unwrap_or_default()
 }
 
+/// Prints the result of a put that took `time`. `stats.unchanged` counts the files that were skipped as unchanged,
+/// whereas `committed.unchanged` says that there was nothing to commit.
 fn print_summary(
     screen: &Screen,
     session: &Session,

@@ -229,6 +229,7 @@ fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
     // names them.
     let mut files: BTreeMap<&Bytes, (&UnreadableItem, u64)> = BTreeMap::new();
     for fault in faults.iter().filter(|fault| !fault.is_lost_metadata()) {
+        // This is the file that the unreadable part belongs to, or else the last file before it.
         let path = &fault.near;
         let (_, count) = files.entry(path).or_insert((fault, 0));
         *count += 1;
@@ -276,7 +277,7 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
     ExitCode::Careful
 }
 
-/// Reads the newest state. If that is lost in whole or in part, a warning says how to continue.
+/// Reads the newest state. If that is lost, or lacks commits that cannot be read, a warning says how to continue.
 async fn read_state_or_advise(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
     let state = context.read_state(session).await;
     let is_complete = state.as_ref().is_ok_and(|state| !state.lacks_commits());

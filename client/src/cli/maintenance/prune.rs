@@ -1,14 +1,15 @@
 //! `potluck prune` frees the space that no file or snapshot needs. `potluck stats` shows the usage, which it takes from
 //! the plan of a prune.
 //!
-//! A *loss* is a part of the vault's trees or commits that cannot be read. It blocks a prune, which could otherwise
-//! delete data that only that part refers to, until the user *accepts* the loss. `--accept-loss` says what to give up:
+//! A *loss* is a part of the vault's trees or commits that cannot be read, or may be missing. It blocks a prune, which
+//! could otherwise delete data that only that part refers to, until the user *accepts* the loss. `--accept-loss` says
+//! what to give up:
 //!
 //! - no value (`LOSS_OF_COMMITS`): commits that may have existed only on nodes that are now lost;
 //! - a snapshot's id, `files` or `snapshots`: the unreadable parts of that tree;
-//! - `state`: a newest state that cannot be read.
+//! - `state`: all files and snapshots, if their newest version cannot be read at all.
 //!
-//! In the output, the vault's "delay" is its deletion grace period, which a *locked* vault has.
+//! In the output, the vault's "delay" is its deletion grace period, for which nodes keep deleted data.
 
 use std::sync::Arc;
 
@@ -150,6 +151,7 @@ pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyh
     let session = context.open().await?;
     let options =
         PruneOptions { max_unused: args.max_unused, accepted_losses: args.accept_loss, ends_grace_period: args.now };
+    // Skipping the grace period needs the recovery phrase, for which `unlock` asks.
     if args.now && !args.dry_run && has_grace_period(&session) {
         context.unlock(&session)?;
     }
@@ -270,7 +272,8 @@ async fn print_dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> 
     Ok(ExitCode::Success)
 }
 
-/// Warns about the unreadable parts of files and snapshots.
+/// Warns about the unreadable parts of files and snapshots, and about the unreadable commits of guests, which are the
+/// devices that may only read or add snapshots.
 pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
     let (commit_losses, tree_losses): (Vec<&TreeLoss>, Vec<&TreeLoss>) =
         losses.all.iter().partition(|loss| loss.is_commit());

@@ -75,7 +75,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
     } else {
         code = run_plan(context, &session, &mut planned).await?;
     }
-    // `behind` means that so many nodes were lost that the state may lack commits.
+    // If so many nodes were lost that the state may lack commits, a prune could delete data that those commits need.
     if recode.is_nightly && state.may_have_lost_commits {
         context.screen.remark("Nothing is pruned while commits may be missing")?;
         session.close().await;

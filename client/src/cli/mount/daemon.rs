@@ -89,6 +89,8 @@ pub(super) async fn open_in_daemon<'a>(
     path: &Path,
 ) -> anyhow::Result<(CommandContext<'a>, PathBuf, OpenedVault)> {
     let uses_phrase = needs_phrase(&context)?;
+    // Make all paths absolute before the working directory changes. With the recovery phrase, the home folder need not
+    // exist, and so cannot be canonicalized.
     let home = if uses_phrase { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = CommandContext { home: Home::at(home?), ..context };
     context.options.sources = context
@@ -136,6 +138,7 @@ impl DaemonLog {
             if fs::metadata(&self.path).is_ok_and(|log| log.len() > LOG_LIMIT) {
                 fs::rename(&self.path, self.path.with_extension("log.old"))?;
             }
+            // This creates a missing log as a private file.
             durable::open(&self.path)?;
             File::options().append(true).open(&self.path)?.write_all(line.as_bytes())
         };

@@ -166,8 +166,10 @@ async fn upload_each(
     summary
 }
 
-/// Uploads the changes of one staging folder. If this process must do that itself, it opens the vault into `session`,
-/// unless an earlier call has. The caller closes the session.
+/// Uploads the changes of one staging folder. A running mount is asked to do that. Otherwise this process does it, and
+/// opens the vault into `session`, unless an earlier call has. The caller closes the session. If the vault has been
+/// moved, the changes go to its successor. If a new mount takes the folder over meanwhile, the request goes to that
+/// mount.
 ///
 /// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
@@ -194,8 +196,8 @@ pub(super) async fn upload(
             RequestOutcome::Answered(report) => return Ok(report.waiting.open_files),
         };
         let pending = staging.pending_changes();
-        // A crash may have cut off the journal's last write. `mount::upload` warns of that itself, so warn here only if
-        // it will not run under this lock.
+        // A crash may have cut off the journal's last write, and the event `StagingOpened` warns of that.
+        // `mount::upload` sends that event itself, so send it here only if that function will not run under this lock.
         let uploads_under_this_lock = session.is_some() && pending.changes > 0;
         if !uploads_under_this_lock {
             reporter.report(MountEvent::StagingOpened(folder.clone(), staging.torn_bytes()));
@@ -246,6 +248,7 @@ async fn upload_into_successor(
 /// process has answered.
 async fn ask_mount_to_unmount(folder: &StagingFolder, reporter: &mut MountReporter<'_>) -> anyhow::Result<bool> {
     let status = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
+    // The lock's holder may also be another `--flush`, which reports no mountpoint.
     let mount_pid = status.filter(|report| report.mountpoint.is_some()).and_then(|report| report.pid);
     let mut is_still_mounted = false;
     let unmount = folder.request_if_held(ControlRequest::Unmount, |report| {

@@ -1,9 +1,11 @@
 //! Reports the changes that mounts have not uploaded yet. It implements `potluck mount --status`, and the warnings
-//! about such changes in `status`, `join` and other commands.
+//! about such changes in `status`, `join` and other commands. It also rescues such changes after a vault was moved, and
+//! discards them when their vault is deleted.
 //!
 //! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. That folder
 //! lies in a `VaultFolder`, this computer's local folder for one vault. A `Staging` is the journal, opened under the
 //! folder's lock. A `StagingReport` describes the folder, with the `pid` of the process that holds the lock, if any.
+//! Staged changes are *pending* until they are uploaded, and *abandoned* if their mount has ended before that.
 
 use std::path::Path;
 use std::time::Duration;
@@ -76,7 +78,7 @@ pub(super) async fn staging_folders_at(
     Ok(folders)
 }
 
-/// Returns whether a running mount uses `folder` and is now at `path`.
+/// Returns whether a running mount uses `folder` and is now at `path`. This asks the holder of the folder's lock.
 async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, MountError> {
     let report = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
     Ok(report.and_then(|report| report.mountpoint).is_some_and(|mounted| mounted == path))
@@ -249,6 +251,7 @@ async fn may_have_abandoned_changes(screen: &Screen, folder: &StagingFolder) -> 
 /// detects that.
 async fn read_report(screen: &Screen, folder: &StagingFolder) -> Result<StagingReport, MountError> {
     let report = folder.report().await?;
+    // This event prints the warning, and nothing if the journal is intact.
     MountReporter::new(screen, folder.mountpoint())
         .report(MountEvent::StagingOpened(folder.clone(), report.torn_bytes));
     Ok(report)

@@ -47,6 +47,7 @@ pub(super) async fn run_node(mut config: Config) -> anyhow::Result<u8> {
     config.name = config.name.or_else(host_name);
     log::start(config.log_format, &config.log)?;
     let log_format = config.log_format;
+    // `Parts` are the node's replaceable parts, such as its socket. Tests substitute them.
     let parts = Parts::real(&config);
     if let Some(capacity) = config.capacity.filter(|capacity| *capacity < MIN_USEFUL_CAPACITY) {
         tracing::warn!("this node offers only {}: is the unit of its capacity right?", format_size(capacity));
@@ -68,6 +69,7 @@ async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<
         _ = signals.next() => Ok(EXIT_OK),
         ended = node.failed() => match ended {
             StopReason::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
+            // An older process runs with the same key. This exit code tells a service manager not to restart the node.
             StopReason::KeyInUse => Ok(RUNS_ELSEWHERE),
             StopReason::FolderMissing => Err(anyhow::anyhow!(
                 "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \

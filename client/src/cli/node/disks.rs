@@ -47,6 +47,7 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
     if let Some(folder) = drop {
         drop_disk(&data, &folder)?;
     }
+    // This also runs if there is nothing to add, because it returns the list of the added disks' folders.
     let listed = disks::add_disks(&data, &add, AddOptions { move_shards: moves, dry_run })?;
     if dry_run {
         say!("These disks can be added.");
@@ -72,11 +73,12 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
 
 /// Removes a disk from a stopped node's store. Refuses while the disk is mounted and still has segments.
 fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
+    // Locking the node's folder fails while the node runs.
     let _lock = Identity::open(data)?;
     let store = data.join(STORE_FOLDER);
     let folder = os::canonical(folder).or_else(|_| std::path::absolute(folder))?;
 
-    // The user may name the data directory itself, or the folder that contains it.
+    // The user may name the folder with the segments, or the folder that contains it.
     let dir = data_dirs::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
     let dir = dir.with_context(|| format!("{} is none of this node's disks", folder.display()))?;
     anyhow::ensure!(

@@ -21,7 +21,7 @@ const MAX_FINDINGS_AGE: Duration = Duration::from_secs(1);
 const EXIT_UNREACHABLE: u8 = 5;
 
 /// Returns a line for bug reports, with the `node`'s summary appended. It is made of fixed words and numbers, and so
-/// has no key, name, path or address.
+/// has no key, name, path or address. Each of `checks` is a name, with a description of what is good or of the flaw.
 fn support_line(checks: &[DoctorCheck], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
@@ -64,6 +64,8 @@ async fn diagnose_reachability(args: &StatusArgs, checks: &[DoctorCheck]) -> any
     if args.json {
         let mut json_report = reach::json(&reachability);
         json_report["steps"] = steps.into();
+        // The field `deputy` names a member who could be given the right to invite, if the cluster has no such
+        // delegate.
         json_report["deputy"] = suggested_delegate.into();
         json_report["report"] = support_line.into();
         if !checks.is_empty() {

@@ -66,6 +66,7 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
 
 /// Runs `restore-key`: reads the words. A running node only gets the right to invite; a stopped one stores the key.
 pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
+    // There is no certificate in the result if the node is running.
     let Some(cert) = key::restore(folder, read()?).await? else {
         say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
         return Ok(EXIT_OK);

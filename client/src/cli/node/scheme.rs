@@ -63,11 +63,13 @@ pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
 /// Prints the current scheme, and a preview of each one that the cluster can choose.
 fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
     say!("The club's scheme is {}.", model.scheme());
+    // If not even the current scheme could be chosen, the cluster has no choice, and its scheme is automatic.
     if let Err(why) = model.check_choice(table, model.scheme()) {
         say!("It follows the machines, as {why}.");
         return Ok(EXIT_OK);
     }
-    // With two nodes, new stripes name a third copy, which repair can add later.
+    // With two nodes, the headers of new stripes may say 1+2 although only two shards are written, so that repair can
+    // add the third copy later.
     if model.header_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }

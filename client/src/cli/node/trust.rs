@@ -1,7 +1,7 @@
 //! `potluck node confirm`, `evict` and `lost`: vouch for a new node, remove a node permanently, or declare it lost.
 //!
-//! A *confirmed* node is relied on before its probation ends. A *lost* node counts again if it returns, but an
-//! *evicted* one never does. A *delegate* is a node with the right to invite.
+//! The other nodes do not rely on a new node for its first 30 days, unless it is *confirmed*. A *lost* node counts
+//! again if it returns, but an *evicted* one never does. A *delegate* is a node with the right to invite.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;

@@ -6,7 +6,9 @@
 //! - If `potluck recover` could not revoke the lost computer's keys, each run tries again.
 //! - Each nightly snapshot carries this computer's settings, from which a later recovery sets up its replacement.
 //!
-//! A recovery is *provisional* while a newer backup of the lost computer may still appear.
+//! A recovery is *pending*, and backups wait for it, until every file has been tried once. It is *provisional* while a
+//! newer backup of the lost computer may still appear. It is *unfinished* while it is provisional, files are missing,
+//! or restored folders remain to be added to the nightly backup.
 
 use std::path::Path;
 use std::time::Instant;
@@ -35,8 +37,8 @@ use crate::system::agent_folder::AgentFolder;
 use crate::system::{OWN_NODE, SystemError};
 
 /// Encodes this computer's settings for a snapshot, if `profile` is a nightly one. `completes_clean_run` marks the last
-/// backup of a run without failures or gaps. When this computer is replaced, only such a backup proves that it has
-/// handed over all its files.
+/// backup of a run that had no failure and left no file out. When this computer is replaced, only such a backup proves
+/// that it has handed over all its files.
 pub(super) fn encode_setup_record(profile: &Path, completes_clean_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
@@ -100,6 +102,7 @@ pub(super) async fn continue_recovery(
             report.record_step_health(step.kind, failure::exit_code(error));
         }
         _ => {
+            // The recovery was interrupted, or has failed in a way that the backup must wait for.
             report.failure_reason = Some(failure_summary(result.as_ref().err()));
             let step_result = StepResult::of_error(exit_code(result, screen));
             report.finish_step(FinishedStep { step, result: step_result, took: start_time.elapsed() });
@@ -109,7 +112,7 @@ pub(super) async fn continue_recovery(
 
 /// Returns whether the backup must wait after this `error` of the recovery.
 ///
-/// It waits if the recovery still holds backups back. It also waits if the recovery could not ask a quorum for the lost
+/// It waits if the recovery is still pending. It also waits if the recovery could not ask a quorum for the lost
 /// computer's newest backup: the quorum might return in time for this backup, which would make outdated files the
 /// latest.
 fn must_delay_backup(vault: &VaultFolder, error: &anyhow::Error) -> bool {
@@ -172,7 +175,8 @@ impl RecoveryRun<'_> {
     async fn all_steps(&self, recovery: &mut Option<Recovery>) -> anyhow::Result<()> {
         let mut quorum_error = None;
         if let Some(recovery) = recovery.as_mut().filter(|recovery| recovery.is_provisional()) {
-            // Switch to the lost computer's newest backup.
+            // Switch to the lost computer's newest backup. The function `may_write` decides whether a newly added
+            // folder can be restored to its old path.
             match recovery.catch_up(self.session, may_write).await {
                 Ok(()) => recovery.write(self.vault)?,
                 Err(why) if lacks_quorum(&why) => quorum_error = Some(why),

@@ -2,8 +2,9 @@
 //!
 //! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
 //! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunTracker` collects the results, and decides from them whether the next step
-//! may begin. An *erased* path was removed from all backups by the user, and is excluded from new ones.
+//! and the `after` command. The engine's `RunTracker` (`report`) collects the results, and decides from them whether
+//! the next step may begin. An *erased* path was removed from all backups by the user, and is excluded from new ones
+//! until `potluck undelete` undoes the erase.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -47,7 +48,7 @@ pub(in crate::cli) struct ProfileRun<'a> {
 }
 
 impl ProfileRun<'_> {
-    /// Runs all steps except the agent's maintenance, and prints their errors.
+    /// Runs all steps and prints their errors. It does not run the maintenance that the agent does afterwards.
     pub(in crate::cli) async fn run(&self) -> RunTracker {
         let mut report = RunTracker::new(self.retry_timeout);
         // This comes first, as it adds folders to the profile.
@@ -280,6 +281,7 @@ impl ProfileRun<'_> {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
                 // recovery must know whether the snapshot ends a run that has stored everything.
+                // A gap is a path that a backup has failed to store. Those that are accepted do not count.
                 let is_clean_so_far =
                     report.exit_code() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
                 let is_last_backup = id.number == step_count;
@@ -319,6 +321,7 @@ impl ProfileRun<'_> {
     /// Runs the `before` command, and aborts the run if it fails.
     fn run_before_command(&self, command: &str, report: &mut RunTracker) {
         let start_time = Instant::now();
+        // `ExitCode::Success` is the run's exit code so far, which the command gets in its environment.
         let error = match shell(command, ExitCode::Success) {
             // The command may have done part of its work, which `after` undoes.
             Ok(_) if interruption::signal_received() => Interrupted.into(),
@@ -354,7 +357,8 @@ impl ProfileRun<'_> {
     }
 }
 
-/// Begins the step of this `kind`, or returns why it is skipped. In an idle run, no step has work.
+/// Returns the id with which a step of this `kind` may begin, or why it is skipped. It may be called again for the same
+/// step. In an idle run, no step has work.
 fn begin_step(report: &mut RunTracker, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
     let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
     report.try_begin(kind, facts)

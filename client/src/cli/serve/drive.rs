@@ -53,6 +53,7 @@ pub(in crate::cli) async fn mount(context: &CommandContext<'_>, place: Option<&P
     let keys = AccessKeyStore::for_vault(session.folder());
     keys.remove(KEY_NAME)?;
     let key = keys.add_with_snapshots(KEY_NAME, AccessRights::ReadWrite)?;
+    // This future connects the drive, waits for a signal, and disconnects it. The gateway serves meanwhile.
     let connected = async {
         let share = Share { url: &url, user: &key.id, password: &key.secret, authority: &authority };
         context.screen.note("the system may ask whether to trust this gateway's certificate");

@@ -102,7 +102,7 @@ impl Recover {
         !needs_new_plan && is_same_computer && self.target.as_ref().is_none_or(|target| is_target_of(plan, target))
     }
 
-    /// Returns whether the command only follows an existing recovery with this `plan`, instead of starting a new one.
+    /// Returns whether the command only watches an existing recovery with this `plan`, instead of starting a new one.
     fn follows_existing(&self, plan: &RecoveryPlan, is_unfinished: bool) -> bool {
         // A script that repeats the command only gets the result of a finished recovery. A user who can be asked, or
         // who names a computer, wants another recovery.
@@ -202,7 +202,8 @@ fn register_copies(context: &CommandContext<'_>, folders: &SourceFolders) -> any
     Ok(())
 }
 
-/// Returns the file with the recovery phrase, if a flag names one.
+/// Returns the file with the recovery phrase, if `--sheet` or `--words` names one. Together with `--from`, only
+/// `--words` also keeps the cluster from being used.
 fn phrase_file<'a>(context: &'a CommandContext<'_>, args: &'a Recover) -> Option<&'a Path> {
     args.sheet.as_deref().or(context.options.words.as_deref())
 }
@@ -239,6 +240,7 @@ async fn run_wizard<'a>(
         context,
         accepts_defaults: args.yes,
         phrase_file: phrase_file(context, args),
+        // This would be the file to which a new sheet is written. Here `--sheet` is only read.
         sheet_file: None,
         writes_cluster_key: false,
         no_passphrase: false,
@@ -265,8 +267,9 @@ async fn recover_without_cluster(
     print_summary(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
 }
 
-/// Shows the agent's progress until the files are restored, or one of its runs has ended without them. `began_ms` is
-/// when this command began.
+/// Shows the agent's progress, and prints the summary once the recovery has ended. If it had ended incomplete before
+/// `began_ms`, when this command began, the agent is first asked for one more run. Fails if the agent stops, or if one
+/// of its runs ends before the recovery has.
 pub(super) async fn follow_progress(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
@@ -350,7 +353,8 @@ fn last_run_end_ms(report: &AgentReport) -> Option<u64> {
     report.journal.runs.last().filter(|run| run.outcome != RunOutcome::Unfinished).map(|run| run.ended_ms)
 }
 
-/// Says what happens after a recovery has ended. `is_complete` means that no file is missing.
+/// Says what happens after a recovery has ended. `is_complete` means that no file is missing, and that the recovery is
+/// not provisional.
 fn next_step_sentence(recovery: &Recovery, is_complete: bool) -> &'static str {
     // If the user has chosen the backup, no newer one will be fetched. The recovery only waits until the old computer
     // has stopped backing up.

@@ -2,7 +2,7 @@
 //!
 //! The *recovery sheet* is the paper with the vault's 24-word recovery phrase. The *cluster key*, also 24 words, lets
 //! the founder administer the cluster. The wizard repeats a question if it rejects the answer, and then passes the
-//! reason as `rejection`.
+//! reason as `rejection`. To *lock* a vault is to remove its recovery phrase from this computer.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -302,6 +302,8 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(RecoveryPhraseAnswer { text: read_phrase_or_sheet(file)?, address: String::new() })
     }
 
+    /// Asks which computer is lost, whether it was stolen, and if so when it was last safe. Each question is skipped if
+    /// its answer is known or does not apply. A computer that is only being replaced is not lost.
     fn ask_lost_computer(
         &self,
         question: LostComputerQuestion<'_>,
@@ -310,7 +312,7 @@ impl Prompter for TerminalPrompter<'_> {
         print_rejection(rejection);
         let index = if question.asks_which { choose_computer(question)? } else { None };
         let is_lost = !question.replaces && (!question.asks_which || index.is_some());
-        // The wizard leaves this question out if `--stolen` has already answered it.
+        // The wizard leaves this question out if `--stolen` has already answered it with a yes.
         let is_theft_known = !question.asks_theft;
         let was_stolen = is_lost
             && (is_theft_known
@@ -402,12 +404,15 @@ impl Prompter for TerminalPrompter<'_> {
         Ok(())
     }
 
-    /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key.
+    /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key. Before
+    /// locking, the user must supply the phrase even if this computer has it, to prove that a copy exists.
     fn words(&self, for_locking: bool) -> anyhow::Result<VaultSecret> {
         if for_locking { sheet::require_phrase(self.context) } else { self.context.recovery_phrase() }
     }
 
-    /// Obtains the vault's passphrase. The user is asked to choose a new one only if `may_ask` is set.
+    /// Obtains the vault's passphrase. Opening the vault needs it. For a revocation, the result is `None` if there is
+    /// no way to ask. To protect a new key file it is optional, and the user is asked to choose one only if `may_ask`
+    /// is set.
     fn passphrase(&self, purpose: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> anyhow::Result<Passphrase> {
         match purpose {
             PassphraseUse::Opening => passphrase::ask(&self.context.options, vault).map(Some),

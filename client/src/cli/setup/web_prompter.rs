@@ -54,16 +54,22 @@ pub(super) struct WebPrompter<'a> {
 #[derive(Serialize)]
 #[serde(tag = "ask")]
 enum WireQuestion<'a> {
+    /// Which kind of setup this is, such as joining by invitation or recovering a lost computer.
     #[serde(rename = "way")]
     Mode,
+    /// The recovery phrase and, with `needs_address`, a member's address.
     #[serde(rename = "words")]
     RecoveryPhrase { needs_address: bool },
+    /// Which computer is lost, and whether it was stolen.
     #[serde(rename = "computer")]
     LostComputer(LostComputerQuestion<'a>),
+    /// Whether to begin this recovery, or to change its backup or its target.
     #[serde(rename = "recovery")]
     Recovery(&'a RecoveryPreview),
+    /// The member's name and the folders to back up. Each is asked for only if its default is given.
     #[serde(rename = "folders")]
     Folders { name: Option<&'a str>, folders: Option<Vec<String>> },
+    /// What to do while the cluster's only node is on the same disk as the files that it would back up.
     #[serde(rename = "alone")]
     SharedDisk,
 }
@@ -88,7 +94,7 @@ pub(super) struct WireAnswer {
     /// The position of the lost computer in the list of `LostComputer`, or `None` if none is lost.
     #[serde(rename = "computer")]
     computer_index: Option<usize>,
-    /// The index of the chosen radio button, in the form of an action.
+    /// The index of the chosen radio button. Only the forms of the web UI's actions (see `actions`) use this.
     pub(super) option: usize,
     /// The id of another backup to restore, for `Recovery`.
     #[serde(rename = "backup")]
@@ -171,7 +177,7 @@ pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
     Ok(serde_json::from_str(&line)?)
 }
 
-/// Converts a path from the web UI, which uses the snapshot form of paths, to a local path.
+/// Converts a path from the web UI, which writes paths as snapshots store them, to a local path.
 fn to_local(path: &Path) -> PathBuf {
     to_local_path(path).unwrap_or_else(|| path.into())
 }
@@ -248,6 +254,8 @@ impl Prompter for WebPrompter<'_> {
         })
     }
 
+    /// Decodes the answer by the first field that is set: another backup, then another target folder, then "begin". If
+    /// none is set, the user has cancelled.
     fn ask_recovery(&self, plan: &RecoveryPreview, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryAnswer> {
         let answer = self.ask(&WireQuestion::Recovery(plan), rejection)?;
         Ok(if let Some(id) = answer.backup_id {

@@ -88,7 +88,8 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         };
         table.labelled_row(label, human::name(line.as_bytes()));
     }
-    // Mention the other members' data only if it is at risk while this vault's data is safe.
+    // Mention the other members' data only if it is at risk while this vault's data is safe. Both verdicts come from
+    // the nodes' reports alone, without this computer's own problems.
     let cluster_verdict = status.nodes_cluster_verdict();
     let is_own_data_safe = status.nodes_vault_verdict().answer == SafetyAnswer::Yes;
     if is_own_data_safe && cluster_verdict.answer != SafetyAnswer::Yes {

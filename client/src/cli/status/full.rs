@@ -37,6 +37,7 @@ pub(super) fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> 
     for line in status.vault.iter().flat_map(|vault| copies::status_lines(vault, backup_ms, status.now_ms)) {
         table.labelled_row("copy", line);
     }
+    // These rows name the folders into which a restore has moved local files.
     displaced::add_to(status, &mut table);
     add_theft_protection(status, &mut table);
     add_forgotten_snapshots(status, &mut table);

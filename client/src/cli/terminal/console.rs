@@ -3,7 +3,8 @@
 //! The engine sends a job's *events* to a `Reporter`, and *notices* that any task can cause to an `Observer`.
 //! `JobReporter` is both. It handles what depends on the job or moves its bar, and passes the rest to `Screen`.
 //!
-//! An event's `nth` counts the events of its kind from 1, so that only the first few are printed.
+//! An event's `nth` counts the events of its kind from 1, so that only the first few are printed. Its `key` is a path
+//! in the vault's tree, and `away` lists the offline nodes.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -79,7 +80,7 @@ impl<'a> JobReporter<'a> {
         }
     }
 
-    /// Counts a file that could not be stored or restored, and warns about it.
+    /// Counts a file that could not be stored or restored, or whose extended attributes could not, and warns about it.
     fn report_left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let label = if self.job == JobKind::Backup { "not read" } else { "left out" };

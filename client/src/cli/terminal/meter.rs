@@ -37,7 +37,7 @@ const BAR_TEMPLATE: &str = "{spinner} {prefix} {bar:8} {wide_msg}";
 /// A progress bar that disappears on drop. It is cut to one line, so the most important parts come first.
 pub(crate) struct ProgressMeter {
     bar: ProgressBar,
-    /// A spinner's label, shown before its message.
+    /// A spinner's label, shown before its message. It is empty for a bar and for a transfer.
     label: String,
     transfer: Option<Arc<Mutex<TransferStats>>>,
     sampler: Option<JoinHandle<()>>,

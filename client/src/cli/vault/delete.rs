@@ -41,6 +41,7 @@ pub(crate) async fn delete_all(
     // Lock the changes that mounts have not uploaded before counting, because a mount that has ended may still be
     // uploading. They are discarded after the deletion.
     let staged = ChangesToDiscard::lock(screen, &session).await?;
+    // A state that may be stale only causes a warning. It is used here to count what will be deleted.
     let must_be_newest = false;
     let deletion = VaultDeletion::plan(&session, &context.read_state_checked(&session, must_be_newest).await?).await?;
     let VaultDeletion { name, devices, .. } = &deletion;

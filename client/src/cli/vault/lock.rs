@@ -115,7 +115,8 @@ pub(super) async fn delay(context: &CommandContext<'_>, args: DelayArgs) -> anyh
     if let Some(delay) = args.delay
         && (session.access().lock_status().epoch > 0 || !delay.is_zero())
     {
-        // A locked vault needs the recovery phrase for this. It stays locked.
+        // A locked vault needs the recovery phrase for this. `unlock` provides it only for this session, so the vault
+        // stays locked.
         context.unlock(&session)?;
         waiting(context.screen, "nodes to take the new delay", session.access().set_grace_period(delay)).await?;
     }

@@ -170,6 +170,7 @@ async fn require_unchanged(
     }
     let must_be_newest = true;
     let current_state = context.read_state_checked(old_vault, must_be_newest).await?;
+    // `root` is the tree of the live files.
     let tree_ids = |state: &State| [&state.root, &state.snapshots].map(|root| root.as_ref().map(|root| root.id));
     if tree_ids(&current_state) != tree_ids(copied_state) {
         let why = "the old vault stays, as a device has changed it meanwhile: run this again";

@@ -5,7 +5,8 @@
 //! has the results. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
 //! Each piece of advice is a `Message` with two wordings: first for the web UI, then for a terminal.
 //!
-//! To *lock* this computer is to remove the phrase from it, which leaves it a revocable device key.
+//! To *lock* this computer is to remove the phrase from it, which leaves it a revocable device key. That is unrelated
+//! to *locking out* a thief, which is the response to a theft described above.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -72,7 +73,7 @@ struct RecoveredVault {
     state: Option<State>,
 }
 
-/// Runs `vault recover`.
+/// Runs `vault recover`. This computer is locked after a theft, and also if any computer of the vault was ever locked.
 pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let is_interactive = !args.yes && std::io::stdin().is_terminal();
@@ -215,6 +216,7 @@ async fn respond_to_theft(
         Box::pin(theft.lock_out(stolen_devices, last_safe_ms, context.screen)).await.context(LOCKOUT_UNFINISHED)?;
     let exposure =
         waiting(context.screen, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
+    // `secret_exposed` means that the thief may have the recovery phrase.
     lockout.secret_exposed |= exposure.as_ref().is_ok_and(|exposure| !exposure.files.is_empty());
     warn_after_theft(context.screen, exposure, last_safe_ms.is_some());
     Ok(lockout)

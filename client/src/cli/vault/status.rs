@@ -107,7 +107,7 @@ fn add_scheme(
     for (label, text) in scheme_rows(scheme, &planner_for(session)) {
         table.labelled_row(label, text);
     }
-    // Only a vault with data has advice on fetching it. The profile has the data's weakest scheme, if that is known.
+    // Only a vault with data has advice on fetching it. The settings have the data's weakest scheme, if that is known.
     let has_data = contents.fetch_command().is_some();
     if has_data && session.folder().settings()?.weakest_scheme_in_use.is_none() {
         table.labelled_row("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");

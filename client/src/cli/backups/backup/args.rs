@@ -228,6 +228,7 @@ impl BackupArgs {
         for file in &self.files_from_raw {
             paths.extend(lists::read_nul_separated(file)?);
         }
+        // `--stdin-command` implies the path "-". If other paths are given too, the match below refuses the mixture.
         if self.stdin_flags.stdin_command.is_some() && paths != [Path::new("-")] {
             paths.push("-".into());
         }

@@ -35,6 +35,7 @@ fn change_counts(stats: &BackupStats) -> String {
     text
 }
 
+/// Prints the result of a backup that took `time`: one JSON object, or else warnings and a summary line.
 pub(super) fn print_summary(
     context: &CommandContext<'_>,
     session: &Session,

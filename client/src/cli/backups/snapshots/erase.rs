@@ -1,7 +1,9 @@
 //! `potluck forget --erase`: removes one path from the snapshots and from the nightly backup, and prunes its data.
 //!
-//! The work is done by `EraseOperation`, which the web UI uses too. This file shows its plan and asks for confirmation.
-//! Only this computer's files are erased, unless `--host` names another computer.
+//! The work is done by an `EraseOperation`, which the web UI uses too. It is a planned erase, and its `preview` says
+//! what it would remove. This file shows that preview and asks for confirmation. Only this computer's files are erased,
+//! unless `--host` names another computer. The nodes keep the erased data for the vault's deletion grace period, unless
+//! `--now` skips that.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -78,6 +80,7 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
         for sentence in &sentences {
             screen.remark(sentence)?;
         }
+        // The erase is incomplete if some stripes still have the data, because there was no space to repack them.
         code = ExitCode::of_left_out(result.stripes_left);
         object["erased"] = json!(result);
     }
@@ -97,7 +100,7 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
 }
 
 /// Plans the erase of the path as it is written. If that finds nothing, it resolves the links in the path's parent, as
-/// a backup does, and tries again.
+/// a backup does, and tries again. The last component is never resolved, because a backup stores a link as a link.
 async fn plan_for_typed_path<'a>(session: &'a Session, args: &EraseArgs<'_>) -> anyhow::Result<EraseOperation<'a>> {
     let [written_path, _resolved_path] = absolute(&expanded(args.path.into()));
     let real_parent = written_path.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
@@ -110,7 +113,8 @@ async fn plan_for_typed_path<'a>(session: &'a Session, args: &EraseArgs<'_>) -> 
     let resolved_plan =
         EraseOperation::plan(session, as_stored(&real_parent.join(name)).as_os_str().as_bytes(), args.host.clone())
             .await?;
-    // If neither plan erases anything, prefer one that has found other computers' files, so that the error names them.
+    // Use the resolved plan, unless it erases nothing either and the written one has found other computers' files,
+    // which the error can then name.
     let has_other_computers_files = !written_plan.preview.kept_files.is_empty();
     Ok(if resolved_plan.preview.is_empty() && has_other_computers_files { written_plan } else { resolved_plan })
 }
@@ -141,7 +145,7 @@ fn not_found_error(operation: &EraseOperation<'_>, args: &EraseArgs<'_>) -> NotF
     ))
 }
 
-/// Returns the plan as JSON. `duplicates` lists other paths with the same contents, which stay. `conflict_copies`
+/// Returns the plan as JSON. `other_places` lists other paths with the same contents, which stay. `conflict_copies`
 /// lists the versions that were kept when two devices changed the file at once, which are erased too.
 fn preview_json(operation: &EraseOperation<'_>) -> serde_json::Value {
     let mut object = json!(operation.preview);

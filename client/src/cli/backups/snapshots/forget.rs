@@ -205,8 +205,8 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     require_ids_or_rules(&options)?;
     let screen = context.screen;
     let session = context.open().await?;
-    // `BuildsOn` warns if the vault's state, as read from the nodes, may not be the newest. A prune that follows gives
-    // the same warning, so it is dropped here.
+    // `Notice::BaseState` warns if the vault's state, as read from the nodes, may not be the newest. A prune that
+    // follows gives the same warning, so it is dropped here.
     let observer = NoticeHandler::new(screen, |notice| match notice {
         Notice::BaseState(_) if args.prune => {}
         notice => screen.notice(notice),

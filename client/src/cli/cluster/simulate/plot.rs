@@ -69,7 +69,7 @@ fn y_max(points: &[(f64, f64)]) -> f64 {
     if y_max > 0.0 { y_max * 1.05 } else { 1.0 }
 }
 
-/// Draws the title and axes of a line chart.
+/// Draws the title and axes of a line chart. `width` and `height` are the highest values on the x and y axes.
 fn chart<'a, 'b>(
     area: &'a Area<'b>,
     title: &str,

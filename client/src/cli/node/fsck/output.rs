@@ -1,7 +1,8 @@
 //! Formats the findings and repairs of `fsck` as text and as JSON.
 //!
 //! The store is a log of *records* in files called *segments*. A damaged *part* is a range of one segment: a record,
-//! the segment's first or last block, or unidentifiable bytes. In the output, a "sweep" is a live set.
+//! the segment's first or last block, or unidentifiable bytes. A record is *current* unless a newer one supersedes it.
+//! In the output, a "sweep" is a live set: the list of the stripes that a vault still needs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,8 +22,8 @@ use super::FsckRepair;
 /// The most damaged parts that are listed individually.
 const MAX_LISTED_PARTS: usize = 40;
 
-/// The numbers of damaged parts, by category. The fields up to `state_records` count current records, whose contents
-/// this node has lost.
+/// The numbers of damaged parts, by category. `shards`, `heads`, `members`, `live_sets` and `state_records` count
+/// current records, whose contents this node has lost.
 #[derive(Default)]
 struct DamageCounts {
     shards: u64,
@@ -39,7 +40,7 @@ struct DamageCounts {
     redundant: u64,
     /// Harmless: a newer record supersedes them.
     dead: u64,
-    /// The ends of segments, as a crash during a write leaves them.
+    /// The damaged ends of segments, as a crash during a write leaves them.
     torn: u64,
     /// The damaged current records that have an intact older version.
     older: u64,
@@ -78,6 +79,7 @@ impl DamageCounts {
 pub(super) fn findings(report: &StoreCheckReport, took: Duration) -> String {
     let bytes: u64 = report.segments.iter().map(|segment| segment.bytes).sum();
     let records: u64 = report.segments.iter().map(|segment| segment.records).sum();
+    // `fact_keys` has one key for each vault or member with a current record of this kind.
     let current_count = |kind| report.table.fact_keys(kind).len() as u64;
     let mut lines = vec![format!(
         "Read {}, {}, in {} s: {}; {}, {}, {}.",
@@ -148,7 +150,7 @@ fn describe_part(part: &DamagedPart) -> String {
         }
         .into();
     };
-    // All id types print alike.
+    // The key may also be a vault's or a member's id, but all id types print alike.
     let id = StripeId(key);
     match kind {
         RecordKind::Shard => format!("shard {index} of stripe {id}"),

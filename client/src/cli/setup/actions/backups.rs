@@ -2,6 +2,9 @@
 //!
 //! An *action* is a sequence of forms that a child process of the agent shows in the browser. A *remedy* is the fix
 //! that the health check offers for a problem. Deleted data still takes space until the vault's *grace period* ends.
+//!
+//! `ui.show` returns when the user presses the form's button, and fails if the user cancels, so it also serves as a
+//! confirmation. `ui.ask` shows its form again until the closure accepts the answer.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -95,7 +98,6 @@ fn confirm_erase(
             ui.context.unlock(session)
         });
     }
-    // `show` returns when the user confirms, and fails if the user cancels.
     ui.show(form.paragraph(format!(
         "You get that room only after {}, because Potluck keeps the old backups so long in case of a mistake. \
          It also has to store some of your other files again, so the used room can rise until then. “Free it now”, \
@@ -143,6 +145,7 @@ fn erase_result_form(operation: &EraseOperation<'_>, messages: &[Message], frees
     if !frees_immediately {
         form = form.paragraph("To get the room back at once, choose “Free it now” under Storage.");
     }
+    // `plain` is the wording for the web UI, and `text` the technical one.
     let details = messages.iter().filter(|message| message.has_details).map(|message| &message.text[..]);
     form.details = Vec::from_iter(details).join("\n");
     form
@@ -223,7 +226,7 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.drop_accepted_losses().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;
-    // `unmoved` counts the chunks that could not be read for repacking, so their stripes are not freed yet.
+    // Chunks that could not be read were not repacked, so their stripes are not freed yet.
     let needs_offline_nodes = pruned.unreadable_chunks.is_some();
     ui.show(if needs_offline_nodes {
         Form::result("A part of the room is free")

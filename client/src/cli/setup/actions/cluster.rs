@@ -1,5 +1,7 @@
 //! The web UI's actions on the cluster's membership and scheme. Each is a sequence of forms. Most need the *cluster
 //! key*, the founder's 24 words that sign administrative decisions. In the texts, "club" means the cluster.
+//!
+//! `ui.ask` shows its form again, with the error, until the closure accepts the answer.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -113,6 +115,7 @@ pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     form.has_no_default = true;
     let cancelled_invite = ui.ask(form, |answer| {
         let invite = open_invites.get(answer.option).context("no such invitation is open")?;
+        // Given an id, `pending_invites` cancels that invite.
         let id_to_cancel = Some(invite.id.clone());
         inviter.pending_invites(id_to_cancel)?;
         Ok(invite)
@@ -124,11 +127,13 @@ fn invitee_name(invite: &OpenInvite) -> String {
     if invite.name.is_empty() { "anybody".into() } else { human::name(invite.name.as_bytes()) }
 }
 
-/// Confirms that the new nodes with these `ids` are genuine, which ends their vetting period.
+/// Confirms that the new nodes with these `ids` are genuine, so that the others rely on them before their first month
+/// is over.
 pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let nodes = admin.nodes_by_id(ids);
     let describe_node = |node| {
+        // A node's zone is its member's name.
         let owner = human::name(admin.table.record(node)?.cert.zone().as_bytes());
         Some(format!("{owner} has the new machine {}.", admin.table.names().plain_label(node)))
     };
@@ -141,8 +146,9 @@ pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<(
     ui.show(Form::result("They are confirmed"))
 }
 
-/// Removes nodes and vaults from the cluster. With `is_permanent`, even an offline node is evicted, and can never
-/// rejoin.
+/// Removes nodes and vaults from the cluster. An online node is evicted, and can never rejoin. An offline node is only
+/// declared lost, and counts again if it returns, unless `is_permanent` is set. One that was reported stolen may be
+/// evicted too.
 pub(crate) fn remove(
     ui: &FormDialogue<'_>,
     node_ids: &[String],
@@ -175,7 +181,7 @@ fn removed_member_name(admin: &ClusterAdmin<'_>, plan: &RemovalPlan) -> String {
 }
 
 /// Adds the consequences of `plan` to `form`, asks whether the vaults of the member `name` end too, and applies the
-/// plan.
+/// plan. An ended vault is read-only, and is deleted after 90 days.
 fn confirm_and_remove(
     ui: &FormDialogue<'_>,
     admin: &ClusterAdmin<'_>,
@@ -194,7 +200,8 @@ fn confirm_and_remove(
     } else if !plan.vaults.is_empty() {
         form = form.option("Keep that member’s backups", "").option("End them", ending_text);
     }
-    // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member.
+    // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member. Only in a
+    // cluster of two may the surviving node declare the other one lost without the key.
     ui.ask(form.long_field_if(plan.needs_key, CLUSTER_KEY_LABEL), |answer| {
         let ends_vaults = answer.option == END_VAULTS_OPTION;
         Ok(admin.apply(plan.decisions(ends_vaults), plan.needs_key.then_some(&answer.text))?)

@@ -72,7 +72,7 @@ fn ask_for_invitation(ui: &FormDialogue<'_>, cluster: &str) -> anyhow::Result<Sh
     })
 }
 
-/// Redeems `token` for a new vault in `vault_folder`, without a passphrase.
+/// Redeems `token` for a new vault in `folder`, without a passphrase.
 async fn create_vault(context: &CommandContext<'_>, folder: &VaultFolder, token: ShortToken) -> anyhow::Result<()> {
     let environment = &context.environment;
     let invitation = Invitation::Short(token.clone());
@@ -85,8 +85,7 @@ async fn create_vault(context: &CommandContext<'_>, folder: &VaultFolder, token:
     Ok(())
 }
 
-/// Shows the sheet of the vault in `vault_folder` until the member has it on paper. Returns the vault's recovery
-/// phrase.
+/// Shows the sheet of the vault in `folder` until the member has it on paper. Returns the vault's recovery phrase.
 async fn show_sheet(ui: &FormDialogue<'_>, folder: &VaultFolder) -> anyhow::Result<VaultSecret> {
     let passphrase = None;
     let session = Session::open(&ui.context.environment, folder.clone(), passphrase).await?;
@@ -105,7 +104,7 @@ fn confirm_move(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     ui.show(form)
 }
 
-/// Does what `join --lock` does for the vault in `vault_folder`: sets up its nightly backup, and removes its recovery
+/// Does what `join --lock` does for the vault in `folder`: sets up its nightly backup, and removes its recovery
 /// `phrase` from this computer.
 async fn set_up_locked(ui: &FormDialogue<'_>, folder: &VaultFolder, phrase: VaultSecret) -> anyhow::Result<()> {
     // Without an address, `via_node` only copies the context.

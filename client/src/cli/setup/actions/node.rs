@@ -1,8 +1,9 @@
 //! The web UI's actions on the local node: its address, its capacity, its disk, and leaving the cluster.
 //!
 //! Each action is a sequence of forms. `ui.show` waits for the form's button, and fails if the user cancels, so it also
-//! serves as a confirmation. A `LocalSetup` describes how this computer is set up, and can change that. To *drain* a
-//! node is to move its shards to the other nodes. In the texts, "club" means the cluster.
+//! serves as a confirmation. `ui.ask` passes the answer to a closure, which validates or applies it, and shows the form
+//! again after an error. A `LocalSetup` describes how this computer is set up, and can change that. To *drain* a node
+//! is to move its shards to the other nodes. In the texts, "club" means the cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -125,6 +126,7 @@ pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 
 /// Asks for another disk, and has the node move its shards there in the background.
 pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    // These are the same disks that are offered for a local copy of a vault.
     let disks = copies::disks(None);
     ensure!(!disks.is_empty(), Message::plain("this computer shows no other disk. Plug one in, and try again"));
     let local_setup = inspect_local_node(ui)?;
@@ -156,6 +158,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.vault_folder()?;
     let profile = vault.settings()?;
+    // A member who has founded the cluster, or whose nodes alone could invite, probably has its key on paper.
     let may_be_founder = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
     let form = if may_be_founder {
@@ -260,7 +263,8 @@ async fn run_leave(
         Backups::Delete => Some(Box::pin(context.open_as_owner()).await?),
         Backups::Keep => None,
     };
-    // Dropping this set aborts the task. A replaced computer cannot open a session, and leaves without a progress bar.
+    // Dropping this set aborts the task. A computer that another one has replaced cannot open a session, and leaves
+    // without a progress bar.
     let mut progress_task = JoinSet::new();
     if checked.drains()
         && backups == Backups::Keep

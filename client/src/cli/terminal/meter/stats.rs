@@ -1,7 +1,8 @@
 //! Derives a transfer's speed and remaining time from samples of the engine's counters, and formats them.
 //!
 //! Bytes of files are first *read*. Those that the vault lacks are *new*, and must be uploaded. Read bytes are *done*
-//! once they are uploaded, or if they need no upload. *Sent* bytes are counted in shards, so they include parity.
+//! once they are uploaded, or if they need no upload. *Sent* bytes are counted in shards, so they include parity. They
+//! are those that nodes have acknowledged, plus an estimate of those *in flight*: transmitted, but not acknowledged.
 
 mod backlog;
 
@@ -34,7 +35,7 @@ pub(super) struct TransferStats {
     pub(super) session: Option<Session>,
     /// Its traffic in bytes at the last sample.
     traffic: u64,
-    /// The current activity, if it is not the transfer itself.
+    /// The label of the current phase, such as "committing". It is empty during the transfer itself.
     pub(super) activity: String,
     /// Bytes read at the last sample.
     read_bytes: u64,
@@ -48,7 +49,7 @@ pub(super) struct TransferStats {
     since_progress: Duration,
     /// Time since the start.
     elapsed: Duration,
-    /// Time since anything moved.
+    /// Time since any bytes were done or sent, or the network carried more than keep-alives.
     since_activity: Duration,
     /// Estimates the bytes that are read but not sent yet.
     backlog: UploadBacklog,
@@ -97,8 +98,8 @@ impl TransferStats {
         self.backlog.record(sample.shards, sample.traffic.saturating_sub(self.traffic), interval);
         let unsent_bytes = (sample.new_bytes as f64 * self.backlog.unsent_share()) as u64;
         let estimated_done = sample.read_bytes.saturating_sub(unsent_bytes);
-        // The estimate of the unsent bytes can rise, but the bar must not move back. It does so only when `read_bytes`
-        // falls, because the job starts a new pass.
+        // The estimate of the unsent bytes can rise, but the bar must not move back, except when `read_bytes` falls
+        // because the job starts a new pass.
         let done_bytes = estimated_done.max(self.done_bytes).min(sample.read_bytes);
         self.read_bytes = sample.read_bytes;
         let sent_bytes = (sample.shards.acknowledged + self.backlog.in_flight()).max(self.sent_bytes);
@@ -106,7 +107,7 @@ impl TransferStats {
         self.record_traffic(sample.traffic, interval);
     }
 
-    /// Updates the smoothed speed and the timers with the new totals, `interval` after the last sample.
+    /// Stores the new totals, `interval` after the last sample, and updates the smoothed speed and the timers.
     fn update_speed(&mut self, done_bytes: u64, sent_bytes: u64, interval: Duration) {
         let has_moved = (done_bytes, sent_bytes) != (self.done_bytes, self.sent_bytes);
         self.since_activity = if has_moved { Duration::ZERO } else { self.since_activity + interval };
@@ -145,6 +146,7 @@ impl TransferStats {
     fn time_left(&self, total: u64) -> Option<Duration> {
         let unread_bytes = total.saturating_sub(self.read_bytes) as f64;
         let reading_seconds = (unread_bytes > 0.0).then(|| unread_bytes / self.speed());
+        // The backlog uses this ratio to extrapolate how much the unread files will add to the upload.
         let unread_per_read_byte = unread_bytes / self.read_bytes.max(1) as f64;
         let sending_seconds = self.backlog.seconds_left(unread_per_read_byte);
         let seconds = reading_seconds.into_iter().chain(sending_seconds).reduce(f64::max)?;
