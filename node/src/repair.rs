@@ -99,7 +99,8 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
-    /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
+    /// Starts leaving the cluster. The node goes off the ring, so it is no longer any shard's home, and its shards move
+    /// away.
     pub(crate) async fn leave(&self) -> io::Result<()> {
         self.own_record.start_leaving().await?;
         // Fetch the newest live sets now, because the next regular check could be hours away. The node then need not
@@ -132,8 +133,8 @@ impl Repair {
         }
     }
 
-    /// Returns the local shards of a stripe. Their flag `complete` (k shards are known to have existed) is also set if
-    /// the inventory lists the stripe.
+    /// Returns the local shards of a stripe. Their flag `complete` means that k shards of the stripe once existed, and
+    /// not that all exist now. The flag is also set if the inventory lists the stripe.
     pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<ShardInfo> {
         let mut shards = self.store.shards_of(stripe);
         for shard in &mut shards {
@@ -150,7 +151,7 @@ impl Repair {
     pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
         let (stripe, index) = shard;
         let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);
-        // A held shard is assigned too, because the caller may know that it is damaged.
+        // Reserve even a shard that this node holds, because the caller may know that the shard is damaged.
         let is_assigned_to_caller = self.rebuild_reservations.assign(shard, node, duration, Instant::now());
         RebuildingReply { is_held, is_awaited: !is_assigned_to_caller }
     }

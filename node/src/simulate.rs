@@ -4,6 +4,8 @@
 //! and disks are left out: a repair takes as long as its bytes need at the *budget*, the node's rate limit, and all
 //! nodes learn of a membership change at once. A sample of stripes represents all stored data. A node that is *away*
 //! returns with its shards, and one that *dies* does not.
+//!
+//! `rare` estimates probabilities of loss that are too small to show in an ordinary run.
 
 mod rare;
 mod report;
@@ -89,7 +91,7 @@ pub enum ModelError {
     /// The fraction of time away is negative, or 1 or more.
     #[error("the time that nodes are away must be at least 0% and below 100%")]
     AlwaysAway,
-    /// The model has no random deaths to resample, or has silent losses.
+    /// An estimate of rare losses was asked for, but the model has no random deaths, or has silent losses.
     #[error(
         "rare losses can only be estimated if nodes die by chance: without a trace, with some loss, and with no silent loss"
     )]

@@ -59,7 +59,8 @@ pub struct ShardInfo {
     pub state: ShardState,
     /// Whether k shards of the stripe were once confirmed to exist, so the stripe was written completely.
     pub complete: bool,
-    /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
+    /// The highest live set number that a writer has sent with this shard. A live set up to that number may be older
+    /// than the upload and so omit the stripe. Only a later one can trash the shard.
     pub(crate) protected_through_live_set: u64,
     /// The shard's length in bytes.
     pub len: u32,

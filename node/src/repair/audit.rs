@@ -7,8 +7,11 @@
 //!   stripe is *due* when the sweep passes its id. A large node audits only a random sample of the due stripes, so its
 //!   cost does not grow with its data.
 //! - Extra audits of *failing* peers, which have failed too many audits.
-//! - Proofs of new stripes. A stripe is *complete* once k of its shards are known to exist, and *new* until it is
-//!   marked so here. The holder with the lowest id challenges the others and sets the flag. They copy the flag from it.
+//! - Proofs of *new* stripes, whose local shards lack the flag `complete`. That flag records that k shards of the
+//!   stripe were seen, and a census has it as `was_ever_readable`. The holder with the lowest id challenges the others
+//!   and sets the flag. They copy the flag from that holder.
+//!
+//! The task also samples the peers' uptimes in each round, and saves their scores to disk from time to time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +55,8 @@ const RECHECK_ONE_IN: u32 = 16;
 pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     repair.ctx.metrics.loop_started(Loop::Audit, repair.ctx.uptime());
     let mut rng = repair.ctx.rng();
-    // The schedule's clock runs only in the hours for background work, so that an idle disk can sleep.
+    // The schedule's clock runs only in the one hour in five that is for routine disk work, so that an idle disk can
+    // sleep. `last_ms` and `now_ms` are readings of that clock.
     let mut last_ms = disk_hours::working_ms(repair.ctx.now_ms());
     let mut saved_at = Instant::now();
     loop {
@@ -94,7 +98,8 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
         let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
             let mut nodes = extra_audits.failing_peers.clone();
             if new_stripes.contains(stripe) || due_stripes.contains(stripe) {
-                // Repair avoids peers that fail audits, lose disks or are seldom up, so they are unlikely holders.
+                // The `distrusted` peers fail audits, lose disks or are seldom up. Repair avoids them, so they are
+                // unlikely holders.
                 nodes
                     .extend(context.first_preferred(stripe, scheme, scheme.n(), |node| !distrusted.contains_key(node)));
             }
@@ -193,6 +198,7 @@ enum NewStripeAction {
     Wait,
 }
 
+/// Decides whether this node proves a new stripe, takes a peer's word for it, or waits.
 fn decide_on_new_stripe(
     repair: &Repair,
     view: &View,
@@ -204,7 +210,8 @@ fn decide_on_new_stripe(
     let min_holders_of_successful_upload = census.scheme.degraded_minimum();
     let has_enough_holders = census.live.len() >= min_holders_of_successful_upload;
     if census.was_ever_readable {
-        // The census may say so only because the vault's inventory lists the stripe. That is no proof.
+        // The inventory's listing also sets `was_ever_readable`, although nobody may have proved the shards. So the
+        // first holder still proves a listed stripe. The other holders leave that to it.
         let needs_proof = is_first_holder && has_enough_holders && repair.inventory.is_listed(census.vault, stripe);
         return if needs_proof { NewStripeAction::Prove } else { NewStripeAction::TrustPeer };
     }

@@ -45,7 +45,8 @@ pub(crate) async fn proves_reliably(
     true
 }
 
-/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the stripe's header.
+/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the stripe's header. Updates the
+/// peer's score. After a failure the shard counts as missing, and the peer is asked to re-read it.
 pub(crate) async fn challenge(
     repair: &Arc<Repair>,
     view: &View,

@@ -4,8 +4,8 @@
 //! afterwards. With fewer, each holder rebuilds its own shard row by row, from the intact blocks of all the others. A
 //! *row* is the blocks at one offset in all shards. So no leader is needed, and only damaged rows cross the network.
 //!
-//! A *pass* visits the local damaged shards. A shard's *sources* are all other shards of its stripe, and other copies
-//! of itself, that this node or a peer claims to have.
+//! A *pass* visits the local *impaired* shards: those that are damaged, and those that the disk cannot read. A shard's
+//! *sources* are all other shards of its stripe, and other copies of itself, that this node or a peer claims to have.
 //!
 //! A shard's `Liveness` says what its vault's live sets make of it: it is `Needed`, or it was pruned and is still in
 //! the deletion grace period, or it is `Garbage`.
@@ -279,8 +279,8 @@ impl DamagedShardRepair<'_> {
     ) -> Result<(), StoreError> {
         let stored = self.repair.blocking(move |repair| {
             let key = ShardKey { stripe: header.id(), index: shard_info.index };
-            // The newest live set number that a writer has sent with the stripe. Only a later live set can trash the
-            // shard.
+            // Keep the highest live set number that a writer has sent with the stripe. A live set up to that number may
+            // be older than the upload, so it must not trash the shard.
             let live_set_number =
                 shard_info.protected_through_live_set.max(repair.vaults.live_sets.max_protected_through(&key.stripe));
             repair.store.put(&header, key.index, &shard, &tree, live_set_number)?;

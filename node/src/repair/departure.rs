@@ -1,16 +1,16 @@
-//! Empties a node that is leaving the cluster. The repair task calls this instead of rebalancing, for each batch of
-//! stripes whose holders it has just asked (an *assessment*).
+//! Empties a node that is leaving the cluster. The repair task calls this instead of rebalancing, after it has asked
+//! peers which shards of a batch of stripes they hold (an *assessment*).
 //!
 //! `policy::moves` chooses a `Handoff` for each local shard, and this file carries it out. To *drop* a shard is to move
-//! it to the trash.
+//! it to the trash. Before that, the nodes that this one relies on must *prove* their shards by passing audits.
 //!
 //! - `Send`: the shard goes to its home. If that is down, full or distrusted, the shard goes to another node, so that
 //!   one full disk cannot block the departure.
 //! - `Drop`: another node, the *keeper*, already has a copy. The local copy is dropped.
 //! - `CopyThenDrop`: the keeper is too new a member to be trusted with the only copy, so the shard is first sent
 //!   to an older member.
-//! - `DropWithoutReplacement`: fewer nodes remain than the stripe has shards. The shard is dropped if the stripe still
-//!   has more than k shards without it.
+//! - `DropWithoutReplacement`: fewer nodes remain than the stripe has shards. The shard is dropped once the listed
+//!   holders have proved enough shards for the stripe to do without it.
 //!
 //! Two nodes that leave at the same time could each rely on the other's copy, and both drop theirs. So this node
 //! exchanges member tables with a peer, which reveals who is leaving, before it relies on that peer's copy. Only a
@@ -118,8 +118,9 @@ impl StripeHandoff<'_> {
     /// Sends a shard to one of `targets` although `keeper` has it, because `keeper` is too new a member to be trusted
     /// with the only copy. Then trashes the local copy.
     ///
-    /// That cannot wait for the next assessment. The recipient may trust `keeper` already, and would drop its copy as
-    /// redundant. This node would then send the shard again and again.
+    /// The trashing cannot wait for the next assessment. Each node judges a member's age for itself, so the recipient
+    /// may trust `keeper` already, and would drop its copy as redundant. This node would then send the shard again and
+    /// again.
     async fn copy_and_trash(&mut self, index: usize, keeper: NodeId, targets: Vec<NodeId>) {
         if let Some(recipient) = self.find_recipient(index, targets).await {
             self.trash_if_holders_prove(index, vec![(recipient, index), (keeper, index)]).await;
@@ -176,7 +177,7 @@ pub(super) async fn offer(
     for target in targets.into_iter().take(MAX_OFFERS) {
         match rebuild::send_local_shard(repair, view, stripe, index, target).await {
             SendResult::Stored => return Some(target),
-            // It may have the shard although its answer was lost.
+            // The target may have the shard although its answer was lost. The alert makes repair ask it again.
             SendResult::NoAnswer => repair.alerts.add_move(stripe, [target].into()),
             SendResult::Refused => {}
         }

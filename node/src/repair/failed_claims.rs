@@ -17,7 +17,7 @@ use crate::metrics::label::AuditResult;
 pub(super) enum FailedClaims {
     /// Leave it out of the census.
     Ignore,
-    /// First let its node clear the claim by sending the whole shard.
+    /// First ask its node for the whole shard. If that arrives intact, the failure is forgotten and the claim counts.
     Retry,
 }
 
@@ -30,11 +30,13 @@ pub(super) async fn drop_failed_claims(
 ) {
     // A node that times out, or fails to deliver, is not waited for twice.
     let mut nodes_to_skip = repair.scores.excluded();
+    // Both maps have the same stripes as their keys, so they iterate in step.
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
         for (node, index) in repair.failed_audits.of(stripe) {
             // If the node has answered and no longer claims the shard, forget the failure.
             if !census.claims(&node, index) {
-                // Each reply includes the id of the node's store, its lineage.
+                // Each reply includes the id of the node's store, its lineage. So a node has answered if its lineage is
+                // known.
                 let has_answered = asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some);
                 if has_answered {
                     repair.failed_audits.remove(stripe, node, index);

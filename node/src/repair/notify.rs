@@ -1,11 +1,10 @@
 //! Sends `Alert` calls, which inform a stripe's other holders that shards were lost or have moved.
 //!
-//! An alert has two optional parts. `stripe` names a stripe that lacks a shard, and is empty otherwise.
-//! `announce_moves` lists the nodes that have gained or dropped shards.
+//! An alert has two optional fields. `stripe` names a stripe that lacks a shard, and is empty otherwise. `moved` lists
+//! the nodes that have gained or dropped shards.
 //!
-//! The *ledger* is what this node's repair task remembers of each stripe's holders. An `AssessedBatch` has some stripes
-//! whose holders were just asked for their shards. Nothing depends on delivery: a peer that misses an alert finds the
-//! change when it next asks the holders.
+//! The *ledger* is what this node's repair task remembers of each stripe's holders. Nothing depends on delivery: a peer
+//! that misses an alert finds the change when it next asks the holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +22,7 @@ use super::poll::{CENSUS_TIMEOUT, MAX_CONCURRENT_CALLS};
 use crate::membership::View;
 
 /// Reports `changes`, the nodes that have gained or dropped shards of each stripe, to the ledger and to the stripe's
-/// holders and homes.
+/// holders and homes. `batch` is needed only to find those recipients.
 pub(super) async fn announce_moves(
     repair: &Repair,
     ledger: &mut RepairLedger,
@@ -54,7 +53,7 @@ pub(super) async fn announce_moves_of_batches(
     send_alerts(repair, &context.view, alerts).await;
 }
 
-/// Informs the other holders that this node has lost its live shards of these stripes.
+/// Informs the other holders that this node has no shard of these stripes any more, except perhaps in its trash.
 pub(super) async fn announce_losses(repair: &Repair, ledger: &RepairLedger, stripes: &[StripeId]) {
     let context = repair.repair_context();
     let mut alerts = Vec::new();
@@ -66,7 +65,8 @@ pub(super) async fn announce_losses(repair: &Repair, ledger: &RepairLedger, stri
     send_alerts(repair, &context.view, alerts.into_iter()).await;
 }
 
-/// Informs the other `holders` that this node has rebuilt its damaged shard, so that they can now repair the stripe.
+/// Informs the other `holders` that this node has rebuilt its damaged shard. The stripe had fewer than k intact shards,
+/// and may now have enough for ordinary repair.
 pub(super) async fn announce_rebuild(repair: &Repair, view: &View, stripe: StripeId, holders: BTreeSet<NodeId>) {
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
     let moved = wire::Moved { stripe: stripe.clone(), nodes: vec![Bytes::copy_from_slice(view.me.as_bytes())] };

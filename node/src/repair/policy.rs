@@ -8,6 +8,11 @@
 //! 3. `plan` computes the stripe's condition and the shards to rebuild. A stripe that lacks shards is *short*.
 //! 4. After a `grace` period the stripe enters the `queue`, and `moves` picks the sources and targets.
 //!
+//! `locations` caches the holders, and `refresh` picks healthy stripes to ask about anyway. `refusals` and
+//! `failed_audits` remember what peers have refused or failed to prove, and `audit_schedule` times the audits. `links`
+//! and `sharing` spread the work by bandwidth, and `excess` empties an overfull node. `counts`, `reason`, `progress`
+//! and `speed` give the figures for the node's status.
+//!
 //! A stripe's *preference list* is the ring's order of nodes for it. The first `n` are its homes, and later ones serve
 //! as *fallback* nodes. Its *leaders* are its reachable holders in that order; the first one is responsible for it.
 

@@ -43,7 +43,8 @@ pub(crate) async fn take_census(
         else {
             continue;
         };
-        // A stripe that was never known to be readable may be the remains of a failed upload, if no head refers to it.
+        // If k shards of the stripe were never seen, and no head refers to it, it may be the remains of a failed
+        // upload.
         if !census.was_ever_readable {
             census.head_reference = head_reference_if_unlisted(repair, view, census.vault);
         }
@@ -61,8 +62,8 @@ pub(crate) async fn take_census(
     censuses
 }
 
-/// Returns what this node can tell about whether a head refers to a stripe that the local inventory does not list.
-/// The inventory lists every stripe of the vault `tag` that it knows a head to refer to.
+/// Returns what it proves if the local inventory lacks a stripe of the vault `tag`. The inventory lists a stripe once
+/// it learns that a head refers to it, but only a head replica keeps an inventory, and that may have missed a head.
 fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> HeadReference {
     let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == tag);
     let is_head_replica = vault.is_some_and(|vault| view.head_replicas(&vault).contains(&view.me));

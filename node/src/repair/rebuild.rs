@@ -63,7 +63,7 @@ const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
-/// The byte range with which the store reads a whole shard.
+/// The byte range with which the store reads a whole shard. To the store, an empty range means everything.
 const WHOLE_SHARD: std::ops::Range<u64> = 0..0;
 
 /// Returns the timeout for fetching or placing a shard of this size. Repair yields to other traffic, so it may be slow.
@@ -225,6 +225,7 @@ impl StripeRepair<'_> {
         let has_unplaceable_shard = to_rebuild.len() < still_missing;
         let outcome_on_success =
             if has_unplaceable_shard { RepairOutcome::Incomplete } else { RepairOutcome::Repaired };
+        // There are no permits if nothing is left for this node to rebuild.
         let Some(RepairPermits { memory: _memory_permit, fetch: fetch_permit, reserved_shard }) = permits else {
             return outcome_on_success;
         };
@@ -239,8 +240,9 @@ impl StripeRepair<'_> {
             };
             drop(fetch_permit);
             let placing = self.place_all(&header, shards, to_rebuild, is_urgent, ordered_at, changed_nodes);
-            // The rebuilt shards match the header, which proves that k shards exist, so record that. An apparently
-            // abandoned upload is not marked, since k shards do not prove that it was acknowledged.
+            // The rebuilt shards match the header, which proves that k shards exist, so set the flag `complete` that
+            // records this. An apparently abandoned upload does not get it, since k shards do not prove that it was
+            // acknowledged.
             let is_abandoned = condition == StripeCondition::Unconfirmed;
             let marking = OptionFuture::from((!is_abandoned).then(|| mark_complete(repair, stripe)));
             let (outcome, _) = tokio::join!(placing, marking);
@@ -427,7 +429,8 @@ pub(crate) async fn take_from_trash(
     }
     let Some(peer) = view.peer(&node) else { return false };
     let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
-    // With `hold`, the peer revives the stripe's shards, and keeps them despite live sets up to that number.
+    // With `hold`, the peer revives the stripe's shards, and ignores live sets up to that number if they omit the
+    // stripe. Such a live set may be older than the stripe's upload.
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes,
         hold: Some(repair.vaults.live_sets.max_protected_through(&stripe)),

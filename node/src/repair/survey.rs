@@ -2,7 +2,8 @@
 //! `policy::ledger`) asks for, and executes the ledger's decisions. It alternates between these kinds of work:
 //!
 //! - A *pass* visits all local stripes, and puts those that may need work on the ledger's `agenda`.
-//! - An *assessment* asks peers which shards of those stripes they hold, and queues the repairs.
+//! - An *assessment* asks peers which shards of those stripes they hold, and queues the repairs. Its `AssessmentCause`
+//!   decides whom it asks. Afterwards misplaced shards are moved to their homes.
 //! - A round of queued repairs takes a few seconds, so reports of lost shards are handled soon however long the queue
 //!   is.
 //! - A *catch-up* assesses, between two passes, the stripes that lack shards and whose holders have reported a change.
@@ -37,7 +38,7 @@ use super::{Repair, failed_claims, notify, poll, rebuild};
 use crate::membership::View;
 use crate::metrics::label::Loop;
 
-/// How long changes of the view are batched before the pass that they trigger.
+/// How long changes of the membership (the `View`) are batched before the pass that they trigger.
 const VIEW_BATCH_DELAY: Duration = Duration::from_millis(500);
 
 /// How long alerts of other nodes' repairs are batched before an assessment.
@@ -50,11 +51,11 @@ const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 enum SurveyWork {
     /// Visit all stripes.
     Pass,
-    /// Assess reported changes between two passes, and publish repair's progress.
+    /// Assess reported changes between two passes, and publish repair's progress for the node's status.
     CatchUp,
     /// Assess the stripes that are due.
     Agenda,
-    /// Run one step of queued repairs.
+    /// Run one round of queued repairs.
     Repair,
     /// Go on handing over shards that exceed the capacity.
     Shed,
@@ -131,6 +132,8 @@ impl<'a> Survey<'a> {
         let mut schedule =
             Schedule { next_pass: first_pass, earliest_requested_pass: first_pass, catch_up_due: None, view };
         loop {
+            // The ledger tracks only a bounded window of the stripes that need work. Once those are done, a pass
+            // refills it.
             if self.has_moved_shards && self.ledger.can_refill_window() {
                 schedule.pass_no_later_than(Instant::now() + VIEW_BATCH_DELAY);
             }
@@ -213,7 +216,8 @@ impl<'a> Survey<'a> {
         context
     }
 
-    /// Tells the ledger which holders the inventory may name, and which nodes have not reported their shards to it.
+    /// Registers all holders that occur in the inventory with the ledger's cache of shard locations. Also tells the
+    /// ledger which nodes have not reported their shards to the inventory.
     fn register_inventory_holders(&mut self, context: &RepairContext<'_>) {
         let repair = self.repair;
         for node in repair.inventory.holders() {
@@ -240,7 +244,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Assesses all stripes that are due, with a repair step and the moves after each batch.
+    /// Assesses all stripes that are due. Each batch is followed by a round of repairs, and by the moves of its shards.
     async fn assess_due_stripes(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
@@ -301,10 +305,10 @@ impl<'a> Survey<'a> {
             });
             poll::ask_all_nodes(repair, &context.view, &mut answers, &short_stripes).await;
         }
-        // The nodes that were not asked are assumed to have what the cache says.
+        // The nodes that were not asked are assumed to have what the ledger's cache of shard locations says.
         ledger.fill_in_remembered(&context, &mut answers);
-        // Shards that have failed an audit do not count. Downloading such a shard to clear it is worth the traffic only
-        // if that may save a rebuild.
+        // Shards that have failed an audit do not count, until their holder delivers them intact. That download is
+        // worth the traffic only if it may save a rebuild.
         let failed_claims = if cause == AssessmentCause::Repair {
             failed_claims::FailedClaims::Retry
         } else {
@@ -338,7 +342,7 @@ fn cache_unknown_stripes(
             && let Some(entry) =
                 describe_from_inventory(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
         {
-            // This only affects the result, which is not needed here.
+            // This argument affects only the return value, which is not needed here.
             let is_store_full = false;
             ledger.cache_from_inventory(context, entry, is_store_full);
         }

@@ -1,10 +1,13 @@
 //! Estimates the probability of losing a stripe when it is too small to show in an ordinary simulation.
 //!
 //! A stripe is lost when it loses shards faster than repair replaces them. Its *level* is the number of shards that it
-//! has lost, and going up one level is far likelier than the whole chain. So the simulation restarts many times from
-//! saved states at each level, and the fractions that get one level further are multiplied (splitting: Kahn and Harris,
-//! 1951). In those *continuations* the holders die faster than in the model, and each outcome is weighted by its
-//! likelihood ratio (failure biasing: Lewis and Böhm, 1984).
+//! has lost (`shards_lost`), and going up one level is far likelier than the whole chain. So the simulation restarts
+//! many times from saved states at each level, and the fractions that get one level further are multiplied (splitting:
+//! Kahn and Harris, 1951). For example, a 2+2 stripe reaches level 1 once a year, and one in 100 restarts gets from
+//! there to level 2, and one in 200 from there to level 3. It is then lost once in 20,000 years.
+//!
+//! One such restart is a *continuation*. In it the holders die faster than in the model, and the outcome is weighted by
+//! its likelihood ratio (failure biasing: Lewis and Böhm, 1984).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -23,7 +26,7 @@ const ESTIMATES: u64 = 8;
 const CONTINUATIONS: usize = 3000;
 
 /// The next level starts from as many successful continuations as fit into `MEMORY_LIMIT` bytes, and at least
-/// `MIN_SAVED_STATES`.
+/// `MIN_SAVED_STATES`. A saved state is assumed to take `BYTES_PER_NODE` for each node of the model.
 const MEMORY_LIMIT: usize = 64 << 20;
 const BYTES_PER_NODE: usize = 200;
 const MIN_SAVED_STATES: usize = 16;
@@ -96,6 +99,7 @@ impl ClusterModel {
         std::thread::scope(|scope| {
             for _ in 0..cores.min(ESTIMATES) {
                 scope.spawn(|| {
+                    // Each thread takes the number of the next estimate, until none is left.
                     while let number @ 0..ESTIMATES = next_number.fetch_add(1, Ordering::Relaxed) {
                         let model = ClusterModel {
                             seed: self.seed.wrapping_mul(ESTIMATES).wrapping_add(number),
@@ -138,6 +142,7 @@ fn expected_losses(model: &ClusterModel, lifetime: Duration, continuations: usiz
         let mut next_states = Vec::new();
         let mut reached_weight = 0.0;
         for _ in 0..continuations {
+            // Drawing by weight accounts for the start's weight, so the continuation does not inherit it.
             let Some(start) = draw_by_weight(&states, total_weight, &mut rng) else { return 0.0 };
             if let Some(state) = start.run_continuation(shards_lost, rng.random(), speedup, death_rate) {
                 reached_weight += state.weight;

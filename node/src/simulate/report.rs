@@ -110,6 +110,7 @@ impl SimulationReport {
         // Exact bounds for a Poisson mean, from the chi-squared distribution (Garwood, 1936).
         let least = if lost == 0.0 { 0.0 } else { chi_squared(2.0 * lost, -1.96) / 2.0 };
         let greatest = chi_squared(2.0 * lost + 2.0, 1.96) / 2.0;
+        // The probability of at least one loss in a year is 1 - e^(-rate).
         [least, lost, greatest].map(|lost| -(-lost / years).exp_m1())
     }
 }

@@ -75,6 +75,7 @@ impl Trace {
                 Some(_) if line.as_str().is_err() => {
                     return Err(TraceError { fault: LineFault::Encoding, ..invalid() });
                 }
+                // A spreadsheet's row of totals is refused, because it would look like one more node.
                 Some((name, _)) if !nodes.is_empty() && TOTAL_ROW_NAMES.contains(&normalized_name(name).as_str()) => {
                     return Err(invalid());
                 }

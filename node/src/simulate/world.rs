@@ -151,7 +151,7 @@ pub(super) struct World<'a> {
     bytes_moved_today: f64,
     /// Summed over all days: nodes on the ring, and those that were up.
     node_days: (u64, u64),
-    /// The stripes that permanently lost their first shard in the last event.
+    /// The stripes that permanently lost their first shard in the last event. `rare` starts its estimates from those.
     first_losses: Vec<usize>,
 }
 

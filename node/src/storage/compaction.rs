@@ -66,6 +66,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         let shared = storage.clone();
         match storage.ctx.executor.run(move || shared.store.index_segments(MAX_SEGMENTS_INDEXED)).await {
             Ok(0) => {
+                // No segment is left to index, so the task may rest.
                 let segments = storage.store.with_table(|table| table.segments().len());
                 idle_until = began + IDLE_PAUSE_PER_SEGMENT * segments as u32;
             }

@@ -4,7 +4,7 @@
 //! position in the log is saved, so that a restart does not begin the pass again.
 //!
 //! If the log is small enough, scrub reads only in the *disk hours*, the one hour in five that is for routine disk
-//! work.
+//! work. The disk can then spin down for the other four.
 
 pub(crate) mod schedule;
 

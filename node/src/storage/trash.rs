@@ -5,8 +5,8 @@
 //! with such space accepts new shards. A *surplus* copy, whose shard has moved to another node, stays for the whole
 //! trash time, and is deleted only after another node proves that it holds the shard.
 //!
-//! All times are *running time*, which advances only while the node runs. Each *round* of the task deletes one batch of
-//! expired shards, and then garbage as needed.
+//! All times are *running time*, which advances only while the node runs. Each *round* of the task retries some
+//! unreadable shards, deletes one batch of expired shards, and then deletes garbage as needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,7 +114,7 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
         if let Ok(readable_again) =
             storage.blocking(move |storage| Quarantine::new(&storage.store).retry_unreadable()).await
         {
-            // An alert also makes repair count a shard that is back.
+            // A loss alert makes repair assess the stripe at once, so it also serves to report a shard that is back.
             for key in readable_again {
                 storage.alerts.add_loss(key.stripe);
             }
@@ -179,7 +179,7 @@ async fn delete_expired(
             || is_proven_elsewhere(repair, &situation.view, &answers, *key).await;
         if may_delete && delete(storage, *key, cutoff_ms).await? {
             deleted += 1;
-            // Do not yield the disk while space is short, because puts may be waiting.
+            // Pause so that other work can use the disk, but not while space is short, because puts may be waiting.
             if !storage.throttle.idle_time_after_seeks(SEEKS_PER_DELETION).is_zero()
                 && storage.store.space.pressure() == SpacePressure::None
             {
@@ -194,8 +194,8 @@ async fn delete_expired(
     Ok(if may_have_more { expired.last().copied() } else { None })
 }
 
-/// Asks the nearby nodes which shards of `stripes` they hold, and then all nodes about those `expired` shards for which
-/// no other copy was found.
+/// Asks the nodes that come early in each stripe's preference list which shards of `stripes` they hold. Then asks all
+/// nodes about those `expired` shards for which no other copy was found.
 async fn poll_other_copies(
     repair: &Arc<Repair>,
     situation: &RepairContext<'_>,

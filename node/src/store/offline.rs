@@ -31,7 +31,7 @@ pub type ShardCallback<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range
 /// What a node's store holds besides shards.
 #[derive(Debug, Default)]
 pub struct StoredMetadata {
-    /// The vault's heads, including the superseded heads of its guests.
+    /// The vault's heads. They include the earlier heads of guests that no device of the owner has merged yet.
     pub heads: Vec<SignedHead>,
     /// The node's member table.
     pub table: wire::Table,

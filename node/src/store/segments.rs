@@ -87,7 +87,8 @@ pub struct StoreOptions {
     pub segment_bytes: u64,
     /// A random id, used if the store does not exist yet.
     pub new_id: StoreId,
-    /// How long shards stay in the trash, in milliseconds. Needed for records that store only an expiry time.
+    /// How long shards stay in the trash, in milliseconds. Records of earlier releases store only when a shard expires,
+    /// and this is subtracted to get the time at which it was trashed.
     pub trash_retention_ms: u64,
     /// The source of record timestamps, which are informational only.
     pub clock: Clock,
@@ -213,7 +214,7 @@ impl SegmentStore {
             retry_round: AtomicU64::new(0),
         };
 
-        // Footers needed larger buffers than later reads will.
+        // Free the large buffers that reading the footers has needed. Later reads use smaller ones.
         store.disk.pool().clear();
         if options.threaded {
             let log = store.log.clone();

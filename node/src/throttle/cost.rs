@@ -33,7 +33,8 @@ pub(crate) fn background_cost(bytes: usize, since_client: Option<Duration>, urge
 /// The time that a spinning disk takes for a seek.
 const SEEK_TIME: Duration = Duration::from_millis(10);
 
-/// Returns how long background work leaves the disk to clients after it has made this many `seeks`.
+/// Returns how long background work leaves the disk to clients after it has made this many `seeks`. The seeks and this
+/// idle time together take `SLOWDOWN` times as long as the seeks alone.
 pub(crate) fn idle_time_after_seeks(seeks: u64, since_client: Option<Duration>) -> Duration {
     let seeks = u32::try_from(seeks).unwrap_or(u32::MAX);
     if clients_are_active(since_client) { SEEK_TIME * (SLOWDOWN as u32 - 1) * seeks } else { Duration::ZERO }

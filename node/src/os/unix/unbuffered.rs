@@ -33,6 +33,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
     pub(crate) fn new(folder: &Path) -> io::Result<Self> {
+        // `DIRECT` is empty on a system that has no `O_DIRECT`.
         let disk = Self { direct: !DIRECT.is_empty(), pool: BufferPool::for_disk(POOL_LIMIT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
@@ -173,6 +174,7 @@ fn write_via_buffer(file: &File, buffer: &mut [u8], parts: &[&[u8]]) -> io::Resu
 
 /// Writes whole blocks. Direct I/O cannot resume inside a block, so a short write that ends there is an error.
 fn write_all(mut file: &File, mut bytes: &mut [IoSlice<'_>]) -> io::Result<()> {
+    // Advancing by nothing drops leading empty slices, whose write of 0 bytes would look like a failure.
     IoSlice::advance_slices(&mut bytes, 0);
     while !bytes.is_empty() {
         let written = match file.write_vectored(bytes) {

@@ -39,6 +39,7 @@ fn app_control() -> Result<String, String> {
     }
 }
 
+/// Checks that the access lists of the device, cluster and node keys admit no group of other users.
 fn keys(data: &Path) -> Result<String, String> {
     let folder = |name| std::env::var_os(name).map(PathBuf::from);
     let home = folder("POTLUCK_HOME").or_else(|| Some(folder("LOCALAPPDATA")?.join("potluck")));
@@ -55,6 +56,7 @@ fn keys(data: &Path) -> Result<String, String> {
     Ok("The keys' access lists admit no group of other users.".into())
 }
 
+/// Reads the firewall's rules from the registry. Each is a list of fields, such as `|Action=Allow|Active=TRUE|`.
 fn rules() -> std::io::Result<Vec<String>> {
     let key = winreg::HKLM.open_subkey(RULES)?;
     Ok(key.enum_values().flatten().flat_map(|(_, rule)| String::from_reg_value(&rule)).collect())
@@ -78,6 +80,7 @@ fn check_firewall_rules(rules: impl Iterator<Item = String>) -> Result<String, S
     }
 }
 
+/// Checks that the node's service runs, has its own account, and starts with the machine.
 fn service() -> Result<String, String> {
     let ask = || {
         let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;

@@ -1,4 +1,7 @@
 //! Finds the shards, intact or damaged, from which a damaged shard can be rebuilt, and reads from them.
+//!
+//! A shard consists of *blocks* of 64 KiB, which are read here without verification. Each read also returns the shard's
+//! hash tree, with which `rows` verifies the blocks. An *impaired* shard is one that is damaged or unreadable.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -23,7 +26,8 @@ use crate::throttle::cost::shard_cost;
 pub(super) enum SourceState {
     /// It is intact and not in the trash.
     Live,
-    /// It is in the trash, or its holder was evicted from the cluster or excluded for failing audits.
+    /// It does not count towards the k intact shards that ordinary repair needs: it is in the trash, or its holder was
+    /// evicted from the cluster or excluded for failing audits.
     Uncounted,
     /// Its holder knows that it is damaged. Some of its blocks may be intact.
     Damaged,
@@ -43,6 +47,7 @@ pub(super) async fn find(repair: &Repair, view: &View, keys: &[ShardKey]) -> Vec
     let stripes = Vec::from_iter(keys.iter().map(|key| key.stripe));
     let mut distrusted = BTreeSet::from_iter(view.evicted());
     let nodes = BTreeSet::from_iter(view.others_up().chain(distrusted.iter().copied()));
+    // The excluded nodes are added only now, because unlike the evicted ones they are asked only if they are up.
     distrusted.extend(repair.scores.excluded());
     let mut replies = poll::ask_each(repair, view, nodes.into_iter().map(|node| (node, stripes.clone())));
     while let Some((node, _, reply)) = replies.next().await {
@@ -88,6 +93,7 @@ pub(super) async fn header(
         return Some(header);
     }
     for source in sources.iter().filter(|source| source.node != view.me) {
+        // The range is a placeholder, since only the header is wanted.
         let call = wire::GetShard { header_only: true, ..get_shard(key.stripe, source, &(0..1)) };
         if let Some((reply, _)) = call_peer(repair, view, source.node, call).await
             && let Ok(header) = SignedHeader::decode_known(reply.header, &key.stripe)
@@ -124,6 +130,7 @@ pub(super) async fn fetch(
     Some(Blocks { index, offset, tree: reply.chaining_values, data })
 }
 
+/// Builds the request for a byte range of a source.
 fn get_shard(stripe: StripeId, source: &Source, range: &Range<u64>) -> wire::GetShard {
     wire::GetShard {
         stripe: Bytes::copy_from_slice(stripe.as_bytes()),

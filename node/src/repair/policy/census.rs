@@ -23,7 +23,8 @@ type Indices = BTreeMap<NodeId, BTreeSet<usize>>;
 /// The result of asking peers about a batch of stripes.
 #[derive(Debug, Default)]
 pub(crate) struct CensusBatch {
-    /// The nodes that were asked first about each stripe.
+    /// The nodes that were asked about each stripe at first. A search that finds too few shards goes on to ask all
+    /// other nodes, which are not added here.
     pub(crate) asked: NodesByStripe,
     /// The census of each of those stripes that this node holds.
     pub(crate) stripes: BTreeMap<StripeId, Census>,
@@ -73,9 +74,10 @@ pub(crate) struct Census {
     pub(crate) vault: VaultTag,
     /// Whether the vault is scheduled for deletion.
     pub(crate) is_vault_being_deleted: bool,
-    /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
+    /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory. If not, missing shards
+    /// need not mean a loss, because the upload may never have finished.
     pub(crate) was_ever_readable: bool,
-    /// Only meaningful if the stripe is not `was_ever_readable`.
+    /// Only meaningful if `was_ever_readable` is false.
     pub(crate) head_reference: HeadReference,
     /// The time until which the writer may still be uploading the other shards.
     pub(crate) upload_deadline: Option<Instant>,
@@ -152,7 +154,7 @@ impl Census {
         has(&self.live, node, index) || has(&self.trash, node, index)
     }
 
-    /// Returns the planner's input, without fallback nodes.
+    /// Returns the planner's input, with empty `rebuild_targets`.
     pub(super) fn facts<'a>(&'a self, preference_list: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
         let &Self { scheme, was_ever_readable, ref live, ref absent, ref trash, ref uncounted, .. } = self;
         StripeFacts {
@@ -184,8 +186,8 @@ pub(crate) fn live_indices(held: &[ShardInfo]) -> impl Iterator<Item = usize> {
     held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
 }
 
-/// Returns the bytes that a stripe's repair is charged to the background rate limit: k shards are fetched, and `steps`
-/// are placed.
+/// Returns the bytes that a stripe's repair is charged to the background rate limit: k shards are fetched, and one is
+/// placed for each of the plan's `steps`.
 pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
     (shard_cost(census.shard_len as usize) * (census.scheme.k() + steps)) as u64
 }

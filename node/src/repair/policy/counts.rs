@@ -57,7 +57,7 @@ impl StripeCounts {
         short.until = short.until.into_iter().chain(lack.until).min();
     }
 
-    /// Counts a stripe in this condition that may lose `spare` more shards.
+    /// Counts a stripe that is in this `condition`, and that may lose `spare` more shards.
     pub(super) fn count(&mut self, condition: StripeCondition, spare: usize) {
         if condition < StripeCondition::Unreadable {
             self.by_spare[spare.min(SPARE_BUCKETS - 1)] += 1;

@@ -34,8 +34,8 @@ pub(crate) enum ShedAction {
 
 /// Returns how the node `me` may shed its shard `index`, or `None` if the stripe would become less safe.
 ///
-/// The fallbacks in `facts` must accept shards. `zone_of` gives a node's zone; a node with an empty zone name shares
-/// its zone with no other.
+/// `facts.rebuild_targets` must have only nodes that accept shards. `zone_of` gives a node's zone; a node with an empty
+/// zone name shares its zone with no other.
 #[must_use]
 pub(crate) fn shed_action<'a>(
     facts: &StripeFacts<'_>,
@@ -43,6 +43,7 @@ pub(crate) fn shed_action<'a>(
     index: usize,
     zone_of: impl Fn(&NodeId) -> &'a str,
 ) -> Option<ShedAction> {
+    // Look for another node whose only shard of the stripe is a copy of this one.
     if let Some(keeper) = plan::sole_holders_of(facts, me, index).next() {
         // The copy may go only if the stripe keeps as many shards on separate nodes without it.
         return plan::is_redundant_copy(facts, me, index).then_some(ShedAction::Drop { keeper });
@@ -127,7 +128,7 @@ mod tests {
             }
         }
 
-        /// The first node's relief, with one letter for each node's zone.
+        /// Returns how the first node sheds its shard. `zones` has one letter for each node's zone.
         fn shed_first_shard(&self, zones: &str) -> Option<ShedAction> {
             let none = BTreeMap::new();
             let facts = StripeFacts {

@@ -3,9 +3,11 @@
 //! Nodes that are down (*absent*) often come back, and rebuilding their shards would waste traffic. So repair waits,
 //! for at most `max_absence`, which is the setting `repair_lazy_after`. Which wait applies depends on what is known:
 //!
-//! - If a shard is known to be on an absent node, it still counts as stored for `absence_grace`.
-//! - If nobody knows where a shard is, it may yet be on an absent node, on one that did not answer, or in a running
-//!   upload. Repair waits for `grace_period`.
+//! - If a shard is known to be on an absent node, it still counts as stored for `absence_grace`. Until that time is
+//!   over, the shard is not missing, and no other wait applies to it.
+//! - Once a shard is missing, repair waits for `grace_period`. If the shard's holder is unknown, it may yet be on an
+//!   absent node, on one that did not answer, or in a running upload. For a stripe that is at risk, the wait for absent
+//!   nodes shrinks to `thin_margin_wait`.
 //!
 //! After the wait, the stripe's reachable holders (its *leaders*) get their *turns* in preference order, each after its
 //! `takeover_delay`.
@@ -13,6 +15,9 @@
 //! Take a 4+3 stripe and a `max_absence` of 72 hours. If one holder goes down, two spare shards remain, and repair
 //! waits for 72 hours. If two go down, it waits for 48 hours, and if three do, for 24. Then the first leader rebuilds
 //! the shards. If it has not done so ten passes over the local stripes later, the second leader takes over.
+//!
+//! While a stripe lacks shards, its holders are asked for their shards again (an *assessment*) after each
+//! `recheck_interval`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,8 +50,9 @@ pub(super) const AT_RISK_DIVISOR: u32 = 3;
 /// - With one, if the scheme has three or more parity shards, it is two thirds.
 /// - Otherwise it is `max_absence`.
 ///
-/// A brief absence does not shorten the wait: shards count as long as their holder has been absent for less than the
-/// shortest wait. `count_shards` gives the number of shards on nodes that are up, or absent for less than a given time.
+/// `count_shards` gives the number of shards on nodes that are up, or absent for less than a given time. It is called
+/// with the shortest wait, so that a brief absence does not shorten the wait. For example, with a `max_absence` of 72
+/// hours, a shard still counts as spare during the first 24 hours of its holder's absence.
 pub(crate) fn absence_grace(
     scheme: Scheme,
     max_absence: Duration,
@@ -64,8 +70,8 @@ pub(crate) fn absence_grace(
 /// The wait of `thin_margin_wait` for k = 1.
 const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 
-/// Returns how long even an endangered stripe waits for absent nodes, so that a restart causes no rebuild. The stripe
-/// has `reachable` shards, and perhaps `absent` more on absent nodes.
+/// Returns how long a stripe waits for absent nodes even if it is at risk, so that a restart causes no rebuild. The
+/// stripe has `reachable` shards, and perhaps `absent` more on absent nodes.
 ///
 /// The wait falls with k, because the more holders a stripe has, the sooner another one fails. It is half an hour for
 /// 2+2. It is zero if the stripe has no spare shard, or if the absent nodes cannot have all the missing shards.
@@ -101,7 +107,8 @@ pub(crate) struct GraceInputs {
     pub(crate) condition: StripeCondition,
     /// Whether a shard whose holder is unknown may be on an absent member.
     pub(crate) may_be_on_absent_nodes: bool,
-    /// The short wait for absent nodes that applies if the stripe is endangered.
+    /// The short wait for absent nodes, which applies unless the stripe is only `Degraded` and
+    /// `may_be_on_absent_nodes`.
     pub(crate) thin_margin_wait: Duration,
     /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
     pub(crate) is_any_unresponsive: bool,

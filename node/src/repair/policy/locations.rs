@@ -9,7 +9,7 @@
 //! - A holder has found its shard damaged, and has sent an alert.
 //! - A holder reports a new *lineage*, which is an id of its store that changes whenever shards may have been lost.
 //! - A holder has restarted, and may have lost files without noticing.
-//! - A holder has been absent for longer than repair waits (its *grace period*).
+//! - A holder has been absent for longer than repair waits for it (the `grace_period` of this file).
 //! - The periodic check for unreported changes has reached the stripe.
 
 mod absence;
@@ -101,15 +101,15 @@ struct LocatedStripe {
     /// Whether all its shards were once accounted for, so that its upload is over.
     was_whole: bool,
     /// The number of the last holder that lost its shard, while some shard is [`SHARD_LOST`]. Otherwise
-    /// [`HOLDER_UNKNOWN`].
+    /// [`HOLDER_UNKNOWN`]. It is kept so that the status can say whose shards are being rebuilt.
     last_lost_holder: u16,
     /// One slot for each shard. They are inline for most schemes, which saves a cache miss per stripe and pass.
     slots: SmallVec<[ShardSlot; 16]>,
 }
 
 impl LocatedStripe {
-    /// Returns the number of the last holder of the first shard that is gone in `new_slots`, which replace this entry's
-    /// slots.
+    /// Returns the number of the node that last held the first shard that is `SHARD_LOST` in `new_slots`, which replace
+    /// this entry's slots.
     fn last_holder_of_gone_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
         let gone_slot = new_slots.iter().find(|slot| slot.holder == SHARD_LOST)?;
         let holder = self.slots.iter().find(|slot| slot.index == gone_slot.index)?.holder;
@@ -202,8 +202,9 @@ impl LocationCache {
         self.holders[usize::from(*self.holder_numbers.get(node)?)].lineage.as_ref()
     }
 
-    /// Records a node's lineage. Returns whether the node's cached shards are void: it has lost them, or the cache has
-    /// run out of holder numbers and was cleared.
+    /// Records the lineage that a node has reported, and counts the node as up. If the lineage has changed, the node's
+    /// cached shards count as lost. Returns whether they are void: the node has lost them, or the cache has run out of
+    /// holder numbers and was cleared.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let existing_number = self.holder_numbers.get(&node).copied();
         // A node that is known only from the inventory, which may be out of date, is treated as restarted.
@@ -302,7 +303,7 @@ impl LocationCache {
         self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
     }
 
-    /// Assumes that an unclaimed shard is on its home `node`, which has been absent `since` then and has never
+    /// Assumes that an unclaimed shard is on its home `node`, which went down at the time `since` and has never
     /// reported. The assumption holds until the node returns and answers. Without it, a restart of this node would
     /// forget the shards on absent nodes.
     pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
@@ -433,7 +434,8 @@ impl LocationCache {
         !self.stripes.contains_key(stripe) || self.unknown_indices(stripe).next().is_some()
     }
 
-    /// Summarises a stripe from the cache. Returns `None` if it has to be assessed.
+    /// Summarises a stripe from the cache. Returns `None` if it has to be assessed: it is not cached, some node is
+    /// marked for a recheck, or it needs repair.
     #[must_use]
     pub fn summarize(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<StripeSummary> {
         let cached = self.stripes.get(stripe).filter(|_| !self.rechecks.contains_key(stripe))?;

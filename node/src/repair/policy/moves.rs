@@ -36,12 +36,13 @@ pub(crate) const MAX_OFFERS: usize = 3;
 pub(crate) enum Handoff {
     /// `keeper` has the shard too. If it considers itself the shard's home, it is certain to keep it.
     Drop { keeper: NodeId, is_home: bool },
-    /// The shard goes to the first of these nodes that accepts it.
+    /// The shard goes to the first of these nodes that accepts it. If there are none, it stays for now.
     Send(Vec<NodeId>),
     /// `keeper` has the shard too, but is not vetted. The first of the vetted `takers` that accepts it keeps a second
     /// copy.
     CopyThenDrop { keeper: NodeId, takers: Vec<NodeId> },
-    /// The ring has no node for the shard. The stripe does without it, once these nodes have proved their own shards.
+    /// The ring has no separate node for the shard. It is dropped once these nodes have proved the shards with the
+    /// given indices: either enough other shards, or a copy of this one.
     DropWithoutReplacement(Vec<(NodeId, usize)>),
 }
 
@@ -161,8 +162,9 @@ impl Placement<'_> {
         self.up.len() <= self.census.scheme.n() && self.local_indices().count() == 1
     }
 
-    /// Returns whether the stripe has no parity although the cluster has grown enough for it, and limits each member's
-    /// share of the space. Such a stripe will be recoded. On another member's smaller disk it would use up that share.
+    /// Returns whether the stripe has no parity although the cluster has grown enough for parity, and the cluster
+    /// limits each member's share of the space. Such a stripe will be recoded. Until then it is not moved, because on
+    /// another member's smaller disk it would use up its owner's share.
     fn awaits_recode(&self) -> bool {
         let view = &self.context.view;
         self.census.scheme.m() == 0
@@ -213,6 +215,7 @@ impl Placement<'_> {
         // An absent node does not count, because it gets its shard from repair.
         let usable_up_count = usable_nodes.iter().filter(|node| self.up.contains(node)).count();
         let needed = holders_needed_to_drop(facts.scheme, usable_nodes.len())?;
+        // A usable node that is up, and is not one of those holders, could take the shard.
         let could_node_take_shard = other_holders.len() != usable_up_count;
         if could_node_take_shard || other_holders.len() < needed {
             return None;
@@ -221,8 +224,12 @@ impl Placement<'_> {
         Some(other_holders)
     }
 
-    /// Decides where one shard goes: it is left to a keeper, or else sent to a node without a shard, or as a last
-    /// resort to a node that has another shard.
+    /// Decides where one shard goes. The first case that fits applies:
+    ///
+    /// 1. A keeper has a copy, so the shard is dropped. If the keeper is not vetted, a vetted taker gets a copy first.
+    /// 2. The shard's home, or a node without a shard of the stripe, would accept it.
+    /// 3. At most k usable nodes remain and the vault has no owner, so a node takes it as a second shard.
+    /// 4. It is left to `hand_to_redundant_node`.
     fn handoff_for(
         &self,
         facts: &StripeFacts<'_>,
@@ -258,7 +265,8 @@ impl Placement<'_> {
     }
 
     /// Hands a shard to a node whose own shard is only a duplicate of another node's. A node keeps such a duplicate
-    /// while the home is full or not vetted.
+    /// while the home is full or not vetted. If a staying node already counts for this shard, and the stripe loses
+    /// nothing without the local copy, that copy is dropped instead.
     fn hand_to_redundant_node(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
         let me = self.context.view.me;
         let staying = BTreeSet::from_iter(
@@ -284,7 +292,8 @@ impl Placement<'_> {
         }
     }
 
-    /// Hands a shard to a node that has another of the stripe, so that the stripe stays readable on too few nodes.
+    /// Hands a shard to a node that has another of the stripe, so that the stripe stays readable on too few nodes. If a
+    /// staying node has this shard already, the local copy is dropped instead.
     fn hand_over_as_second_shard(&self, preference_list: &[NodeId], index: usize) -> Handoff {
         let live = &self.census.live;
         let mut others = Vec::from_iter(
@@ -298,7 +307,8 @@ impl Placement<'_> {
         Handoff::Send(others)
     }
 
-    /// Returns the local shards that may go, and how, when this node stores more than its capacity.
+    /// Returns the local shards that may go, each with its action, stripe and index, when this node stores more than
+    /// its capacity. `policy::excess` has the rules.
     pub(crate) fn shed_actions(&self) -> Vec<(ShedAction, StripeId, usize)> {
         let Self { context, up, stripe, census } = self;
         let view = &self.context.view;

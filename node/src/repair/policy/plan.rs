@@ -4,7 +4,8 @@
 //! maximum matching of shard indices to nodes: two shards on one node are lost together, so each node counts for one.
 //!
 //! An *index* is a shard's number within its stripe. A shard is *live* if it is not in the trash, from which it could
-//! be *revived*. The stripe's *leaders* are its reachable holders in preference order; the first one repairs it.
+//! be *revived*. The stripe's *leaders* are the nodes that may repair it, in turn: normally its reachable holders, in
+//! preference order.
 //!
 //! The end of the file applies the same facts to rebalancing: it finds the shards that are not on their homes.
 
@@ -42,7 +43,7 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) was_ever_readable: bool,
 }
 
-/// A stripe's health.
+/// A stripe's health. The variants are ordered from the healthiest on, and comparisons rely on that order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StripeCondition {
     /// All n indices are on separate nodes that are up.
@@ -53,7 +54,7 @@ pub(crate) enum StripeCondition {
     Degraded,
     /// So few are reachable that a repair goes before others: see [`URGENT_MARGIN`].
     AtRisk,
-    /// Fewer than k of a once complete stripe are reachable. It is unreadable until holders return.
+    /// Fewer than k are reachable, although k once existed. The stripe is unreadable until holders return.
     Unreadable,
     /// Fewer than k are reachable, and no more were ever confirmed: an abandoned upload.
     Unconfirmed,
@@ -61,7 +62,8 @@ pub(crate) enum StripeCondition {
 
 impl StripeCondition {
     /// Classifies a stripe by its numbers of distinct shards: those that are `reachable`, those of them that are on
-    /// `separate` nodes, and further ones on temporarily `absent` nodes. See [`StripeFacts::was_ever_readable`].
+    /// `separate` nodes, and further ones on temporarily `absent` nodes. For example, if A has shards 0 and 1, and B
+    /// has shard 2, three are reachable and two are separate. `complete` is [`StripeFacts::was_ever_readable`].
     #[must_use]
     pub(crate) fn classify(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
@@ -147,9 +149,9 @@ pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
 }
 
-/// Returns a separate holder for as many indices as possible. Repair caches these holders, and finds the first leader
-/// among them later. So unlike `maximum_matching`, this prefers nodes early in the preference list, and always includes
-/// that leader.
+/// Returns a separate holder for as many indices as possible. The first leader is always among them, because repair
+/// caches these holders and later finds the leader in that cache. Unlike `maximum_matching`, this also prefers nodes
+/// that are early in the preference list.
 #[must_use]
 pub(crate) fn one_holder_per_index(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
@@ -197,9 +199,11 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     );
 
     let mut wanted = wanted_indices(facts, &coverage, condition);
+    // If no index is wanted, every unmatched one is on an absent node.
     let waits_only_for_absent_holders = wanted.is_empty();
     let up_node_count = facts.preference_list.iter().filter(|node| facts.up.contains(node)).count();
     let free_node_count = n.min(up_node_count).saturating_sub(matched_count);
+    // Each node counts for only one index, so further ones would have nowhere to go.
     wanted.truncate(free_node_count);
 
     let Revivals { mut steps, to_rebuild, occupied_nodes, source_indices } = plan_revivals(facts, &coverage, wanted);
@@ -315,7 +319,8 @@ fn node_to_revive_on(
         return None;
     }
     let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
-    // A leaving node has trashed its shard on purpose. Revive that only if the stripe has no spare shard.
+    // A node that is off the ring, and so not in the preference list, is leaving and has trashed its shard on purpose.
+    // Revive that shard only if the stripe has no spare one.
     let has_no_spare = coverage.matched.len() <= facts.scheme.k();
     let candidates =
         in_trash.map(|(node, _)| *node).filter(|node| has_no_spare || facts.preference_list.contains(node));
@@ -444,8 +449,8 @@ pub(super) fn is_redundant_copy(facts: &StripeFacts<'_>, me: NodeId, index: usiz
     maximum_matching(n, &live).len() == maximum
 }
 
-/// Returns the nodes, in preference order, that hold this shard and no other of the stripe, so that `me` may rely on
-/// them. A node with several shards counts for only one.
+/// Returns the other nodes, in preference order, whose sole shard of the stripe is this one, so that `me` may rely on
+/// them. A node with several shards counts for only one of them.
 pub(crate) fn sole_holders_of(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
     let only = BTreeSet::from([index]);
     others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))

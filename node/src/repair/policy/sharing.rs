@@ -1,8 +1,9 @@
 //! Shares the repair of large shards among all holders, so that each does as much as its bandwidth allows.
 //!
-//! Every holder queues such a stripe for repair. The holders are ordered by the preference list, and each begins with
-//! the stripes for which it is first. Before a *rebuilder* fetches anything, it asks the shard's new holder for a
-//! *reservation*, which only one node gets. A much faster holder may *overtake* that node and get the reservation.
+//! Every holder queues such a stripe for repair, and `grace::Urgency` makes each begin with the stripes for which it is
+//! first in the preference list. Before a *rebuilder* fetches anything, it asks the *target*, which is to receive the
+//! shard, for a *reservation*. Only one node gets that, but a much faster one may *overtake* it and get the
+//! reservation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use tokio::time::Instant;
 /// The shard length from which repair is shared. A smaller shard costs calls and seeks rather than bandwidth.
 const MIN_SHARED_LEN: u32 = 128 << 10;
 
-/// How long the other holders leave a repair to the first one. That suffices to rebuild a single damaged shard, for
-/// which they might choose different new holders.
+/// How long the other holders leave a repair to the first one. They might choose different targets, and reservations
+/// would then not prevent duplicates. This time suffices for the first holder to rebuild a single damaged shard.
 const HEAD_START: Duration = Duration::from_secs(15);
 
 /// The most reservations that are kept. Beyond that, a shard may be rebuilt twice.
@@ -34,7 +35,8 @@ pub(crate) fn takeover_delay(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { HEAD_START }
 }
 
-/// A node that expects to need `estimate` for a repair overtakes a rebuilder that needs more than the returned time.
+/// Returns the threshold for a node that expects to need `estimate` for a repair. That node overtakes the rebuilder if
+/// the rebuilder's remaining time exceeds the threshold.
 pub(crate) fn overtake_threshold(estimate: Duration) -> Duration {
     2 * estimate + Duration::from_secs(2)
 }
@@ -51,8 +53,8 @@ struct Rebuilder {
 pub(crate) struct RebuildReservations(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
 
 impl RebuildReservations {
-    /// Returns whether `node`, which expects to need `estimate`, may rebuild a shard. A rebuilder that is late is
-    /// assumed to need as long again.
+    /// Tries to reserve a shard for `node`, which expects to need `estimate`. Returns whether the node may rebuild it.
+    /// The current rebuilder is assumed to need at least as long again as it has spent, whatever its own estimate was.
     pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, estimate: Duration, now: Instant) -> bool {
         let mut reservations = self.0.lock();
         reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);

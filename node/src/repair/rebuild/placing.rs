@@ -30,7 +30,8 @@ const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
 impl StripeRepair<'_> {
     /// Places each rebuilt shard on the first of its targets in `to_rebuild` that takes it, and adds those nodes to
-    /// `changed_nodes`. `ordered_at` is the start of the repair, for the log.
+    /// `changed_nodes`. `shards` and `to_rebuild` must be in the same order. `ordered_at` is the start of the repair,
+    /// for the log.
     pub(super) async fn place_all(
         &self,
         header: &Arc<SignedHeader>,
@@ -51,7 +52,8 @@ impl StripeRepair<'_> {
                 if used_targets.contains(&target) || is_refusing(repair, header, target) {
                     continue;
                 }
-                // The permits are held until the target has proved the shard.
+                // The first permit limits the placements on this target, and the second those on all targets. Both are
+                // held until the target has proved the shard.
                 let _target_permit = self.permits_of(target).acquire_owned().await;
                 let _placement_permit = self.placement_slots.acquire_many(self.slots_needed(header)).await;
                 let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
@@ -76,8 +78,8 @@ impl StripeRepair<'_> {
         outcome
     }
 
-    /// Sends a shard within the rate limit for background work, and records how long that took. Returns whether
-    /// `target` has accepted it.
+    /// Sends a shard within the rate limit for background work, and returns whether `target` has accepted it. Records
+    /// how long that took, which decides how many stripes are repaired at once.
     async fn send_paced(&self, to_place: ShardToPlace<'_>, target: NodeId, is_urgent: bool) -> bool {
         let shard_len = to_place.shard.len();
         // A refused shard counts against the limit too, since it was sent.
@@ -124,8 +126,8 @@ pub(super) async fn place(
     let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
     let record_refusal = |reason| repair.refusals.add(target, reason, &view.table, Instant::now());
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
-    // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
-    // trash the shard.
+    // The receiver needs the highest live set number that a writer has sent with the stripe. If that is 7, live sets up
+    // to number 7 may be older than the upload, and only a later one can trash the shard.
     let live_set = repair.vaults.live_sets.max_protected_through(&header.id());
     if target == view.me {
         let shared = repair.clone();

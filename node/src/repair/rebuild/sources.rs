@@ -2,8 +2,6 @@
 //!
 //! If a large shard arrives much more slowly than another holder could send one, the request is *hedged*: that holder
 //! is asked too, and the first k shards win.
-//!
-//! The fetched shards are called *siblings*, since they are the other shards of the rebuilt one's stripe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,6 +40,7 @@ struct PendingFetch<'a> {
     /// The bytes that had been received from its node before.
     received_before: u64,
     is_delivered: bool,
+    /// Whether this request is so slow that another source is asked too. It then no longer counts towards the k.
     is_hedged: bool,
 }
 

@@ -61,7 +61,7 @@ pub(crate) async fn send_local_shard(
     SendResult::Stored
 }
 
-/// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
+/// Trashes a local shard once `home` has proved its own copy by passing several audits. Returns whether it did.
 pub(crate) async fn trash_after_proof(
     repair: &Arc<Repair>,
     view: &View,

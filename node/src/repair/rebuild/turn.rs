@@ -2,8 +2,8 @@
 //!
 //! Any holder of a stripe with large shards may repair it, so that the fastest link does the work. Before it fetches,
 //! a node asks the shard's new holder, the *target*, to reserve the shard for it. The target lets one node go ahead. A
-//! second node may still *overtake* the first by finishing sooner, if the target lets it start because it expects to be
-//! much faster, or if it has waited for too long. The rules are in `policy::sharing`.
+//! second node starts too if it expects to be much faster, or if it has waited for too long. If the second node
+//! finishes sooner, it has *overtaken* the first. The rules are in `policy::sharing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,8 @@ pub(super) struct AwaitedTurn<'a> {
     pub(super) permits: Option<RepairPermits<'a>>,
 }
 
-/// The permits that a repair holds once its turn has come. They are only kept to be dropped, so they are not unwrapped.
+/// What a repair holds once its turn has come. The permits are guards that free their slots when dropped, so they need
+/// not be unwrapped.
 pub(super) struct RepairPermits<'a> {
     /// For holding the stripe's shards in memory.
     pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
@@ -100,7 +101,8 @@ impl StripeRepair<'_> {
                     if missing_shards.is_empty() {
                         return AwaitedTurn { rebuilt_by_others, permits: None };
                     }
-                    // That holder is probably placing the other shards now.
+                    // That holder is probably placing the other shards now. Give it time for that, and restart the
+                    // waiting time.
                     waiting_since = None;
                     self.link_speeds.lock().repair_time(header.shard_len)
                 }
@@ -116,7 +118,8 @@ impl StripeRepair<'_> {
         sharing::is_large(header.shard_len)
     }
 
-    /// Returns once a faster holder has brought a shard to its target, so that a slow link is free for other work.
+    /// Returns once a faster holder has brought a shard to its target, so that a slow link is free for other work. It
+    /// polls the target by repeating the request for a reservation.
     pub(super) async fn wait_until_overtaken(&self, header: &SignedHeader, shard: ShardTarget) {
         loop {
             sleep(5 * POLL_INTERVAL).await;

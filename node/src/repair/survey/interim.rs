@@ -69,6 +69,7 @@ impl Survey<'_> {
             let changed = self.ledger.stripes_to_recheck(&view);
             for (stripes, cause) in [(lost, AssessmentCause::Loss), (changed, AssessmentCause::Change)] {
                 let batch = self.assess(&stripes, cause).await;
+                // Leave the moves of misplaced shards to the next pass.
                 self.mark_misplaced(&batch);
             }
             self.publish_progress(Figures::Settled);

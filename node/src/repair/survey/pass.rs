@@ -2,8 +2,13 @@
 //!
 //! A pass needs no network for a healthy stripe, because the inventory has the shards that each node last reported:
 //!
-//! 1. `scan_local_stripes` shows each stripe to the *ledger*, repair's state, which counts the healthy ones.
-//! 2. The ledger selects as many of the others as it has capacity for, and their holders are asked (an *assessment*).
+//! 1. `begin_pass` resets the counts of the *ledger*, repair's state.
+//! 2. `scan_local_stripes` hands each stripe to the ledger's `triage`, which counts a healthy stripe and makes any
+//!    other a candidate. A stripe that the inventory does not describe goes to `visit`, which uses the ledger's own
+//!    cache.
+//! 3. `select_candidates` returns as many candidates as the ledger has capacity for, and `admit` schedules each for an
+//!    *assessment*, in which its holders are asked for their shards.
+//! 4. After those assessments, `end_pass` returns the counts.
 //!
 //! The scan costs a few microseconds per stripe, so a large node makes fewer passes, and skips them while nothing
 //! changes.
@@ -195,6 +200,7 @@ impl Survey<'_> {
                 (completed.counts, completed.view.up.keys().copied().collect())
             }
         };
+        // The gauge has the stripes that lack shards and that this node is responsible for.
         repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
         repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
         self.publish_progress(Figures::Settled);
@@ -217,11 +223,12 @@ impl Survey<'_> {
         let is_store_full = repair.store.is_full();
         let may_unblock_repairs = ledger.begin_pass(&context);
         if may_unblock_repairs {
+            // A node that has arrived or gained space may also take this node's excess shards.
             self.shedding.retry_now();
         }
         *repair.vaults.shares.uncharged.lock() =
             scan_local_stripes(repair, &context, ledger, resume_after, is_store_full).await;
-        // The ledger has room for only some of the candidates. Put those on its agenda, and assess them.
+        // The ledger has capacity for only some of the candidates. Put those on its agenda, and assess them.
         for stripe in ledger.select_candidates() {
             if let Some(entry) =
                 describe_from_inventory(repair, &context.view, stripe, &repair.store.shards_of(&stripe))
@@ -230,6 +237,7 @@ impl Survey<'_> {
             }
         }
         self.assess_due_stripes().await;
+        // The closure says whether a stripe is still stored here. The ledger forgets the others.
         let counts = self.ledger.end_pass(|stripe| {
             let local_shards = repair.store.shards_of(stripe);
             !local_shards.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &local_shards)

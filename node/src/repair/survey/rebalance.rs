@@ -38,7 +38,8 @@ impl Survey<'_> {
         notify::announce_moves(repair, &mut self.ledger, batch, changed_nodes).await;
     }
 
-    /// Executes `moves`, each given with its stripe and shard index. Returns the nodes whose shards have changed.
+    /// Executes `moves`, each given with its stripe and shard index. Returns, for each stripe, the nodes whose shards
+    /// have changed.
     async fn move_all(&mut self, batch: &AssessedBatch, moves: Vec<(StripeId, usize, ShardMove)>) -> NodesByStripe {
         let repair = self.repair;
         let view = &batch.view;
@@ -53,9 +54,10 @@ impl Survey<'_> {
         let mut skipped_homes = BTreeSet::new();
         for (stripe, index, shard_move) in moves {
             let home = shard_move.home();
-            // A full node drops copies without the usual waiting time. Once it has space, such moves must be planned
-            // again.
+            // A full node drops a copy without waiting until the home has been up for `STEADY_AFTER`. Once the node has
+            // space, such moves must be planned again.
             let is_outdated = was_full && !repair.store.is_full();
+            // This call may run a whole round of repairs, so that the moves do not hold them up.
             let has_urgent_work = self.repair_and_check_for_urgent_work().await;
             let must_postpone = has_urgent_work || is_outdated || skipped_homes.contains(&home);
             match shard_move {

@@ -38,6 +38,7 @@ impl Trace {
                 now = end + draw(AWAY);
             }
             trace.sessions.push(sessions);
+            // A small cluster waits until someone replaces the machine. A large one is kept at a constant size.
             let birth = death.saturating_add(if nodes <= SMALL_CLUSTER { NODE_REPLACEMENT_TIME.as_secs() } else { 0 });
             if birth < trace.end {
                 births.push(birth);

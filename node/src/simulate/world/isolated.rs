@@ -18,9 +18,13 @@ const ISOLATED_STRIPE: usize = 0;
 const SMALL_RING_NODES_PER_SHARD: usize = 2;
 
 impl World<'_> {
-    /// Returns a copy of the world with only this stripe. The other stripes' repairs keep the share of the budget that
-    /// they have used so far. Only a small ring continues to change, because there a repair may need the new nodes.
+    /// Returns a copy of the world with only this stripe.
+    ///
+    /// The other stripes' repairs keep the share of the budget that they have used so far. If that is a quarter, this
+    /// stripe is repaired with the remaining three quarters. A large ring is frozen to save time. A small one goes on
+    /// changing, because there a repair may need the nodes that replace dead ones.
     pub(crate) fn isolate(&self, stripe_index: usize) -> Self {
+        // `repaired` is still the total of the bytes that repair has moved.
         let SimulationReport { repaired, .. } = self.report;
         let total_budget = self.model.repair_bytes_per_second as f64 * self.now as f64 * self.member_count() as f64;
         let budget_used_fraction = repaired / total_budget.max(1.0);
@@ -80,6 +84,7 @@ impl World<'_> {
         world.rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         // `Toggle` is the event in which a node goes away or comes back.
         world.events.retain(|Reverse((_, _, event))| !matches!(event, Event::Toggle(_) | Event::Death(_)));
+        // `estimate_rare_loss` refuses a trace, so the churn is always random here.
         let Churn::Random { lifetime, .. } = &self.model.churn else { return world };
         // Only nearby nodes matter to the stripe.
         let mut nearby_nodes: BTreeSet<usize> =

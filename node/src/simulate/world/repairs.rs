@@ -1,9 +1,9 @@
 //! Simulates repairs, with the same planner as real nodes.
 //!
 //! An *assessment* plans a stripe's repair, and queues it on the stripe's *leader*, its first reachable holder. Each
-//! node runs one repair (*job*) at a time, at the rate of the model's *budget*. Only a sample of the stripes is
-//! simulated, so each stands for `scale` real ones. Times are seconds since the start, and nodes and stripes are
-//! identified by their index in the `World`.
+//! node runs one repair (*job*) at a time, at the model's `repair_bytes_per_second`. Only a sample of the stripes is
+//! simulated, so each stands for `real_stripes_per_sample` real ones. Times are seconds since the start, and nodes and
+//! stripes are identified by their index in the `World`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +24,15 @@ impl World<'_> {
             return;
         }
         stripe.next_assessment = None;
+        // This schedules the next assessment, from whose time `is_repair_due` tells whether repair still waits.
         self.update_stripe(stripe_index);
         if !is_repair_due(self, stripe_index) {
             return;
         }
         let plan = self.plan(stripe_index);
         let Some(leader) = plan.leaders.first().map(node_index_of).filter(|_| !plan.steps.is_empty()) else {
-            // Nothing can be done until a node comes or goes, so assess the stripe again only much later.
+            // Nothing can be done until a node comes or goes, so replace the assessment that `update_stripe` has just
+            // scheduled by a much later one.
             self.stripes[stripe_index].next_assessment = None;
             self.schedule_assessment(stripe_index, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
             return;
@@ -51,8 +53,8 @@ impl World<'_> {
                 _ => self.plan(stripe).steps,
             };
             let rebuilt_count = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
-            // A rebuild fails if the stripe is really unreadable, because holders report shards that they have silently
-            // lost.
+            // The plan trusts the claims of holders that have silently lost their shards. So it may have a rebuild
+            // although the stripe is really unreadable, and that rebuild fails.
             if steps.is_empty() || (rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some()) {
                 self.stripes[stripe].is_repair_queued = false;
                 self.update_stripe(stripe);
@@ -67,7 +69,7 @@ impl World<'_> {
             self.bytes_moved_today += bytes;
             self.report.repaired += bytes;
             // A sampled stripe represents many, whose repairs are shared among the nodes. With 100 nodes and 4 jobs,
-            // each job has the bandwidth of 25 nodes.
+            // each job has the bandwidth of 25 nodes. But it cannot use more nodes than it represents stripes.
             self.busy_nodes += 1;
             let working_nodes =
                 (self.ring_members.len() as f64 / self.busy_nodes as f64).min(self.real_stripes_per_sample).max(1.0);

@@ -1,4 +1,7 @@
 //! Simulates nodes that silently lose their shards and keep claiming them, until audits expose them.
+//!
+//! In an *audit*, a peer challenges a node to prove that it has one shard. The loss is detected when the node has
+//! failed so many audits that its peers exclude it.
 
 use std::time::Duration;
 
@@ -41,6 +44,8 @@ impl World<'_> {
         for _ in 0..PRIOR_AUDITS {
             scores.record_audit(node, true);
         }
+        // Each shard is audited once in an `AUDIT_CYCLE`, up to a limit. So this is also the node's number of audits in
+        // a cycle, which its peers share equally.
         let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
         let peers = self.member_count().saturating_sub(1).max(1);
         let uptime_fraction = match self.model.churn {
@@ -60,7 +65,7 @@ impl World<'_> {
         }
     }
 
-    /// An exposed node counts as dead, and repair does not wait for it.
+    /// Records how long a silent loss went unnoticed, and kills its node. Repair does not wait for that node.
     pub(super) fn detect_loss(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         if node.died_at.is_none()

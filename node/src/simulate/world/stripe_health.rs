@@ -1,8 +1,10 @@
 //! Updates a simulated stripe after one of its nodes has changed: whether it is readable or lost, and when it is next
 //! *assessed*, which plans its repair.
 //!
-//! Repair waits for an absent node during a *grace period*. A node with a *silent loss* still claims the shards that it
-//! has lost. Times are seconds since the start, and stripes are identified by their index in the `World`.
+//! Repair waits twice. An absent node's shards count as stored during a *grace period* (`absence_grace`). Once a shard
+//! needs a rebuild, a short further wait follows (`grace::grace_period`). A node with a *silent loss* still claims the
+//! shards that it has lost. Times are seconds since the start, and stripes are identified by their index in the
+//! `World`.
 
 use std::time::Duration;
 
@@ -42,7 +44,7 @@ impl World<'_> {
         let stripe = &mut self.stripes[stripe_index];
         let lost_shards = scheme.n() - counts.surviving;
         if stripe.lost_shards == 0 && lost_shards > 0 {
-            // The estimate of rare losses starts from these moments.
+            // `simulate::rare` starts its estimate of rare losses from these moments.
             self.first_losses.push(stripe_index);
         }
         stripe.lost_shards = lost_shards;
@@ -114,7 +116,7 @@ impl World<'_> {
         let since = self.stripes[stripe_index].unreadable_since.take().unwrap_or(now);
         self.report.stripe_unreadable += (now - since) as f64;
         self.report.lost_stripes += 1;
-        // The sum of all stripes' lifetimes, to which the losses are related.
+        // The sum of all stripes' lifetimes is the denominator of the loss rate.
         self.report.stripe_seconds += now as f64;
         let file = &mut self.files[stripe_index / self.model.stripes_per_file];
         if !file.is_lost {
@@ -145,10 +147,12 @@ impl World<'_> {
                 self.schedule_assessment(stripe_index, grace_end);
             }
         } else if only_waits_for_absent_nodes {
+            // The stripe is at risk or unreadable, but repair still waits for its holders. Assess it again later.
             stripe.lacking_since = None;
             self.schedule_assessment(stripe_index, now + grace::MAX_RECHECK_INTERVAL.as_secs());
         } else {
             let lacking_since = *stripe.lacking_since.get_or_insert(now);
+            // An unreadable stripe cannot be rebuilt. It is updated again when one of its holders returns.
             if counts.readable >= scheme.k() {
                 // The absent holders' grace period is over. This further wait is short, and avoids a rebuild after a
                 // restart.

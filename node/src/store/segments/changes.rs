@@ -14,7 +14,8 @@ use crate::store::VaultTag;
 /// The most changes that are kept. A peer that is further behind compares the full lists instead.
 const MAX_CHANGES: usize = 16_384;
 
-/// A stripe has gained or lost a live shard, or one of its shards is now protected from a newer live set.
+/// A stripe has gained or lost a live shard, or one of its shards is now protected from the garbage collection of
+/// further prunes (`ShardInfo::protected_through_live_set` has changed).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShardChange {
     pub(crate) stripe: StripeId,

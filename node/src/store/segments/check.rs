@@ -232,7 +232,7 @@ pub fn check_store(
     }
 
     let Checker { mut segments, mut table, kinds, superseded, last_incomplete_segment, .. } = checker;
-    // As in recovery: a lost record may have taken a shard out of the trash.
+    // As in recovery: a lost record may have taken a shard out of the trash. This changes only the table in memory.
     if let Some(segment) = last_incomplete_segment {
         table.revive_trash_up_to(segment);
     }

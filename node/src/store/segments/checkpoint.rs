@@ -131,7 +131,7 @@ fn decode(bytes: &Bytes, store: StoreId) -> Result<RecordLists, DecodeError> {
 /// The state of an open store's checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoint {
-    /// The files on the disk, each with the number of its lists.
+    /// The files on the disk, each with the number of its lists. That number is 0 until the file has been loaded.
     pub(super) list_counts: BTreeMap<CheckpointFile, usize>,
     /// The segments with a list that is not known to be wrong. Some may have been removed since.
     pub(super) listed: BTreeSet<u64>,

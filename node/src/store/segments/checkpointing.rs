@@ -6,7 +6,8 @@
 //! file covers a fixed range of segment numbers.
 //!
 //! One background task calls `verify_some_segments` and `write_step`; they must not run concurrently. Both return how
-//! many files they have accessed, so that the task can pace itself. `checkpoint` has the file format.
+//! many files they have accessed, so that the task can pace itself. `checkpoint` has the file format, and the struct
+//! `Checkpoint`, which records which segments have a list and which lists are unverified or wrong.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -55,6 +56,7 @@ fn next_file_to_write(
 
         let existing_segment_count =
             segments_of(file, finished).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
+        // The file shrinks once at least half of its lists are of removed segments.
         let should_shrink =
             checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * existing_segment_count <= *list_count);
 
@@ -167,7 +169,8 @@ impl<'a> Checkpointer<'a> {
                 checkpoint.list_counts.insert(file, lists.len());
             }
         }
-        // The index, the other cache of record lists, no longer needs the added segments.
+        // The index, the other cache of record lists, no longer needs the added segments. Close it afterwards to free
+        // its memory.
         if let Some(index) = &self.store.index {
             for segment in added {
                 if index.covers(segment) {
@@ -214,11 +217,13 @@ impl<'a> Checkpointer<'a> {
         }
     }
 
-    /// Returns false if a segment has changed since its list in the checkpoint was made, and sets it aside then. A
-    /// segment without an unverified list, or without a file, passes.
+    /// Compares a segment with its unverified list. Returns false if the segment has changed since the list was made,
+    /// and then also excludes it from compaction (see `set_aside`). Returns true if they match, and also if the segment
+    /// has no unverified list or no file.
     ///
     /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards call this
-    /// first. Only `verify_some_segments` marks a list as verified, because it also checks the shards after a mismatch.
+    /// first. The list still counts as unverified afterwards. That leaves it to `verify_some_segments`, which also
+    /// checks the segment's shards after a mismatch.
     pub(super) fn matches_checkpoint(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.store.checkpoint) {
             checkpoint if checkpoint.mismatched_segments.contains(&segment) => return Ok(false),

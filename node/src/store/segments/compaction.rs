@@ -137,8 +137,8 @@ impl<'a> Compactor<'a> {
         }
         let Some(segment) = chosen else { return Ok(None) };
         // At startup the table may have taken this segment's records from a cache, the checkpoint. If that was wrong,
-        // the table does not know what is in the segment. The check then excludes it, and the next step chooses
-        // another.
+        // the table does not know what is in the segment. `matches_checkpoint` then excludes the segment from
+        // compaction, and the next step chooses another.
         let does_table_know_contents = Checkpointer::new(store).matches_checkpoint(segment)?;
         Ok(does_table_know_contents.then_some(segment))
     }

@@ -58,8 +58,8 @@ const SEAL_MAGIC: [u8; 8] = *b"potseald";
 /// Bytes of a checksum: BLAKE3.
 const CHECKSUM_LEN: usize = 32;
 
-/// The `generation` of a record that is about to be written as a new put or deletion. The writer replaces it with the
-/// record's sequence number.
+/// The value of `RecordHeader::generation` for a record that is about to be written as a new put or deletion. The
+/// writer replaces it with the record's sequence number, by which later records refer to that put.
 pub(super) const NEW_GENERATION: u64 = 0;
 
 // The bits of a record's flags.
@@ -203,8 +203,8 @@ fn agrees_with_stripe_header(header: &RecordHeader, stripe: &SignedHeader) -> bo
         && stripe.shard_len == header.payload_len
 }
 
-/// Returns the hash for a damaged shard's copy. It covers the bytes as they were found, so a torn copy is still
-/// detected.
+/// Returns the hash for the copy that compaction makes of a damaged shard. It covers the bytes as they were found, so a
+/// torn copy is still detected.
 pub(super) fn damaged_digest(stripe_and_tree: &[u8], payload: &[u8]) -> Digest {
     Digest(*blake3::Hasher::new().update(stripe_and_tree).update(payload).finalize().as_bytes())
 }

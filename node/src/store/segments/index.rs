@@ -1,5 +1,6 @@
 //! The *index*: a cache of each finished segment's list of records, kept in the embedded database sled to speed up the
-//! store's start. A *segment* is one file of the log. The older ones are in another cache, the *checkpoint*, instead.
+//! store's start. A *segment* is one file of the log. The lists of older segments are in another cache, the
+//! *checkpoint*, instead.
 //!
 //! The index may be missing, damaged, stale or of another store. An entry is used only if its *fingerprint* (record
 //! count, hash and length) matches the segment, and its *rows* (the encoded records) match their own hash. Otherwise

@@ -10,8 +10,8 @@
 //! On disk a batch has its *short* records, packed together, then padding up to a block boundary, and then its *long*
 //! records. Those are block-aligned, so that their payloads can be written without copying.
 //!
-//! `rotation` starts and seals segments. A second thread (`background`) usually does that work, so that puts need not
-//! wait.
+//! `rotation` starts and seals segments. A second thread (`background`) usually does that work, and creates the next
+//! segment in advance as a *spare*, so that puts need not wait.
 //!
 //! After a failed write or sync the state of the batch on disk is unknown. The segment is abandoned, the callers get
 //! the error, and the next batch starts a new segment. The failed call is never retried.
@@ -354,8 +354,8 @@ impl Log {
         batch.lay_out(padding, |header, bytes| {
             // The segment's number, and then the record's position in the segment.
             header.sequence = (active.segment << 32) | active.record_count() as u64;
-            // A new put or deletion is identified by its own sequence number. Copies and state changes keep that of the
-            // put.
+            // A new put or deletion is identified by its own sequence number, which becomes its generation. State
+            // records and compaction's copies keep the generation of the record that they refer to.
             if header.generation == NEW_GENERATION {
                 header.generation = header.sequence;
             }

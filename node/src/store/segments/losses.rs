@@ -51,8 +51,9 @@ impl Losses {
 impl SegmentStore {
     /// Returns the store's lineage.
     ///
-    /// The first half identifies the disk, and peers lower a node's score when it changes. That happens with a new
-    /// disk, when recovery finds records missing, and after many losses. `renew_lineage` changes only the second half.
+    /// If either half changes, peers drop what they have cached of this node's shards. If the first half changes, they
+    /// also lower the node's score. That happens with a new disk, when recovery finds records missing, and after many
+    /// losses. `renew_lineage` changes only the second half.
     #[must_use]
     pub fn lineage(&self) -> Bytes {
         let losses_found_at_startup = self.recovery_report.loss_fingerprint();
@@ -68,8 +69,9 @@ impl SegmentStore {
         lineage.into()
     }
 
-    /// Changes the lineage, for example after a file of the log was deleted. `nonce` is any number but 0. It should
-    /// differ from the numbers used before a restart, or an earlier lineage could recur.
+    /// Changes the second half of the lineage, so that peers ask again which shards this node holds, for example after
+    /// a file of the log was deleted. `nonce` is mixed into the lineage, and must not be 0. It should differ from the
+    /// numbers used before a restart, or an earlier lineage could recur.
     pub(crate) fn renew_lineage(&self, nonce: u64) {
         self.losses.nonce_sum.fetch_add(nonce, Ordering::Relaxed);
     }

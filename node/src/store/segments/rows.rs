@@ -1,9 +1,9 @@
-//! The list of a *segment's* (log file's) records in compact form. The index and the checkpoint cache it, to speed up
-//! the store's start.
+//! The list of a *segment's* (log file's) records in compact form. Two caches, the index and the checkpoint, store it
+//! to speed up the store's start.
 //!
-//! A *row* is a record header without the fields that the start does not need or can derive. Layout: FORMAT.md,
-//! "Index". A segment is *sealed* if it was finished with a footer, whose count and hash are in its last block, the
-//! `Seal`.
+//! A *row* is a `RecordHeader`, which documents the fields, without those that the start does not need or can derive.
+//! Layout: FORMAT.md, "Index". A segment is *sealed* if it was finished with a footer, whose count and hash are in its
+//! last block, the `Seal`.
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -12,7 +12,8 @@ use potluck_proto::id::Digest;
 use super::format::{BLOCK, COMPLETE, DAMAGED, RecordHeader, RecordKind, Seal, StoreId, TRASHED, TrashTime};
 use crate::store::VaultTag;
 
-/// A segment's fingerprint, which its rows must match.
+/// A segment's fingerprint. The caches store it with the rows, and compare it with the segment's file to detect that
+/// the rows are stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentFingerprint {
     /// Length of the segment's file, in bytes.

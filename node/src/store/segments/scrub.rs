@@ -1,9 +1,16 @@
 //! Scrubbing rereads the log in small steps, to find bit rot while other nodes can still repair it.
 //!
 //! A pass visits the *segments* (the log's files) in order, bypassing the page cache. It verifies every *live* record,
-//! which is one that the in-memory *table* still refers to. A damaged shard is marked and reported for repair. A
-//! damaged record of a shard's state or deletion is rewritten from the table. Damaged heads, member records and live
-//! sets (*facts*) are reported to the caller, which has them in memory.
+//! which is one that the in-memory *table* still refers to. What happens to a damaged record depends on its kind:
+//!
+//! - A shard is marked as damaged, and reported for repair.
+//! - A record that changes a shard's state or deletes it is written again from the table. If the shard is in the same
+//!   segment, the whole shard is copied with its state.
+//! - A head, member record or live set (a *fact*) is reported in `damaged_metadata` to the caller, which has it in
+//!   memory.
+//!
+//! The *active* segment is being written. A finished one is normally *sealed* with a footer that lists its records. One
+//! that a crash or a failed write has left unsealed must be scanned.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -103,7 +110,8 @@ impl<'a> Scrubber<'a> {
 
     /// Lists a segment's records in order. Includes shards that the table has there but the segment no longer lists.
     fn list_records(&self, segment: u64) -> Vec<RecordHeader> {
-        // The active segment is still growing, so its shards come from the table.
+        // The active segment is still growing. It and any unreadable one get empty, unsealed contents, so that their
+        // shards come from the table.
         let is_finished = self.store.log.active() != Some(segment);
         let contents = match self.store.reader.open_segment(segment) {
             Ok(file) if is_finished => recovery::read_segment(&*file, self.store.id, segment).unwrap_or_default(),

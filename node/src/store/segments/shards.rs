@@ -28,8 +28,8 @@ use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, Store
 const WHOLE_SHARD: Range<u64> = 0..0;
 
 impl SegmentStore {
-    /// Stores a shard that the caller has verified; durable on return. Returns false if it was already here, and
-    /// revives it if it was trashed. A block-aligned buffer is written without copying.
+    /// Stores a shard that the caller has verified; durable on return. Returns true if it is new. If it was already
+    /// here, returns false, and revives it if it was trashed. A block-aligned buffer is written without copying.
     ///
     /// `seen_live_set` is the number of the newest live set that the writer has seen. Only a later one can trash the
     /// shard.

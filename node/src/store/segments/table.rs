@@ -6,7 +6,8 @@
 //! A record is *live* while it is needed, and *dead* once it is superseded or deleted. The kinds of record are:
 //!
 //! - A shard. Its *generation* is the sequence number of the put that stored it.
-//! - A *state record*, which changes the flags of one generation, such as whether it is in the trash.
+//! - A *state record* (`Trash`, `Restore` or `Complete`), which changes the flags of one generation: whether it is in
+//!   the trash, and whether k shards of its stripe were confirmed to exist.
 //! - A *tombstone*, which deletes (*covers*) all generations up to its own. With the flag `damaged`, it makes the shard
 //!   count as missing but keeps its bytes.
 //! - A *fact*: a head, member record or live set. Only the newest for each key counts.
@@ -52,8 +53,8 @@ pub struct LogTable {
     pub(super) damaged: DamagedShards,
     /// When each trashed shard was trashed, in milliseconds of running time.
     trash: BTreeMap<ShardKey, u64>,
-    /// How long shards stay in the trash. Old records store only when a shard expires, and this gives when it was
-    /// trashed.
+    /// How long shards stay in the trash. Old records store only when a shard expires, and subtracting this gives when
+    /// it was trashed.
     trash_retention_ms: u64,
     /// The tombstones, and the dead shard records. A tombstone stays live as long as a record that it covers is on
     /// disk.
@@ -62,8 +63,8 @@ pub struct LogTable {
     /// The shards that may have a conflicting record on disk, from a write that failed. Their next state change is
     /// written as a full copy with a new generation, which overrides that record.
     uncertain: BTreeSet<ShardKey>,
-    /// The shards that recovery has taken out of the trash, because a record that did so may have been lost. Their next
-    /// state change is written even if it looks redundant.
+    /// The shards that recovery has taken out of the trash, because their `Restore` record may have been lost. Their
+    /// next state change is written even if it looks redundant.
     presumed_live: BTreeSet<ShardKey>,
     pub(super) sizes: LogSizes,
     usage: ShardUsage,
@@ -158,7 +159,7 @@ impl LogTable {
         }
     }
 
-    /// Counts a copy that failed verification as dead.
+    /// Counts a copy that compaction has written, and that then failed verification, as dead.
     pub(crate) fn record_bad_copy(&mut self, header: &RecordHeader) {
         self.sizes.add_record(header);
         self.record_failed_write(std::slice::from_ref(header));
@@ -201,8 +202,8 @@ impl LogTable {
             self.trash.insert(key, since_ms);
         }
         let shard = PackedShard::pack(key, &entry);
-        // The inventory also tracks the newest live set that cannot trash a shard, its "protection". That is `None` in
-        // the trash.
+        // The inventory also tracks a shard's "protection": after an upload that had seen live set 7, only live set 8
+        // or a later one can trash it. The value is `None` for a trashed or unreadable shard.
         let previous = self.shards.insert(shard).and_then(|replaced| replaced.protection_if_live());
         let current = shard.protection_if_live();
         if previous != current {

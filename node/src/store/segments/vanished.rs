@@ -59,6 +59,7 @@ impl FolderWatch {
         }
         let vanished = store.detect_vanished();
         if !vanished.as_ref().is_ok_and(Vec::is_empty) {
+            // Force a listing at the next check.
             self.mtimes = None;
         }
         vanished
@@ -130,6 +131,7 @@ fn mark_shards_unreadable(store: &SegmentStore, segments: &[u64]) {
     }
     if store.lost_count() > lost_before {
         tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
+        // The count has grown, so it serves as a nonce that is not 0.
         store.renew_lineage(store.lost_count());
     }
 }

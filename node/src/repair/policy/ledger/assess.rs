@@ -262,8 +262,8 @@ impl RepairLedger {
         })
     }
 
-    /// Returns whether a stripe that is not complete is the remainder of a refused or interrupted upload: no head
-    /// refers to it, and it has fewer shards than a successful upload stores.
+    /// Returns whether a stripe that never had k confirmed shards is the remainder of a refused or interrupted upload:
+    /// no head refers to it, and it has fewer shards than a successful upload stores.
     fn is_abandoned_upload(
         &self,
         context: &RepairContext<'_>,
@@ -411,8 +411,8 @@ fn summarize(plan: &RepairPlan, scheme: Scheme, me: NodeId) -> StripeSummary {
     StripeSummary { condition: plan.condition, leader, spare_shards: plan.reachable.saturating_sub(scheme.k()) }
 }
 
-/// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is a complete
-/// stripe's first assessment, and its likely holders do not account for all shards.
+/// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is the first
+/// assessment of a stripe that was once readable, and its likely holders do not account for all shards.
 fn needs_wider_search(
     ledger: &RepairLedger,
     assessment: &Assessment<'_>,

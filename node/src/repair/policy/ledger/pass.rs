@@ -8,6 +8,8 @@
 //!
 //! Only a stripe's *leader*, its first reachable holder, tallies it, so that it counts once in the cluster. A stripe
 //! that lacks shards has a `Shortage`, whose `deficit` says how many bytes are missing and why.
+//!
+//! Millions of stripes may need work, so the ledger tracks only a bounded number of them. Its `window` chooses those.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,11 +31,14 @@ impl RepairLedger {
     /// Begins a pass. Returns whether a node has arrived, gained space or left the ring, any of which may unblock
     /// repairs that were stuck.
     pub(crate) fn begin_pass(&mut self, context: &RepairContext<'_>) -> bool {
+        // Find the nodes that have come or gone since the last pass.
         // A node that was excluded for failing audits arrives when the exclusion ends, since its shards were ignored.
         let up = &context.view.up.keys().copied().collect::<BTreeSet<_>>() - &context.scores.excluded();
         let arrived = if self.usable_nodes.is_empty() { BTreeSet::new() } else { &up - &self.usable_nodes };
         let departed = &self.usable_nodes - &up;
 
+        // End the pauses after failed repairs (`retry_at`) if a repair may now succeed. Assess a stripe in this pass
+        // (`reassess_at`) if that is so, or if one of its holders has gone.
         let may_unblock_repairs = has_new_repair_targets(context, &self.pass_view, &up) || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
             if may_unblock_repairs {
@@ -57,7 +62,8 @@ impl RepairLedger {
     }
 
     /// Visits one stripe in a pass: tallies it from the cached locations, or puts it on the agenda if they are out of
-    /// date. A pass assesses a limited number of stripes, and the next pass resumes where this one reached the limit.
+    /// date. A pass assesses at most `MAX_ASSESSED_PER_PASS` stripes. It records the last one in `resume_after`, where
+    /// the caller begins the next pass.
     pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
         self.pass.visited_count += 1;
         let has_new_home = recheck_new_homes(self, &context.view, &stripe);
@@ -111,6 +117,7 @@ impl RepairLedger {
         if self.locations.len() > self.pass.visited_count + self.pass.visited_count / 8 + ASSESSMENT_BATCH {
             self.locations.retain(is_stored);
         }
+        // These nodes are remembered only so that the status can name them while lost shards remain.
         if self.shortages.keys().all(|stripe| self.locations.lost_count(stripe) == 0) {
             self.locations.nodes_with_recent_loss.clear();
         }
@@ -156,7 +163,14 @@ fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &S
     }
 }
 
-/// Returns why a stripe with this cached `summary` must be assessed, or `None` if it need not be.
+/// Returns why a stripe with this cached `summary` must be assessed, or `None` if it need not be. The first rule that
+/// fits decides:
+///
+/// - `Search`, if the stripe lacks shards and its periodic check is due, or if it had fewer than k reachable shards and
+///   its summary is out of date. The missing shards may be on any node.
+/// - `Verify`, if its periodic check is due and its summary is current, or if this node is leaving. A leaving node
+///   checks every stripe in every pass, since it hands shards over only after an assessment.
+/// - `Change`, if it has no current summary.
 fn cause_to_assess(
     ledger: &RepairLedger,
     context: &RepairContext<'_>,
@@ -178,7 +192,8 @@ fn cause_to_assess(
             return Some(AssessmentCause::Search);
         }
     }
-    // Only a stripe that seems healthy is verified. Verifications are slow, because shards are moved after each.
+    // A verification has the lowest priority and is followed by slow moves. So a stripe that may need repair gets the
+    // quicker `Change` instead.
     if is_periodic_check_due && (summary.is_some() || context.leaving) {
         return Some(AssessmentCause::Verify);
     }

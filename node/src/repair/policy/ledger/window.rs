@@ -1,5 +1,6 @@
 //! Limits how many stripes repair tracks individually. When a node dies, millions may need work, so only a bounded
-//! *window* of them is admitted to the ledger, where their holders are asked for their shards (an *assessment*).
+//! *window* of them is admitted to the `RepairLedger`, repair's state. The ledger caches their holders, and schedules
+//! *assessments* on its agenda, in which those holders are asked for their shards.
 //!
 //! Each pass over the local stripes makes these calls:
 //!
@@ -44,13 +45,14 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A local stripe, as the inventory describes it.
 pub(crate) struct InventoriedStripe {
     pub(crate) stripe: StripeId,
-    /// One of its local shards. Its flag `complete` is also set if the inventory lists the stripe.
+    /// One of its local shards. Its flag `complete` (k shards once existed) is also set if the inventory lists the
+    /// stripe.
     pub(crate) local_shard: ShardInfo,
     /// Whether a shard is known to be lost.
     pub(crate) has_lost_shard: bool,
     /// Each live shard's holder and index.
     pub(crate) shards: SmallVec<[(NodeId, usize); 12]>,
-    /// The nodes that claim further shards, and have failed to prove them.
+    /// The nodes that claim further shards, and have failed an audit of them.
     pub(crate) unproved: Vec<NodeId>,
 }
 
@@ -230,6 +232,7 @@ impl RepairLedger {
     pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
         let triage = self.classify(context, inventoried, is_store_full);
+        // If no holder is reachable, no other node can tally the stripe, so this one does.
         let is_leader = triage.leader.is_none_or(|leader| leader == context.view.me);
         let is_tracked = self.locations.scheme(&stripe).is_some();
         let is_short = self.is_short(&stripe);
@@ -251,6 +254,8 @@ impl RepairLedger {
         let lane = &mut self.window.lanes[work as usize];
         let needs_rebuild = triage.tally.repair_bytes > 0;
         let only_needs_move = work == Work::Move && !needs_rebuild;
+        // A tracked stripe stays while it lacks shards, because giving up its place would forget how long it has
+        // waited. One that only needs a move stays too.
         let keeps_its_place = is_tracked && !lane.is_refilling && (is_short || only_needs_move);
         if keeps_its_place {
             lane.carried_over_count += 1;
@@ -304,7 +309,7 @@ impl RepairLedger {
         selected
     }
 
-    /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
+    /// Admits a stripe to the window: caches its holders as the inventory describes them, and puts it on the agenda.
     pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
         let is_inventory_enough = self.cache_from_inventory(context, inventoried, is_store_full);

@@ -32,10 +32,11 @@ impl LocationCache {
         max_grace: Duration,
         now: Instant,
     ) -> Duration {
-        // A holder that has just restarted counts as up, or each restart could begin a rebuild.
+        // A holder that has just restarted or returned counts as up, or each restart could begin a rebuild.
         let up = self
             .holders_of(stripe)
             .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::AssumedAndBack));
+        // The rule counts a shard as spare while its holder has been absent only briefly, and passes that time in.
         let count_shards = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
         self.scheme(stripe).map_or(max_grace, |scheme| grace::absence_grace(scheme, max_grace, count_shards))
     }
@@ -43,9 +44,12 @@ impl LocationCache {
     /// Returns when repair stops waiting for the first of a stripe's absent holders, if none of them returns.
     ///
     /// The grace period can shrink while it runs, because a holder's shard stops counting as a spare one after a third
-    /// of `max_grace`. For example, with 3 days, A goes down on day 0 and B on day 0.5. If the stripe has no spare
-    /// shard without both, the period shrinks to 1 day on day 1.5. A has been absent for longer by then, so the wait
-    /// ends.
+    /// of `max_grace` (see `AT_RISK_DIVISOR`). For example, `max_grace` is 3 days, and a stripe has no spare shard
+    /// without A and B:
+    ///
+    /// - A goes down on day 0, and B on day 0.5.
+    /// - On day 1.5, B has been absent for a third of `max_grace`, so no shard is spare. The period shrinks to 1 day.
+    /// - A has been absent for longer than that, so the wait ends on day 1.5.
     pub(in crate::repair::policy) fn waits_until(
         &self,
         stripe: &StripeId,
@@ -69,8 +73,8 @@ impl LocationCache {
         Some(earliest_end)
     }
 
-    /// Returns, for the node's status, how many bytes of a stripe are on holders within their grace period, and when
-    /// the first such period ends. Returns `None` if there are no such holders.
+    /// Returns how many bytes of a stripe are on holders within their grace period, and when the first such period
+    /// ends. Returns `None` if there are no such holders.
     #[must_use]
     pub(crate) fn deficit_within_grace(
         &self,
@@ -95,6 +99,7 @@ impl LocationCache {
         grace_period: Duration,
         now: Instant,
     ) -> impl Iterator<Item = NodeId> {
+        // An assessment removes a lost shard's holder from the slots, so it is remembered separately.
         let last_lost_holder =
             self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.last_lost_holder)));
         let holders = self.holders_of(stripe).map(|(_, holder)| holder);

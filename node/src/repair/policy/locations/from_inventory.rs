@@ -1,8 +1,8 @@
 //! Fills repair's cache of shard locations from the inventory, so that no node has to be asked for them.
 //!
-//! The cache refers to each holder by a number. A `ShardSlot` pairs a shard's index with such a number, or with
-//! `HOLDER_UNKNOWN` or `SHARD_LOST` if it has no holder. Repair counts on the holders that are `Up`, and waits for the
-//! absent ones.
+//! The cache refers to each holder by a number. A `ShardSlot` pairs a shard's index with such a number. A shard without
+//! a holder has `HOLDER_UNKNOWN` if an absent node may have it, and otherwise `SHARD_LOST`. Repair counts on the
+//! holders that are `Up`, and waits for the absent ones.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) struct InventoryHolders {
 }
 
 impl InventoryHolders {
-    /// Returns when each holder went down that has been absent for less than `grace_period`.
+    /// Returns the start of each absence that has lasted for less than `grace_period`.
     pub(crate) fn within_grace(&self, grace_period: Duration, now: Instant) -> impl Iterator<Item = Instant> {
         self.absent_since.iter().copied().filter(move |since| now.saturating_duration_since(*since) < grace_period)
     }
@@ -51,6 +51,7 @@ impl LocationCache {
             return;
         }
         let absent_since = absent_since();
+        // An empty lineage marks a node that only the inventory has named. `None` would mark an assumed holder.
         let not_yet_reported = Some(Bytes::new());
         // `up_since` is only a placeholder until the node reports.
         let holder = Holder {
@@ -95,7 +96,7 @@ impl LocationCache {
         picked
     }
 
-    /// Caches a stripe with shards of `len` bytes, and with the holders that `pick_holders` has chosen.
+    /// Caches a stripe with shards of `shard_len` bytes, and with the holders that `pick_holders` has chosen.
     /// `possibly_absent_count` of its missing shards may be on absent nodes that have not reported them; the others are
     /// lost.
     pub(crate) fn insert_from_inventory(
@@ -117,8 +118,7 @@ impl LocationCache {
             let holder = if position < possibly_absent_count { HOLDER_UNKNOWN } else { SHARD_LOST };
             slots.push(ShardSlot::new(holder, index));
         }
-        // The new entry has no history: it was never seen whole, no holder has lost a shard, and no node must be asked
-        // again.
+        // The new entry has no history, so it has no `rechecks` and no `last_lost_holder`, and was never seen whole.
         self.rechecks.remove(&stripe);
         self.stripes.insert(
             stripe,

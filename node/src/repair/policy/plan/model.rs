@@ -39,10 +39,12 @@ enum ShardCopy {
     Lost,
 }
 
-/// The answers that a node got from each node.
+/// The answers that a node got when it last polled all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Answers {
+    /// By node and index, whether the node says that it has the shard. It does not read the shard for that.
     claims: [[bool; SHARDS]; NODES],
+    /// Whether each node considers itself a home of the stripe.
     is_home: [bool; NODES],
 }
 
@@ -107,7 +109,8 @@ impl State {
         matches!(self.copies[node][index], ShardCopy::Live | ShardCopy::Lost)
     }
 
-    /// Answers a challenge. The read revives a trashed shard and detects a lost one.
+    /// Reads a shard, as for a proof, and returns whether it is there. The read revives a trashed shard and detects a
+    /// lost one.
     fn read_shard(&mut self, node: usize, index: usize) -> bool {
         let copy = &mut self.copies[node][index];
         *copy = match *copy {
@@ -190,6 +193,8 @@ impl State {
             uncounted: &none,
             was_ever_readable: true,
         };
+        // As in the real node, a copy is released only to a node that considers itself a home. Any other might drop its
+        // copy at the same time.
         let considers_itself_home = |home: &NodeId| homes[usize::from(home.0[0])];
         let moves = moves_to_homes(&facts, id(me)).into_iter();
         let moves = moves.filter(
@@ -221,7 +226,8 @@ struct RebalanceModel {
 }
 
 impl RebalanceModel {
-    /// Whether `node`'s claim is accepted.
+    /// Returns whether `node`'s claim is accepted. Unless proofs are skipped, the node reads the shard, which may
+    /// change `state`.
     fn verify_claim(&self, state: &mut State, node: usize, index: usize) -> bool {
         if self.skips_proofs { state.claims(node, index) } else { state.read_shard(node, index) }
     }

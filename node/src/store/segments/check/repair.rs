@@ -49,6 +49,7 @@ pub fn repair(
     report: &StoreCheckReport,
     clock: Clock,
 ) -> Result<RepairSummary, StoreRepairError> {
+    // Select the damaged shard records that no newer record has superseded.
     let damaged: Vec<(ShardKey, RecordLocation)> = report
         .parts()
         .filter(|(_, part)| part.impact == DamageImpact::Current)

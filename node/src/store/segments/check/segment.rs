@@ -168,6 +168,7 @@ pub(super) fn check_segment(checker: &mut Checker, disk: &dyn Disk, segment: u64
                 UnusableSegment::Disk(error) => SegmentState::Unreadable(error.to_string()),
                 UnusableSegment::Foreign | UnusableSegment::Empty => SegmentState::Foreign,
             };
+            // The segment may hold records of deleted shards, so all tombstones must be kept.
             checker.table.tombstones.add_unread_segment(segment);
             checker.last_incomplete_segment = Some(segment);
         }

@@ -1,15 +1,17 @@
-//! Copies live records out of a *segment*, one file of the store's log, to the end of the log.
+//! Copies live records out of a *segment*, one file of the store's log, to the end of the log. Compaction does that so
+//! that it can remove the segment.
 //!
 //! The in-memory *table* says which records are current (*live*). Each copy is read back before the table switches to
 //! it. What is copied depends on the key:
 //!
 //! - For a *fact* (a head, member record or live set), it is the newest record.
 //! - For a shard, it is the shard itself or its *state record*, which changes flags such as whether it is in the trash.
-//! - A damaged shard has a tombstone and counts as missing. But the table keeps it in a separate list, and it is copied
-//!   byte for byte, for the sake of its intact blocks.
+//! - A damaged shard counts as missing, but its intact blocks can still help to decode the stripe, so it is copied byte
+//!   for byte. Its tombstone has the flag `damaged`, and therefore does not delete that copy.
 //! - A *tombstone* (deletion record) is copied as long as another segment may hold a record that it deletes.
 //!
-//! A shard's *generation* identifies the put that stored it. Copies normally keep it.
+//! A shard's *generation* is the sequence number of the put that stored it. State records and tombstones name the
+//! generations that they apply to. Copies normally keep the generation, so that those records still apply to them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -117,8 +119,8 @@ impl<'a> RecordCopier<'a> {
         if let Some(entry) = damaged_entry.filter(|entry| entry.location.segment == self.segment) {
             copies.push(self.copy_of_damaged_shard(key, &entry).map_err(|error| self.give_up_compaction(&error))?);
         }
-        // If the shard was just found damaged, a newer tombstone in another segment has replaced the one in this
-        // segment.
+        // `copy_of_shard_or_state` may just have found the shard damaged. It has then written a newer tombstone to
+        // another segment, which replaces the one in this segment.
         let is_tombstone_still_here = || lock(&self.store.table).tombstones.needed_in(&key, self.segment).is_some();
         if let Some(original) = needed_tombstone
             && is_tombstone_still_here()

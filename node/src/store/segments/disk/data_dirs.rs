@@ -21,8 +21,8 @@ pub(super) const LIST_FILE: &str = "disks";
 /// The name of a data directory, and of a marker file in it that distinguishes it from an empty mountpoint.
 pub const DATA_DIR_NAME: &str = "potluck-shards";
 
-/// A marker file in the store's folder: a disk with segments was dropped. Recovery prefixes it with a segment's name,
-/// to remember at which point in the log records were lost.
+/// A marker file in the store's folder: a disk with segments was dropped. Recovery renames it after the next segment,
+/// as in `0000000000000007.segment.dropped`, to remember at which point in the log records were lost.
 pub(crate) const DROPPED_MARKER: &str = ".dropped";
 
 /// A marker file in a data directory or the store's folder: the segments there must move to the other directories.
@@ -103,8 +103,8 @@ pub fn file_names(dir: &Path) -> io::Result<Vec<String>> {
 pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let folders = if dirs.is_empty() { vec![store] } else { dirs.iter().map(PathBuf::as_path).collect() };
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
-    // A segment cannot span disks, so up to a segment's length may stay unused on each. Count that remainder on only
-    // one disk.
+    // A segment cannot span disks, so up to a segment's length may stay unused on each. Count that remainder as free on
+    // only one disk. With a single disk, the result is then its true free space.
     let largest_remainder = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
     let free = largest_remainder + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
     Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })

@@ -1,8 +1,8 @@
 //! The header with which each record in the store's log begins. See FORMAT.md, "Segments".
 //!
 //! A *segment* is one file of the log. In a shard's record the header is followed by the stripe header, the *hash tree*
-//! that verifies the shard's blocks, and the payload. A *state record* changes a shard's flags, and a *tombstone*
-//! deletes it.
+//! that verifies the shard's blocks of 64 KiB, and the payload. A *state record* changes a shard's flags, and a
+//! *tombstone* (`RecordKind::Delete`) deletes the shard, or marks it as damaged.
 
 use potluck_proto::coding::block_tree::{VALUE_LEN, block_count};
 use potluck_proto::encoding::Decoder;
@@ -15,11 +15,11 @@ use super::{
 };
 use crate::store::{ShardKey, VaultTag};
 
-/// Marks the trash field as the time of trashing rather than of expiry. Programs that predate the flag read it as an
-/// expiry that never comes, and keep the shard.
+/// In the field that stores a `TrashTime`, this bit marks the time of trashing rather than of expiry. Programs that
+/// predate the flag read such a value as an expiry that never comes, and keep the shard.
 const SINCE_FLAG: u64 = 1 << 63;
 
-/// A shard's trash timestamp, in milliseconds of the node's running time.
+/// A shard's trash timestamp, in milliseconds of running time, which advances only while the node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrashTime {
     /// When it was trashed. The node's current settings decide how long it stays.
@@ -68,28 +68,31 @@ pub struct RecordHeader {
     pub scheme: (u8, u8),
     /// The stripe's vault; zeros unless this is a shard.
     pub vault: VaultTag,
-    /// Whether k shards of the stripe were once confirmed to exist.
+    /// Whether k shards of the stripe were once confirmed to exist. Repair tells a loss from an abandoned upload by
+    /// this.
     pub complete: bool,
     /// Whether the shard has failed verification.
     ///
-    /// Such a shard gets a tombstone with this flag, and its bytes are kept for their intact blocks. When compaction
-    /// later moves those bytes, the copy has this flag too, and its hash covers the bytes as they were found.
+    /// On a tombstone, the flag means that the shard counts as missing, but that its bytes are kept for their intact
+    /// blocks. On a shard record, it marks compaction's copy of those bytes, whose `payload_hash` is their
+    /// `damaged_digest`.
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<TrashTime>,
-    /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
+    /// The highest live set number that a writer has sent with this shard. A prune up to that number may be older than
+    /// the upload and so omit the stripe. Only a later live set can trash the shard.
     pub protected_through_live_set: u64,
     /// Identifies one put of the shard, by that put's sequence number.
     ///
-    /// If a shard is put at sequence 10, its copies and state records have generation 10. A tombstone at 20 has
-    /// generation 20, and deletes all generations up to that, even those of failed writes. A new put at 30 is then not
-    /// affected by any of those records.
+    /// If a shard is put at sequence 10, its state records and compaction's copies of it have generation 10. A
+    /// tombstone at 20 has generation 20, and deletes all generations up to that, even a record that a failed put has
+    /// left on disk. A new put at 30 is then not affected by any of those records.
     pub generation: u64,
     /// Increases with every record. The upper 32 bits are the segment number.
     pub sequence: u64,
-    /// The store.
+    /// The id of the store that has written the record.
     pub store: StoreId,
-    /// The segment.
+    /// The number of the segment that the record was written to.
     pub segment: u64,
     /// Where the record begins in the segment, in bytes.
     pub offset: u64,
@@ -156,7 +159,8 @@ impl RecordHeader {
         ShardKey { stripe: StripeId(self.key), index: self.index.into() }
     }
 
-    /// Returns whether the record and its payload are block-aligned.
+    /// Returns whether the record and its payload are block-aligned. Long payloads are, so that they can be written
+    /// without copying.
     #[must_use]
     pub fn is_aligned(&self) -> bool {
         self.payload_len as usize >= ALIGNED_FROM

@@ -4,8 +4,9 @@
 //! records are copied back to back into one buffer, which is padded to a block boundary. Long records are
 //! block-aligned, so that their payload can be written from the caller's buffer without a copy.
 //!
-//! A record is a header, followed for a shard by the stripe header and the hash tree, and then the payload. Once it is
-//! durable, it is *applied* to the store's in-memory table of current records.
+//! A record is a header, followed for a shard by the stripe header and the hash tree, and then the payload. The log's
+//! *writer* is the thread that writes the batch. Once a record is durable, the writer *applies* it to the store's
+//! in-memory table of current records.
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
@@ -45,7 +46,8 @@ enum Body<'a> {
     Long(Long),
 }
 
-/// A whole record in block-aligned memory.
+/// A whole long record in block-aligned memory. It is written in three parts: `buffer` up to `payload_at` (the headers,
+/// the hash tree and zeros), then `shared`, and then the rest of `buffer` (the rest of the payload, and zeros).
 struct Long {
     /// Everything except the bytes in `shared`.
     buffer: PooledBuffer,
@@ -123,7 +125,8 @@ impl<'a> PendingRecord<'a> {
         Self { header, body: Body::Long(Long { buffer, payload_at, shared }), updates_table: true }
     }
 
-    /// Leaves it to the caller to verify the record and apply it to the table.
+    /// Leaves it to the caller to apply the record to the table. Compaction does that only after it has verified its
+    /// copy.
     #[must_use]
     pub(crate) fn without_table_update(self) -> Self {
         Self { updates_table: false, ..self }
@@ -222,7 +225,8 @@ impl Batch {
         let batched = BatchedRecord { header: record.header, updates_table: record.updates_table };
         match record.body {
             Body::Short { stripe_header, hash_tree, payload } => {
-                // The padding is a record with a header, so it can extend beyond the next block boundary.
+                // Leave space for the padding. That is a record too, so if the gap up to the next block boundary is
+                // smaller than a header, it extends to the boundary after that.
                 let short_buffer = self.short_buffer.get_or_insert_with(|| pool.take(limits.short_bytes + 2 * BLOCK));
                 let target = &mut short_buffer[self.short_len + RECORD_HEADER_LEN..];
                 self.short_len += RECORD_HEADER_LEN + concat_into(target, &[stripe_header, hash_tree, payload]);
@@ -280,7 +284,7 @@ impl Batch {
     /// Returns the headers that the writer applies to the table, including padding.
     pub(super) fn headers_to_apply<'a>(&'a self, written: &'a WrittenBatch) -> impl Iterator<Item = &'a RecordHeader> {
         let (shorts, longs) = written.headers.split_at(written.longs_from);
-        // The padding comes after the last entry of `self.shorts`.
+        // The padding has no entry in `self.shorts`, so `get` returns `None` for it. It is always applied.
         let applied_shorts = shorts
             .iter()
             .enumerate()

@@ -51,7 +51,8 @@ impl Log {
         }
     }
 
-    /// Remembers that a segment of `len` bytes could not be created, unless a shorter one has failed already.
+    /// Remembers that a segment of `len` bytes could not be created, unless a shorter one has failed already. The store
+    /// then refuses puts until a segment of that length can be created again.
     fn note_creation_failed(&self, len: u64) {
         let shortest = match self.shortest_failed_len.load(Ordering::Acquire) {
             0 => len,
@@ -71,7 +72,7 @@ impl Log {
             None => self.create_next_segment(writer, bytes)?,
         };
         self.note_creation_works(begun.allocated);
-        // Publish it before the table lists it, so that compaction never picks it.
+        // Tell other threads that it is active before the store's table lists it, so that compaction never picks it.
         self.publish_active(Some(&begun));
         lock(&self.table).sizes.begin_segment(begun.segment);
         Ok(begun)

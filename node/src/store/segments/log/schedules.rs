@@ -3,8 +3,12 @@
 //! They compile `queue.rs` a second time, with the locks of the crate `shuttle`, which runs a test under many
 //! *schedules* (thread interleavings). It detects a deadlock at once, and prints its schedule.
 //!
-//! A batch copies its *short* records into one shared buffer. Records of `ALIGNED_FROM` bytes or more are *long*, and
-//! keep their own buffers.
+//! A caller gets a `Ticket` from `enqueue`, and passes it to `wait` for the record's outcome. A writer thread runs
+//! `serve`. Without one, the waiting callers write the batches themselves. `Queue::writer` locks the state that they
+//! write to, which is a `FakeLog` here.
+//!
+//! A batch copies its *short* records into one shared buffer. Records with a payload of `ALIGNED_FROM` bytes or more
+//! are *long*, and keep their own buffers.
 
 #[path = "queue.rs"]
 #[expect(clippy::duplicate_mod, reason = "it is tried with other locks than those of the log")]
@@ -70,7 +74,8 @@ const PCT_DEPTH: usize = 3;
 /// Payload bytes of a short record. Two fill the shared buffer.
 const SHORT: usize = 3 * RECORD_HEADER_LEN;
 
-/// Bytes of a long record. It leaves space in a batch for only a few short ones.
+/// Bytes of the smallest long record: a block for its header, and its payload. It leaves space in a batch for only a
+/// few short ones.
 const LONG: usize = ALIGNED_FROM + BLOCK;
 
 /// Two or three records fill the queue, and a batch.
@@ -85,7 +90,8 @@ const RECORDS_PER_CALLER: u8 = 2;
 /// The record whose batch fails, in tests that inject a failure.
 const FAILING_RECORD: u8 = 1;
 
-/// Payload bytes by record number. One record exceeds the queue's limit.
+/// Returns the payload bytes by record number. With its header block, the record whose payload is `LONG` exceeds the
+/// queue's limit.
 fn payload_len(record: u8) -> usize {
     [SHORT, 0, LONG, SHORT, ALIGNED_FROM, SHORT][usize::from(record) % 6]
 }
@@ -285,7 +291,7 @@ fn nobody_waits_for_a_writer_that_has_panicked() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     fn panics(log: &mut FakeLog, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
         if !log.records.is_empty() {
-            // Without the message that a panic prints.
+            // Unlike `panic!`, this prints no message.
             resume_unwind(Box::new("the disk is on fire"));
         }
         write(log, batch)
@@ -310,13 +316,14 @@ fn nobody_waits_for_a_writer_that_has_panicked() {
     assert!(PANICS.load(Ordering::Relaxed) > SCHEDULES / 2);
 }
 
-/// Each woken caller wakes two more, and a late one needs no waking.
+/// The writer wakes only one of a batch's callers, and each woken caller wakes two more. A caller that arrives after
+/// the outcome is known needs no waking.
 #[test]
 #[ignore = "slow"]
 fn the_chain_of_waking_reaches_everybody() {
     explore_schedules(|| {
         let queue = Arc::new(Queue::new(FakeLog::default()));
-        // They fill one batch.
+        // Seven records and the padding fill one batch.
         let tickets: Vec<_> =
             (0..7).map(|record| (record, enqueue(&queue, numbered_record(record, 0), write).unwrap())).collect();
         assert_eq!(queue.waiting(), (7 * RECORD_HEADER_LEN, 7));

@@ -94,6 +94,7 @@ impl Scanner {
     fn advance(&mut self, item: io::Result<ScanItem>) {
         match item {
             Ok(ScanItem::Record(header)) if header.sequence >= self.expected_sequence => self.add_record(header),
+            // The record is valid, but its sequence number is lower than that of an earlier one.
             Ok(ScanItem::Record(header)) => {
                 self.skip_damage(Some(header.record_len()), "a record from another time".to_string())
             }
@@ -112,6 +113,7 @@ impl Scanner {
                 self.skip_damage(Some(header.record_len()), format!("the disk does not give it: {error}"));
             }
             Ok(ScanItem::Damaged(record_len, error)) => {
+                // Another version of the program may be able to read the record, so the segment must be kept.
                 self.contents.unreadable |= matches!(error, FormatError::Version(_));
                 self.skip_damage(record_len, error.to_string());
             }

@@ -31,6 +31,7 @@ pub(super) fn read_and_truncate(
     let name = segment_name(segment);
     let file = disk.open(&name)?;
     let contents = read_record_list(&*file, store, segment, index)?;
+    // An unsealed segment is indexed only after a startup has truncated and synced it, so a cached one needs neither.
     if !contents.sealed && contents.cached_records.is_none() {
         if contents.data_end < file.len()? {
             // Free the unused preallocation.

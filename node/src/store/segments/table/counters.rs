@@ -98,9 +98,9 @@ impl LogSizes {
 /// The bytes that shards occupy.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct ShardUsage {
-    /// Here `damaged` counts only unreadable shards. The table keeps those that failed verification apart.
+    /// Here `damaged` counts only unreadable shards. `DamagedShards` counts those that have failed verification.
     pub(super) totals: StoreUsage,
-    /// Bytes of live shards by vault, without headers and overhead. Quotas use this.
+    /// Bytes of the shards that are not in the trash, by vault, without headers and overhead. Quotas use this.
     pub(super) vault_bytes: BTreeMap<VaultTag, u64>,
 }
 

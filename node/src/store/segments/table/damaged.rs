@@ -5,9 +5,9 @@
 //!
 //! 1. It fails verification, and gets a *tombstone* (a deletion record) with the flag `damaged`. It now counts as
 //!    missing. The tombstone also holds its *state*, such as whether it is in the trash.
-//! 2. Its bytes still count as needed (*live*), so compaction copies them before it removes their *segment* (log file).
-//! 3. Its record also counts as deleted (*dead*). That keeps the tombstone on disk, so that after a restart the shard
-//!    is known to be damaged too.
+//! 2. Its bytes still count as needed, so compaction copies them before it removes their *segment* (log file).
+//! 3. A tombstone is kept as long as a dead record of its shard is on disk. So the shard's record is also registered
+//!    as dead, and after a restart the tombstone still marks the shard as damaged.
 //! 4. A new put of the shard, or an ordinary tombstone, ends this.
 //!
 //! To *apply* a record is to update the table with it. A *generation* identifies one put of a shard.
@@ -56,8 +56,9 @@ impl DamagedShards {
         if !header.damaged {
             return self.remove(&key, sizes);
         }
-        // The tombstones of version 0.6 lack two values: whether the stripe was written completely, and the number of
-        // the last prune that must not trash the shard. Both only increase, so keep the greater of the old and the new.
+        // The tombstones of version 0.6 lack two values: whether k shards of the stripe were confirmed, and the number
+        // of the last live set that must not trash the shard. Both only increase, so keep the greater of the old and
+        // the new.
         let complete = header.complete || entry.info.complete;
         let protected_through_live_set = header.protected_through_live_set.max(entry.info.protected_through_live_set);
         entry.set_state(&RecordHeader { complete, protected_through_live_set, ..*header }, trash_retention_ms);
@@ -123,8 +124,10 @@ impl LogTable {
         let key = header.shard_key();
         self.sizes.add_record(header);
         if self.damaged_entry(&key).is_some() {
+            // An earlier damaged record is preferred.
             self.tombstones.add_dead_record(key, header.generation, header.segment);
         } else {
+            // This keeps the record only if there is no intact one, and no tombstone has deleted it.
             self.apply_damaged_record(header);
         }
     }

@@ -95,8 +95,8 @@ impl ShardEntry {
         Some(entry)
     }
 
-    /// Copies the state from a record. `trash_retention_ms` converts the expiry in an old record to the time of
-    /// trashing.
+    /// Copies the state from a record. Records of earlier releases store when a trashed shard expires, and
+    /// `trash_retention_ms` converts that to the time of trashing.
     pub(super) fn set_state(&mut self, header: &RecordHeader, trash_retention_ms: u64) {
         let trashed =
             header.trashed.map(|trashed| ShardState::Trash { since_ms: trashed.since_ms(trash_retention_ms) });

@@ -1,4 +1,5 @@
-//! Converts the table's entry for a shard to and from narrow integers and flag bits, which take less memory.
+//! Converts a `ShardEntry` to and from narrow integers and flag bits, which take less memory. `LogTable`, the store's
+//! in-memory view of its log, has one such entry for each shard.
 
 use potluck_proto::coding::block_tree::{VALUE_LEN, block_count};
 use potluck_proto::id::StripeId;
@@ -19,8 +20,8 @@ pub(super) struct PackedShard {
     pub(crate) vault: VaultTag,
     /// The sequence number of the put that stored it.
     pub(crate) generation: u64,
-    /// The number of the newest live set that cannot trash the shard, because its writer had already seen that live
-    /// set. The number grows by one with each prune, so 32 bits are enough.
+    /// The highest live set number that a writer has sent with the shard. If the shard was written after prune 7, only
+    /// prune 8 or a later one may trash it. The number grows by one with each prune, so 32 bits are enough.
     pub(crate) protected_through_live_set: u32,
     /// The number of the log file with its record, and the offset there.
     pub(crate) segment: u32,
@@ -32,8 +33,9 @@ pub(super) struct PackedShard {
     /// Bytes of its stripe's header.
     pub(crate) stripe_header_len: u32,
     pub(crate) index: u8,
+    /// The numbers of data and parity shards.
     pub(crate) scheme: (u8, u8),
-    /// Whether its stripe was written completely, and whether it is in the trash or unreadable.
+    /// Whether k shards of its stripe were confirmed to exist, and whether it is in the trash or unreadable.
     pub(crate) flags: u8,
 }
 
@@ -74,13 +76,13 @@ impl PackedShard {
         self.flags & UNREADABLE == 0
     }
 
-    /// Returns the number of the newest live set that cannot trash the shard, if the shard is readable and not in the
-    /// trash. The table's change feed reports every change of this value.
+    /// Returns `protected_through_live_set`, if the shard is readable and not in the trash. The table reports every
+    /// change of this value to the inventory, through its `ChangeFeed`.
     pub(super) fn protection_if_live(&self) -> Option<u32> {
         (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.protected_through_live_set)
     }
 
-    /// Expands the fields. `since_ms` looks up when the shard was trashed.
+    /// Expands the fields. `since_ms` looks up when the shard was trashed. Returns `None` if the scheme is invalid.
     pub(super) fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<ShardEntry> {
         let state = if self.flags & TRASHED == 0 {
             ShardState::Live
@@ -93,6 +95,7 @@ impl PackedShard {
             location: RecordLocation { segment: self.segment.into(), offset: self.offset.into() },
             state_record: (state_segment != 0).then_some(state_record),
             stripe_header_len: self.stripe_header_len,
+            // The length of the hash tree follows from the shard's: it has one value for each block.
             tree_len: (block_count(self.len.into()) * VALUE_LEN as u64) as u32,
             generation: self.generation,
             info: ShardInfo {

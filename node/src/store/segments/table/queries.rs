@@ -2,7 +2,7 @@
 //!
 //! A *segment* is one file of the log. A shard is *unreadable* while the disk fails to read it, and most listings then
 //! omit it. A *fact* is a head, member record or live set. A *state record* changes a shard's flags, and a *tombstone*
-//! deletes a shard. Times are the node's running time.
+//! deletes a shard. Times are the milliseconds for which the node has run.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -39,8 +39,7 @@ impl LogTable {
         self.unpack(self.shards.get(key)?)
     }
 
-    /// Expands a packed shard, and adds the time at which it was trashed. Returns `None` if the packed bytes are
-    /// invalid.
+    /// Expands a packed shard, and adds the time at which it was trashed. Returns `None` if its scheme is invalid.
     pub(super) fn unpack(&self, shard: PackedShard) -> Option<ShardEntry> {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
@@ -145,8 +144,8 @@ impl LogTable {
         Some(TrashedShard { since_ms, record_bytes: self.entry(key)?.record_len() })
     }
 
-    /// Returns whether a state record, tombstone or fact is the newest for its key, and so is still needed. The scrub
-    /// asks this. It checks shards separately, so the answer for any other kind of record is false.
+    /// Returns whether a state record, tombstone or fact is the newest for its key, and so is still needed. The result
+    /// is always false for shards, padding and footers.
     #[must_use]
     pub(crate) fn is_current(&self, header: &RecordHeader) -> bool {
         let location = RecordLocation::of(header);
@@ -183,6 +182,7 @@ impl LogTable {
             u64::from(shard.segment) == segment || u64::from(state_segment) == segment
         };
         let shards = self.shards.iter().filter(has_record_here).map(|shard| shard.key());
+        // A tombstone is needed while another segment may hold a record that it deletes.
         let deleted_shards =
             self.tombstones.newest.keys().copied().filter(|key| self.tombstones.needed_in(key, segment).is_some());
         let shard_keys = shards.chain(self.damaged.keys_in(segment)).chain(deleted_shards).map(RecordKey::shard);
@@ -219,7 +219,7 @@ impl LogTable {
         self.usage.vault_bytes.get(&vault).copied().unwrap_or(0)
     }
 
-    /// Returns the bytes in use.
+    /// Returns the bytes in use. `damaged` includes both the unreadable shards and those that have failed verification.
     #[must_use]
     pub fn usage(&self) -> StoreUsage {
         let unreadable_bytes = self.usage.totals.damaged;

@@ -22,6 +22,7 @@ struct Row {
     generation: u64,
     segment: u32,
     offset: u32,
+    /// Segment and offset of the newest record that has changed its flags; segment 0 if there is none.
     state_record: (u32, u32),
     /// The lower three bytes of the shard's length. The fourth does not fit here, and is interned, as it rarely
     /// differs.

@@ -10,6 +10,9 @@
 //!
 //! Throughout, `reassess_at` is when the stripe is next assessed. A shard that is known to be on an absent node has a
 //! wait of its own, `absence_grace`, during which the repair plan has no step for it.
+//!
+//! `policy::grace` has the rules for the grace periods. The *ledger* is repair's state, and its `agenda` schedules the
+//! assessments. A *search* is an assessment that also asks nodes beyond the stripe's holders and homes.
 
 use std::time::Duration;
 
@@ -72,6 +75,7 @@ fn log_if_newly_unreadable(ledger: &RepairLedger, short: &ShortStripe<'_>) {
 fn should_report(short: &ShortStripe<'_>) -> bool {
     let is_first_leader = short.leader_position == Some(0);
     let is_abandoned_upload = short.plan.condition == StripeCondition::Unconfirmed;
+    // A node that has already deleted the vault refuses its shards, which is recorded as a refusal for quota.
     let is_vault_being_deleted = short.is_over_quota && short.census.is_vault_being_deleted;
     is_first_leader && !is_abandoned_upload && !is_vault_being_deleted
 }
@@ -130,6 +134,7 @@ fn deficit_of(
     next_attempt_at: Option<Instant>,
 ) -> Deficit {
     let context = assessment.context;
+    // A postponement within `UNRESPONSIVE_GRACE` is too short to be reported as a wait for absent nodes.
     let reason = reason(ShortageFacts {
         obstacle: short.plan.obstacle,
         malformed: ledger.malformed.contains(&short.stripe),
@@ -146,7 +151,8 @@ fn deficit_of(
 }
 
 /// Queues a stripe for repair if that is due for the leader at position `turn`. Otherwise arranges another assessment,
-/// and returns the time to which the repair is postponed, if there is one.
+/// and returns the time to which the repair is postponed. Returns `None` if the stripe was queued, or if there is no
+/// such time.
 fn queue_or_postpone(
     ledger: &mut RepairLedger,
     assessment: &Assessment<'_>,
@@ -157,8 +163,8 @@ fn queue_or_postpone(
     let context @ &RepairContext { now, config, .. } = assessment.context;
     let &ShortStripe { stripe, census, .. } = short;
     let absence_grace = ledger.absence_grace(context, &stripe);
-    // Since the plan was made, `cache_holders` may have attributed more shards to absent nodes. The plan would rebuild
-    // those shards too early, so wait for the next one.
+    // Since the plan was made, `RepairLedger::cache_holders` may have assumed that unclaimed shards are on absent
+    // homes. The plan would rebuild those shards too early, so wait for the next plan.
     let is_plan_outdated =
         ledger.locations.within_grace(&stripe, absence_grace, now).count() > shards(&census.absent).count();
     if is_plan_outdated && assessment.cause != AssessmentCause::Loss {
@@ -185,7 +191,8 @@ fn queue_or_postpone(
     Some(due_at)
 }
 
-/// Returns when the leader at position `turn` may repair a stripe whose grace period has ended.
+/// Returns when the leader at position `turn` may repair a stripe whose grace period has ended, or `None` if that time
+/// overflows. If the shards are large, it also puts an assessment on the agenda for that time.
 fn schedule_turn(
     ledger: &mut RepairLedger,
     context: &RepairContext<'_>,
@@ -196,7 +203,8 @@ fn schedule_turn(
     if !sharing::is_large(short.census.shard_len) {
         return grace_ended_at.checked_add(grace::takeover_delay(turn, context.config.survey_interval));
     }
-    // All holders share the repair of large shards, so the earlier leaders only get a short head start.
+    // All holders share the repair of large shards, so that fast links do more of the work (`policy::sharing`). The
+    // first leader gets only a short head start.
     let head_start = sharing::takeover_delay(turn);
     let due_at = grace_ended_at + head_start;
     if due_at > context.now {
@@ -236,6 +244,7 @@ fn grace_period_of(
     let may_be_on_absent_nodes = assessment.has_absent_member
         && ledger.locations.has_unknown_holder(&stripe)
         && !ledger.window.has_had_backlog_for(config.repair_lazy_after, now);
+    // If holders are unknown, the absent nodes could have any of the n shards.
     let possibly_absent = if may_be_on_absent_nodes { census.scheme.n() } else { shards(&census.absent).count() };
     let inputs = GraceInputs {
         may_be_on_absent_nodes,

@@ -1,10 +1,12 @@
 //! Judges a local stripe by the inventory alone, without asking any peer: how healthy it is, and whether it needs a
-//! repair or a move. The parent module then decides whether repair tracks the stripe and asks its holders (an
-//! *assessment*).
+//! repair or a move. The parent module then decides whether the stripe enters the *window*, the bounded set of stripes
+//! that repair tracks and whose holders it asks (an *assessment*).
 //!
 //! A stripe's *leader* is the first reachable holder in its preference list. Only the leader *tallies* the stripe in
 //! its status, so that the stripe counts once in the cluster. Holders and shards are *one to one* if no shard has two
 //! holders and no holder two shards.
+//!
+//! The file also finds the local shards that are only copies, which do not count against their vault's quota.
 
 use potluck_proto::id::NodeId;
 use potluck_proto::verdict::shortfall::Reason;
@@ -39,10 +41,12 @@ impl RepairLedger {
         let max_absence = context.config.repair_lazy_after;
         let preference_list: SmallVec<[NodeId; 16]> =
             context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
+        // The map's value is true if the node has stopped answering. Its shards then do not count.
         let is_unresponsive = |node: &NodeId| self.window.unreported.get(node) == Some(&true);
         inventoried.shards.retain(|(node, _)| *node == context.view.me || !is_unresponsive(node));
         let is_one_to_one = inventoried.sort_and_check_one_to_one(&preference_list);
 
+        // Pick at most one holder for each shard, and each holder once, since two shards on one node are lost together.
         let picked_holders = self.locations.pick_holders(&inventoried.shards);
         let reachable = picked_holders.reachable;
         let absent_for_less_than = |duration| picked_holders.within_grace(duration, context.now).count();
@@ -111,9 +115,9 @@ impl RepairLedger {
         condition: StripeCondition,
         preference_list: &[NodeId],
     ) -> Option<NodeId> {
-        // A holder that has failed an audit does not know that, and still tallies the stripe if it comes first. To
-        // avoid counting a whole stripe twice, such a holder may stay its leader. It may not lead a stripe that needs
-        // repair.
+        // The `unproved` nodes have failed an audit of their shard. They do not know that, so one that comes first
+        // still tallies the stripe. If the stripe is whole, this node therefore accepts it as the leader, or both would
+        // count the stripe. If the stripe needs repair, such a node is not accepted.
         let unproved: &[NodeId] = if condition == StripeCondition::Whole { &inventoried.unproved } else { &[] };
         let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
         holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(preference_list, node))
@@ -131,10 +135,12 @@ impl RepairLedger {
         let homes = &preference_list[..inventoried.local_shard.scheme.n().min(preference_list.len())];
         let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
         let has_space = |home: &NodeId| self.window.nodes_with_space.contains(home);
+        // In the common case nothing moves: there are no extra copies, and this node is a home or no empty home has
+        // space.
         if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
             return false;
         }
-        // Simulate the census that an assessment would take.
+        // Simulate the census that an assessment would take, with the inventory's holders as the only claims.
         let is_vault_being_deleted = false;
         let Some(mut census) = Census::new(context.view.me, &[inventoried.local_shard], is_vault_being_deleted) else {
             return false;
@@ -187,6 +193,7 @@ impl InventoriedStripe {
         // Bit i is set once shard i has been seen.
         let mut seen_indices = 0_u128;
         let mut is_one_to_one = true;
+        // Each shard is a pair of its holder and its index, and the shards of one holder must be adjacent.
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
         for shards_of_node in self.shards.chunk_by(|one, other| one.0 == other.0) {
             let position = preference_position(preference_list, &shards_of_node[0].0);

@@ -73,7 +73,7 @@ impl GapScanner<'_> {
 
     /// Splits a gap into the records whose headers survive and the unknown regions between them.
     fn split_gap(&mut self, gap: &LogGap) -> Vec<DamagedPart> {
-        // Such a gap has no bad bytes. The scan has only noticed that record numbers were skipped.
+        // An empty gap has no bad bytes. The scan has only noticed that record numbers were skipped.
         if gap.len == 0 {
             return vec![Damage::corrupt(&gap.why).into_part(gap.offset, 0, PartKind::Unknown)];
         }
