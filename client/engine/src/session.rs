@@ -139,15 +139,21 @@ struct SessionInner {
     clock: Arc<clock::SessionClock>,
     endpoint: Endpoint,
     cluster: Cluster,
+    /// The device's key, and the vault's secret or keys, as the key file had them when the session was opened.
     secrets: DeviceSecrets,
+    /// The keys that encrypt and decrypt the vault's data.
     keys: VaultKeys,
+    /// Loads the keys of new epochs from the vault policy. It also holds the recovery phrase, if the session has it.
     keyring: Arc<keyring::Keyring>,
-    /// Set once this session has locked the computer, that is, removed the vault's secret from its key file.
+    /// Set once this session has locked the computer, that is, removed the vault's secret from its key file. Whoever
+    /// steals a locked computer cannot change the vault policy.
     locked: OnceLock<()>,
     cert: DeviceCert,
     fetcher: Arc<Fetcher>,
+    /// What all of this session's readers share.
     readers: Arc<read::ReaderContext>,
-    /// The cached heads of guests that newer heads have replaced, but whose snapshots may not be merged yet.
+    /// A cache of the heads that guests (see `Session::is_guest`) have replaced, but whose snapshots may not be merged
+    /// yet.
     former_heads: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<OutagePolicy>,
     /// Fetches the metadata that a mount needs in order to work offline.
@@ -301,7 +307,7 @@ impl Session {
         self.secret().is_ok()
     }
 
-    /// Returns the vault's secret, which only the owner's devices have.
+    /// Returns the vault's secret, which is what the recovery phrase encodes. Fails if this session does not have it.
     fn secret(&self) -> Result<&VaultSecret, SessionError> {
         self.inner.keyring.secret.get().ok_or(SessionError::NotOwner)
     }
@@ -363,8 +369,8 @@ impl Session {
         setup::recover_at(env, folder, secret, protection).await
     }
 
-    /// Sets this computer up as the device in a token, with the rights that the owner granted. Several computers may
-    /// share a read-only token. The first computer to use a backup token claims it ([`SessionError::TokenUsed`]).
+    /// Sets this computer up as the device in a device token, with the rights that the owner granted. Several computers
+    /// may share a read-only token. The first computer to use a backup token claims it ([`SessionError::TokenUsed`]).
     pub async fn join_vault(
         env: &Environment,
         folder: VaultFolder,
@@ -430,8 +436,8 @@ impl Session {
         write::snapshots::snapshots(self, state).await
     }
 
-    /// Opens a writer: locks one of this device's writer slots and reads the newest state from a quorum, waiting some
-    /// seconds for each. Fails at once if too many nodes are known to be down.
+    /// Opens a writer: locks one of this device's writer slots (each concurrent writer needs its own) and reads the
+    /// newest state from a quorum, waiting some seconds for each. Fails at once if too many nodes are known to be down.
     pub async fn writer(&self) -> Result<Writer, SessionError> {
         writer::writer(self).await
     }

@@ -6,6 +6,8 @@
 //!
 //! A node's free space comes either from the member table, which is coarse but needs no request, or from the node's
 //! reply to a status request.
+//!
+//! If some nodes are full, an upload omits some of its parity shards. Results *with reduced parity* allow for that.
 
 mod budgets;
 mod disk_fit;
@@ -24,14 +26,15 @@ use crate::cluster::status::NodeStatus;
 use crate::session::Session;
 use crate::session::quota::Quota;
 
-/// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
-/// pruned. The next prune moves more.
+/// The bytes by which a prune may exceed the quota, for each shard of a stripe. That is k times as much in file bytes,
+/// and n times in shard bytes. Nodes allow a small excess, so that a full vault can be pruned. The next prune moves
+/// more.
 const PRUNE_QUOTA_EXCESS: u64 = 8 << 20;
 
 /// The tenths of the disk space that hold data. Padding and the nodes' logs take the rest.
 const USABLE_TENTHS: u64 = 9;
 
-/// If not all large files fit, they leave 1/N of the quota free for the small files of later backups.
+/// If not all large files fit, they leave a fiftieth (2 %) of the quota free for the small files of later backups.
 const SMALL_FILE_RESERVE_DIVISOR: u64 = 50;
 
 /// Reports the vault's quota and the free space on the nodes.
@@ -49,8 +52,8 @@ impl Session {
 }
 
 impl Quota {
-    /// Returns the file bytes that fit if the quota may be exceeded slightly. It grants half of the excess that a prune
-    /// may use.
+    /// Returns the file bytes that fit if the quota may be exceeded slightly, as the gateway allows for some files. It
+    /// grants half of the excess that a prune may use, which leaves the other half for the prune.
     pub(crate) fn free_file_bytes_with_excess(self, scheme: Scheme) -> u64 {
         Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.free_bytes(scheme)
     }

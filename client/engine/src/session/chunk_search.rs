@@ -79,8 +79,9 @@ impl SnapshotList<'_> {
 }
 
 impl ChunkSearch<'_> {
-    /// Extends the search to the chunks in the old chunk lists of those `entries` that are not located yet. The lists
-    /// of the other entries are not read, because they may be deleted, and such a read is slow to fail.
+    /// If the chunk list of one of `entries` has not been found, reads its old list, and searches for the listed chunks
+    /// one by one. An entry that is already located is skipped: its old list may be deleted, and such a read is slow to
+    /// fail.
     async fn add_missing_from_old_lists(&mut self, entries: &[&Entry]) -> Result<(), SessionError> {
         for entry in entries {
             let is_located = self.locations.entry(entry).is_some();
@@ -124,6 +125,7 @@ impl ChunkSearch<'_> {
         let reader = self.reader;
         let mut walk = Walk::new(&reader.shared.keys, root);
         while !self.missing.is_empty() {
+            // The closure tells the walk which tree nodes to skip: those that were visited before.
             let read = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
             let Some(next_item) = unless_lost(read.map_err(SessionError::from))? else {
                 // The subtree is lost.

@@ -8,6 +8,7 @@ use crate::session::{Session, SessionError, VaultEnded, Writer};
 /// Returns the operator's notice from the member table, if the vault has ended.
 pub(crate) fn ended(session: &Session) -> Option<VaultEnded> {
     let table = session.inner.cluster.members().view().table;
+    // The operator's latest statement may also reinstate the vault.
     let ending = table.vault_states().ending(&session.vault_id()).filter(|ending| ending.ends());
     ending.map(VaultEnding::issued_ms).map(|since_ms| VaultEnded { since_ms })
 }
@@ -20,7 +21,8 @@ impl Session {
     }
 }
 
-/// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
+/// Removes all files and the whole snapshot tree, with its records of devices, in the next commit. A prune then frees
+/// their space.
 pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
     writer.session.require_prune_right()?;
     writer.changes.clear();

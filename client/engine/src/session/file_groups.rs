@@ -1,5 +1,5 @@
 //! Loads the members of a *file group*: files that are valid only together, such as a SQLite database and its journals.
-//! Restores and the mount compare these states in order to take each group from one moment.
+//! Restores and the mount compare these versions of a group in order to take all its files from one moment.
 
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, Writer};

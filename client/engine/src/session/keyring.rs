@@ -22,7 +22,8 @@ use crate::vault::unreadable;
 
 /// A session's source of keys for new epochs.
 pub(super) struct Keyring {
-    /// The vault's secret, from the key file or given for this session only.
+    /// The vault's secret, which the recovery phrase encodes. It comes from the key file, or is given for this session
+    /// only.
     pub(super) secret: OnceLock<VaultSecret>,
     device: SecretKey,
     keys: VaultKeys,

@@ -2,8 +2,8 @@
 //! read of its heads). Prunes and checks need that. This module also loads the live sets that list such stripes.
 //!
 //! A *survey* walks some trees and computes their *footprint*: the byte ranges that they reference in each stripe. The
-//! local catalog has nearly all of that information, and each stripe's *facts* (a summary of its header). The nodes are
-//! only asked whether they still have the stripes.
+//! local catalog has nearly all of that information, and each stripe's *facts* (`StripeHeaderFields`, a summary of its
+//! header). The nodes are only asked whether they still have the stripes.
 
 pub mod footprints;
 
@@ -136,8 +136,8 @@ impl<'a> StripeLiveness<'a> {
         cluster.auditor().find_missing_on_reachable(&Vec::from_iter(to_check)).await
     }
 
-    /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
-    /// header.
+    /// Calls `visit` with each referenced stripe's id, live bytes and facts. The facts are `None` if no node has its
+    /// header. Facts that the catalog lacks are fetched and saved there.
     pub(crate) async fn for_each_stripe(
         self,
         needed: &NeededStripes,
@@ -179,8 +179,8 @@ impl<'a> StripeLiveness<'a> {
         headers.buffer_unordered(MAX_HEADER_LOOKUPS).boxed()
     }
 
-    /// Returns those of the `needed` stripes that a live set may let nodes delete: those that it does not list, and
-    /// that are not known to be newer.
+    /// Returns those of the `needed` stripes that a live set may let nodes delete: those that it does not list, unless
+    /// the catalog shows that they were written under this live set or a later one.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
         // A stripe records the number of the newest live set at the time of its writing. Only later live sets can free
         // it.

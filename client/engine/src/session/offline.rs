@@ -143,7 +143,8 @@ impl Offline<'_> {
     }
 
     /// Returns whether this session keeps the offline state up to date. A mount's session does. So do the other
-    /// sessions on a computer that has ever mounted the vault, except for a guest's, whose head is not a whole state.
+    /// sessions on a computer that has ever mounted the vault, except for a guest's, whose head has only snapshots and
+    /// no live files.
     pub(crate) fn maintains_offline_state(self) -> bool {
         let is_mounting = self.session.inner.fetcher.has_disk_cache();
         let has_ever_mounted = || self.cache_file(CACHE_INDEX_FILE).exists();
@@ -208,7 +209,7 @@ impl Offline<'_> {
 
     /// Advances the offline state to the heads of an acknowledged commit, and schedules fetching their metadata.
     pub(crate) fn advance_offline_state(self, heads: Vec<SignedHead>, effect: CommitEffect) {
-        // A guest's head is not a whole state.
+        // A guest's head has only its own snapshots, and no live files.
         if self.session.is_guest() || !self.maintains_offline_state() {
             return;
         }
@@ -233,7 +234,8 @@ impl Offline<'_> {
             if !self.is_file_outdated(NEWEST_HEADS_FILE, heads) {
                 return Ok(());
             }
-            // A staging of version 0.6 uses the offline state as its base, so record that base before replacing it.
+            // A staging of version 0.6 uses the offline state as its base. Before that state is replaced, record it as
+            // the staging's base, so that the catalog keeps its metadata (see `pins`).
             self.pin_unrecorded_bases();
             // A sync would slow each commit. Heads are signed, so damage shows.
             replace_unsynced(&self.cache_file(NEWEST_HEADS_FILE), &encode_heads(heads))

@@ -3,8 +3,8 @@
 //! An *outage* is a period in which too few nodes are reachable. By default a session does not wait; long jobs opt in
 //! through the `Connection` handle.
 //!
-//! A node counts as *reachable* unless it is down or a call to it has failed recently. It is *responsive*, which is
-//! stricter, only if its last call succeeded, however long ago that was.
+//! A node counts as *reachable* unless it is down or a call to it has failed recently. `count_not_down_or_failed` is
+//! stricter: it leaves out every node whose last call has failed, however long ago that was.
 
 use std::time::Duration;
 
@@ -109,7 +109,8 @@ impl OutagePolicy {
     fn may_have_caused_failure(&self) -> bool {
         let has_just_ended =
             self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
-        // Timing out on many nodes can take so long that the first of them counts as reachable again.
+        // A failed call makes a node unreachable only for a while. Timing out on many nodes can take so long that the
+        // first of them counts as reachable again, so use the count that does not forget failures.
         let may_be_ongoing = self.are_too_few(self.cluster.count_not_down_or_failed());
         has_just_ended || may_be_ongoing
     }

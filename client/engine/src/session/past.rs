@@ -1,5 +1,5 @@
-//! Reads a vault's *history*, the earlier commits whose heads its replicas keep, for undo and for recovery after a
-//! theft. The nodes timestamp these heads, so no device can backdate one.
+//! Reads a vault's *history* (a `CommitLog`): the earlier commits whose heads its replicas keep, for undo and for
+//! recovery after a theft. The nodes timestamp these heads, so no device can backdate one.
 //!
 //! A *state* is the vault's files and snapshots as of some commits. A *guest* is a device whose commits contain only
 //! its own snapshots.
@@ -58,7 +58,8 @@ impl VaultHistory<'_> {
 
 /// Implements `VaultHistory::past`.
 pub(crate) async fn past(session: &Session) -> CommitLog {
-    // The second result is the number of the newest live set whose grace period has elapsed.
+    // The second result is the number of the newest live set whose grace period has elapsed. The nodes have acted on
+    // that prune, so a head that is based on an earlier live set may have lost its data.
     let (heads, last_expired_live_set) = session.cluster().heads().history(session.vault_id()).await;
     let mut commits = Vec::with_capacity(heads.len());
     let mut first_unused_ms = 0;
@@ -118,7 +119,7 @@ impl CommitLog {
         Ok(current_heads.iter().cloned().collect())
     }
 
-    /// Returns the vault as it was at this time, or at the last earlier time that is kept.
+    /// Returns the vault as of the last kept commit at or before this time. Fails if the history begins later.
     pub async fn state_at(&self, time_ms: u64) -> Result<State, SessionError> {
         let committed_ms = self.commits.iter().map(|commit| commit.time_ms).rfind(|ms| *ms <= time_ms).unwrap_or(0);
         self.state_from_heads(self.heads_at(time_ms)?, committed_ms).await

@@ -3,9 +3,9 @@
 //! owner). `opening` starts the later sessions of that device.
 //!
 //! Setup can be interrupted and run again. The key file is written first and reused. Redeeming an invite again with the
-//! same key returns the same certificate. The *profile* (`VaultSettings`, the vault's local settings) is written last,
-//! and marks the folder as complete. Keys from a sheet or a token are written only once the cluster has accepted them,
-//! so that wrong ones do not block a second attempt.
+//! same key returns the same certificate. The vault's local settings (`profile.toml`) are written last, and mark the
+//! folder as complete. Keys from a sheet or a token are written only once the cluster has accepted them, so that wrong
+//! ones do not block a second attempt.
 //!
 //! `env.node` is a node address that the user has given with `--node`. A `Protection` says whether a passphrase
 //! encrypts the key file.
@@ -53,7 +53,8 @@ const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between attempts at the first commit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long setup waits for optional work: the search for weakly coded data, or a change of the ring.
+/// How long setup waits for optional work: the search for weakly coded data (`scheme_adoption`), or a change of the
+/// ring (`own_node`).
 const OPTIONAL_WORK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a new device has found when it recovered or joined a vault.
@@ -171,7 +172,8 @@ async fn create_vault(
     Ok((session, sheet))
 }
 
-/// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
+/// Connects as a new device of the sheet's vault. Returns the session, and the heads that any member has for this vault
+/// and cluster.
 async fn find_vault(
     env: &Environment,
     folder: VaultFolder,
@@ -192,7 +194,8 @@ async fn find_vault(
     Ok((session, heads))
 }
 
-/// Completes a new device's setup from the heads that it found.
+/// Completes a new device's setup from the heads that it found: loads the newest state, adopts the vault's scheme, and
+/// writes the settings.
 async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, RecoveredVault), SessionError> {
     // Copies of the vault in local folders are faster to read than the nodes.
     session.copies().read_from_registered().await;
@@ -247,7 +250,7 @@ async fn try_first_commit(session: &Session) -> Result<(), SessionError> {
 }
 
 /// Saves a new device's certificates and connects it. `scheme` is the user's choice, if any. Does not write the
-/// profile.
+/// settings.
 async fn connect_new_device(
     env: &Environment,
     folder: VaultFolder,

@@ -4,7 +4,8 @@
 //! keys creates a vault policy. From then on, the policy's list of devices, the *roster*, is authoritative instead.
 //!
 //! A *token* is the text with a device's keys that sets it up on another computer. The device's key is derived from the
-//! vault's secret and the device's name, so the owner can show a token again.
+//! vault's secret and the device's name, so the owner can show a token again. A *short token* has only some node
+//! addresses and a key. With these, the new computer fetches the encrypted token (a *key bundle*) and decrypts it.
 
 mod nightly;
 mod revocation;
@@ -80,14 +81,14 @@ impl VaultFolder {
 }
 
 impl Devices<'_> {
-    /// Returns the locked computers and the devices admitted with tokens, sorted by name. Computers that hold the
-    /// vault's secret are not listed.
+    /// Returns the locked computers (those that no longer store the vault's secret) and the devices admitted with
+    /// tokens, sorted by name. Computers that hold the vault's secret are not listed.
     pub async fn list(self, state: &State) -> Result<Vec<Device>, SessionError> {
         let (devices, _) = self.list_readable(state).await?;
         Ok(devices)
     }
 
-    /// Like `list`, but also reports the unreadable part of the list.
+    /// Like `list`, but also returns which entries of the list could not be read.
     pub async fn list_readable(self, state: &State) -> Result<(Vec<Device>, UnreadableRecords), SessionError> {
         let table = self.session.inner.cluster.members().view().table;
         if let Some(roster) = self.session.inner.keyring.load_roster()? {
@@ -164,7 +165,7 @@ impl Devices<'_> {
             new_cert
         };
 
-        // The roster's `holders` are the devices that get the current keys.
+        // The roster's `devices` include revoked and expired ones. Its `holders` are those that get the current keys.
         let needs_roster_entry =
             keyring.load_roster()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device()));
         if needs_roster_entry {

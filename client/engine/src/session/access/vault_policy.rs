@@ -2,7 +2,9 @@
 //! own devices.
 //!
 //! *Locking* a computer adds it to the *roster*, the policy's list of the devices that get the current keys, and then
-//! removes the vault's secret (the recovery phrase) from its key file.
+//! removes the vault's secret (the recovery phrase) from its key file. Only that secret can sign a policy. So a thief
+//! or ransomware on a locked computer can delete backups, but cannot shorten the grace period in which that can be
+//! undone.
 
 mod issuing;
 mod unattended;
@@ -104,9 +106,9 @@ impl VaultAccess<'_> {
         Ok(())
     }
 
-    /// Commits a head with the new keys if all non-guest heads still use the initial keys. A program that predates key
-    /// changes cannot open the new head, so it neither writes with the initial keys nor prunes what a guest has written
-    /// with the new ones.
+    /// Makes the vault unusable for Potluck versions that predate key changes. If all non-guest heads still use the
+    /// initial keys, this commits a head with the new keys, which such a version cannot open. It would otherwise go on
+    /// writing with the initial keys, and its prunes would delete what a guest has written with the new ones.
     pub(crate) async fn lock_out_older_programs(self) -> Result<(), SessionError> {
         let initial_keys = self.session.secret()?.keys();
         let heads = self.session.history().read_heads().await?.heads;
@@ -143,9 +145,11 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
             roster.admit(secret, &name, &inner.secrets.device, inner.cert.clone());
         }
     };
+    // No device is revoked here. If this is the vault's first policy, `amend_policy` also changes the keys.
     session.access().amend_policy(&[], add_to_roster).await?;
     session.access().lock_out_older_programs().await?;
-    // The secret is removed last, and atomically. Until then, the lock can be repeated without the recovery sheet.
+    // Save the member table, which has the new policy, before `protect` atomically removes the secret. Until then, the
+    // lock can be repeated without the recovery sheet.
     inner.folder.set_encoded_members(&inner.cluster.members().table_bytes())?;
     // Setting `locked` makes `protect` leave the secret out when it rewrites the key file.
     inner.locked.get_or_init(|| ());

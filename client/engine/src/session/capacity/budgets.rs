@@ -14,7 +14,7 @@ use super::disk_fit::fit_in_half_of_free_space;
 use super::{Capacity, PRUNE_QUOTA_EXCESS, free_file_bytes_from_replies};
 use crate::session::quota::Quota;
 
-/// How many reserves for small files make a tenth of the quota.
+/// Multiplying `Quota::small_file_reserve` (a fiftieth of the quota) by this gives a tenth of the quota.
 const SMALL_FILE_RESERVES_PER_TENTH: u64 = super::SMALL_FILE_RESERVE_DIVISOR / 10;
 
 /// A nightly recode leaves 1/N of the quota and of the cluster's capacity free.
@@ -29,7 +29,8 @@ impl Quota {
     fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
         let free = self.free_bytes(scheme);
         if free == 0 {
-            // No backup fits anyway, so use the excess that the nodes allow.
+            // No backup fits anyway, so use the small excess over the quota that the nodes allow. Times k, it is in
+            // file bytes.
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
         // Keep the expected growth free, but at least half of the free space and a tenth of the quota.
@@ -40,8 +41,9 @@ impl Quota {
     }
 
     /// Returns the file bytes that may be recoded automatically from the `old` scheme to the `new` one, while backups
-    /// add `growth`. Less is kept free if the data does not grow, since it then needs the space only until the next
-    /// prune, or if it has no parity, since that is urgent.
+    /// add `growth`. A third of the quota normally stays free. A tenth is enough if the new scheme has no more
+    /// overhead, since the space then returns with the next prune, or if the old scheme has no parity, since recoding
+    /// is then urgent.
     fn recodable_bytes(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         // This compares the overheads n/k of the two schemes, without division.
         let takes_more_space = new.n() * old.k() > old.n() * new.k();
@@ -71,8 +73,8 @@ impl Capacity<'_> {
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
 
-        // The old stripes count against a share until they are finally deleted, about a month later. Borrowed space may
-        // be gone by then, so use only the part of the share that is not borrowed.
+        // The old stripes count against a share until they are finally deleted, about a month later. By then, bytes
+        // that the member stores but that are not counted yet may count too, so use the share without those.
         let has_share = table.admin_records().is_limited_by_share(&self.session.vault_id());
         let long_term_share = if has_parity && has_share {
             self.cluster_from_reports(&nodes).long_term_share(&self.session.vault_id())
@@ -102,13 +104,15 @@ impl Capacity<'_> {
             && table.admin_records().are_shares_enforced()
     }
 
-    /// Returns the file bytes that a prune can move before it has freed any. A prune that runs out of space frees
-    /// nothing.
+    /// Returns the file bytes that a prune may repack. They must fit into the space that is free now, because the prune
+    /// frees the old stripes only at its end, and frees nothing if it runs out of space before.
     ///
     /// `growth` is what backups add during one deletion grace period.
     pub(crate) async fn repack_budget(self, growth: u64) -> u64 {
         let scheme = self.session.scheme_choice().effective();
-        // Data that is moved while many nodes are offline would lose parity for good.
+        // Data that is moved while many nodes are offline would lose parity for good. The effective `scheme` is
+        // narrower than the configured one while too few nodes are up, and `degraded_minimum` is the fewest shards that
+        // an upload must store.
         let configured_scheme = self.session.scheme();
         let has_too_few_nodes = self.session.cluster().count_reachable() < configured_scheme.degraded_minimum();
         if has_too_few_nodes && scheme != configured_scheme {

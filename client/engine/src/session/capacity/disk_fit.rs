@@ -23,7 +23,8 @@ pub(super) fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
     capacity_for_stripes(free, scheme.k(), scheme.n())
 }
 
-/// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
+/// File bytes that fit into half of the nodes' `free` space. A prune moves no more, so that backups keep the other
+/// half. Each shard of a stripe needs its own node.
 pub(super) fn fit_in_half_of_free_space(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
     // Divide the nodes into groups that can each hold a stripe, the largest first. A group's smallest node limits it.

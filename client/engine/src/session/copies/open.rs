@@ -25,7 +25,8 @@ pub enum FolderCredentials<'a> {
     Device(&'a VaultFolder, Option<&'a str>),
 }
 
-/// Implements `Session::from_folders`.
+/// Implements `Session::from_folders`: returns a session that reads only from `sources`. It shows their newest state,
+/// unless that is incomplete and an earlier one lacks less. Fails with `CopyError::NoState` if they have no state.
 pub(crate) async fn open(
     env: &Environment,
     sources: FolderSources,
@@ -64,6 +65,7 @@ pub(crate) async fn open(
     folder.make().map_err(SessionError::from)?;
 
     let session = assemble(env, folder, secrets, (cert, vault_cert), table, profile)?;
+    // The catalog caches metadata from the nodes. This session reads all metadata from a local disk anyway.
     session.inner.fetcher.catalog().disable();
     *session.inner.scratch.lock() = Some(scratch);
     let sources = Arc::new(sources);
@@ -72,6 +74,7 @@ pub(crate) async fn open(
         session.close().await;
         return Err(CopyError::NoState.into());
     }
+    // If the newest state is incomplete, this may switch the session to an earlier one.
     if let Some(warning) = fallback::choose_state(&session, &sources).await? {
         session.inner.fallback_warning.get_or_init(|| warning);
     }

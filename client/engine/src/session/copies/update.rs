@@ -44,7 +44,7 @@ const MIN_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// How long the disk may take for one stripe.
 const STRIPE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long the disk may take for a pass over all files of the copy.
+/// How long the disk may take for an operation that visits all files of the copy, such as listing its stripes.
 const PASS_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// The time limit for `CopyFolder::last_state` that excludes no state.
@@ -76,7 +76,8 @@ impl CopyUpdateError {
 pub struct CopyUpdateOptions {
     /// Read back all stripes instead of a sample.
     pub verify_all: bool,
-    /// Update the copy even if the vault has abandoned lost data, which the copy may still have.
+    /// Update the copy even if the user has accepted a loss of data in the vault since the last update. The copy may
+    /// still have that data.
     pub accept_loss: bool,
     /// First delete all leftovers, however recent they are.
     pub free_space: bool,
@@ -207,6 +208,8 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
         }
         target => target?,
     };
+    // If the user has accepted a loss in the vault, this copy may be the last place with that data. An update would
+    // turn its stripes into leftovers, which are eventually deleted.
     let has_abandoned_data =
         !last_state.heads.is_empty() && abandonment_count(&target.heads) > abandonment_count(&last_state.heads);
     if has_abandoned_data && !options.accept_loss {
@@ -365,6 +368,7 @@ impl CopyUpdate<'_> {
                 trees.push((TreeLabel::Files, commit.await.map_err(SessionError::from)?.files));
             }
         }
+        // The survey reads the trees, and returns the ranges that they reference in each stripe.
         let survey = reader.survey(trees).await;
         if let Some(unreadable) = survey.unreadable.into_iter().next() {
             return Err(unreadable.error.into());
@@ -372,7 +376,8 @@ impl CopyUpdate<'_> {
 
         let mut needed = origin.stripes;
         needed.extend(survey.footprint.stripes());
-        // A writer needs the live set's stripe. If no node has it, the copy is still complete for reading.
+        // A writer needs the live set's stripe, whose id is the hash in the head. If no node has it, the copy is still
+        // complete for reading.
         for head in non_guest_heads.iter().filter(|head| head.live_set > 0) {
             let live_set_stripe = StripeId(head.live_set_hash.0);
             if session.cluster().reader().header(live_set_stripe).await.is_ok() {

@@ -111,6 +111,7 @@ pub async fn give(
     // The list has its own key, so it is stored without the vault's encryption.
     let code = GiftCode { stripe: writer.upload.put_plain(list_key.seal(encoded)?).await?, key: list_key };
     let record = GiftRecord { code: code.clone(), given_path: key, recipient: to.name.clone() };
+    // The records of gifts are stored in the snapshot tree, under a prefix of their own.
     writer.change_snapshots(vec![record.to_change()]).await?;
     writer.commit().await?;
     Ok(CreatedGift { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })

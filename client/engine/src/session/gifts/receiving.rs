@@ -2,6 +2,8 @@
 //!
 //! The gift's *code* finds and decrypts its *list*, which has its paths and the location and key of each chunk. The
 //! list is turned into a tree in memory, from which an ordinary restore reads the files.
+//!
+//! A member is identified by the *zone* in the certificates of their nodes.
 
 use std::collections::HashMap;
 
@@ -117,8 +119,8 @@ impl MemoryTree {
         let mut entry = Entry { mtime_ns: item.mtime_ns, ..Entry::inline(kind, item.inline) };
         let mut content = ContentBuilder::new();
         for GiftChunk { stripe, offset, len, key } in item.chunks {
-            // Derive the chunk's id from its key. The giver cannot choose this hash, so a gift's chunk cannot be
-            // mistaken for one of the recipient's own.
+            // Derive the chunk's id by hashing its key. The giver chooses the key, but cannot find one whose hash
+            // equals a given id. So a gift's chunk cannot be mistaken for one of the recipient's own.
             let hash = Digest::of(&[&key.key[..], &key.nonce, &key.size.to_le_bytes()].concat());
             let pointer = PendingPointer { stripe: StripeRef::Sealed(stripe), offset, len, hash };
             content.push_ref(self, ChunkRef { id: ChunkId(hash.0), size: key.size.into(), pointer }).await?;

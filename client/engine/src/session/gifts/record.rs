@@ -1,8 +1,9 @@
 //! The giver's records of *gifts*: files that another member may read from the giver's stripes.
 //!
-//! A gift's *list* is a stripe with its paths and chunk locations, and its *code* finds and decrypts that list. Each
-//! record is an entry in the vault's tree of snapshots, under a prefix that no guest can write to. A prune keeps the
-//! stripes of all *open* gifts, meaning those that have not expired or been ended.
+//! A gift's *list* is a stripe with its paths and chunk locations. Its *code* is the text that the recipient gets, with
+//! that stripe's id, its key and the expiry time. Each record is an entry in the vault's tree of snapshots, under a
+//! prefix that no guest can write to. A prune keeps the stripes of all *open* gifts, meaning those that have not
+//! expired or been ended.
 
 use std::collections::BTreeSet;
 
@@ -65,8 +66,8 @@ impl GiftRecord {
             match scan.next(store).await {
                 Ok(Some((key, entry))) => records.extend(Self::decode(&key, &entry)),
                 Ok(None) => return Ok(records),
-                // Skip the unreadable subtree. A prune or an erase finds the same loss, and continues only if the user
-                // accepts it.
+                // Skip the unreadable subtree, and fail only if there is none to skip. A prune or an erase finds the
+                // same loss, and continues only if the user accepts it.
                 Err(error) => _ = scan.skip().ok_or(error)?,
             }
         }
@@ -145,7 +146,8 @@ impl Writer {
     }
 }
 
-/// Removes the records of gifts that have expired or cannot be read. Returns the stripes that the others need.
+/// Removes the records of gifts that have expired or cannot be read. Returns the open gifts, with the stripes that the
+/// readable ones need and that are not lost. Fails if a gift's list lacks shards while some nodes are offline.
 pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<PinnedGifts, SessionError> {
     let now_ms = writer.session.now_ms();
     let (open, ended): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
@@ -182,8 +184,8 @@ pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Res
     writer.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
 }
 
-/// Ends the open gifts to the member `recipient` whose path is one of `keys`, or lies above or below one. Returns their
-/// descriptions.
+/// Ends the open gifts to the member named `to` whose path is one of the paths in `keys`, or lies above or below one.
+/// Commits, and returns their descriptions. Fails if no gift matches.
 pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
     session.require_prune_right().map_err(|_| GiftError::NoRight)?;
     let mut writer = session.writer().await?;

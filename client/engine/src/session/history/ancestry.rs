@@ -1,8 +1,9 @@
 //! Finds the common ancestor of two concurrent states of a vault, as the *base* for their three-way merge. Version
 //! vectors show which commits a state includes.
 //!
-//! Devices that commit at the same moment twice in a row have several newest common ancestors. The base is then their
-//! merge, which has a base of its own, as in Git's recursive merge.
+//! Devices that commit at the same moment twice in a row have several newest common ancestors. For example, A1 and B1
+//! are concurrent, and A2 and B2 each merge both. Then A1 and B1 are both newest common ancestors of A2 and B2. The
+//! base is their merge, which has a base of its own, as in Git's recursive merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,9 @@ use crate::vault::merge::MergeBase;
 /// paths become conflict copies, and nothing is lost.
 pub(in crate::session) const MAX_ANCESTORS: usize = 256;
 
-/// Limits the recursion over bases of bases: six levels for two devices, three for four. Deeper merges have no base, so
-/// the later version of a file wins. That matters only for a file which changed at every level.
+/// Limits the recursion over bases of bases. Each level divides the budget by its number of common ancestors, so about
+/// six levels are searched for two devices, and three for four. Deeper ancestors are merged into a base without a base
+/// of their own, and there the later version of a file wins. That matters only for a file which changed at every level.
 const RECURSION_BUDGET: usize = 64;
 
 /// The bases of the files and of the snapshots.
@@ -55,6 +57,7 @@ fn bases_within<'a, S: NodeStore>(
         for ancestor in further_ancestors {
             let older_bases = bases_within(budget / common.len(), store, keys, &vector, ancestor).await;
             let [files_base, snapshots_base] = unless_lost(older_bases)?.unwrap_or(NO_BASES);
+            // `Merged` only records the two sides and their base. They are merged when the base is read.
             files = MergeBase::Merged(Box::new([files, (&ancestor.files).into(), files_base]));
             snapshots = MergeBase::Merged(Box::new([snapshots, (&ancestor.snapshots).into(), snapshots_base]));
             vector.join(&ancestor.vector);

@@ -94,7 +94,8 @@ impl OwnerHeads {
         Ok(merged.missing_stripes)
     }
 
-    /// Tries to fetch the commit of each owner's head. Guests' heads are ignored.
+    /// Tries to fetch the commit of each owner's head, and reports each unreadable commit's stripe to the nodes.
+    /// Guests' heads are ignored.
     async fn fetch_commits(history: VaultHistory<'_>, heads: Vec<SignedHead>) -> Result<Self, SessionError> {
         let session = history.session;
         let keys = &session.inner.keys;
@@ -105,8 +106,8 @@ impl OwnerHeads {
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Ok(_) => owner_heads.readable.push(head),
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                    // Notify the nodes that the stripe is needed and lacks shards. If all replicas were restored from
-                    // older images, no inventory lists it.
+                    // Notify the nodes that the stripe is needed and lacks shards. They may not notice that themselves:
+                    // if all replicas were restored from older disk images, no inventory lists the stripe.
                     let commit_stripe = [root.pointer.stripe].into_iter();
                     session
                         .cluster()
@@ -142,15 +143,17 @@ impl LostState {
         to_merge.drops_unreadable = self.blocks_merge;
     }
 
-    /// Makes the next commit supersede the lost heads. This must follow all merges: a state whose version vector
-    /// includes a head, but which lacks that head's files, looks as if it had removed them.
+    /// Makes the next commit supersede the lost heads. This must follow all merges. Otherwise the version vector would
+    /// claim the lost heads' history during those merges, and a file from that history, which another head still has,
+    /// would look as if this state had removed it.
     pub(in crate::session) fn supersede(&self, merged: &mut MergedState) {
         for head in &self.heads {
             merged.vector.join(&head.vector);
             merged.skipped_heads.insert(head.id());
             merged.live_set = merged.live_set.max(LiveSetId::named_by(head));
         }
-        // The last live set may omit this state's stripes, so the commit must ask the nodes not to delete them.
+        // A lost head may name a newer live set, which was just adopted and may omit the stripes of the surviving
+        // heads. So the commit must place holds on those stripes, which make the nodes keep them.
         merged.needs_holds = true;
         // The user has accepted only this loss, so later merges must fail on unreadable data again.
         merged.drops_unreadable = false;

@@ -1,5 +1,6 @@
-//! A store of tree nodes for merges that a reader makes. A reader uploads nothing, so the tree nodes that its merge
-//! creates stay in memory, in an *overlay*: a map from their hashes to their bytes.
+//! A store of tree nodes for the merge that a reader makes when several devices have concurrent heads. A reader uploads
+//! nothing, so the *objects* (such as tree nodes) that its merge creates stay in memory, in an *overlay*: a map from
+//! their hashes to their bytes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub(in crate::session) struct MergeStore {
     fetcher: Arc<Fetcher>,
     pub(super) source: MetadataSource,
     pub(super) overlay: HashMap<Digest, Bytes>,
-    /// The stripes that it has read from.
+    /// The stripes that it has read from. A copy of the vault needs them in order to repeat the merge.
     pub(super) stripes: Mutex<BTreeSet<StripeId>>,
 }
 
@@ -37,11 +38,13 @@ impl MergeStore {
     }
 }
 
-/// A placeholder stripe number. In-memory objects are found by hash alone.
+/// The number of the unfinished (`Open`) stripe to which pointers to in-memory objects refer. It is only a placeholder,
+/// because those objects are found by hash alone.
 const IN_MEMORY_STRIPE: u64 = u64::MAX;
 
-/// Encodes the pointers in objects that exist only in memory. Pointers between them are written as "own stripe" rather
-/// than with a made-up stripe id, which a traversal would request from nodes.
+/// Encodes the pointers inside objects that exist only in memory. A pointer into a finished (`Sealed`) stripe keeps its
+/// stripe id. A pointer to another in-memory object is encoded as "in the same stripe as this object", because a
+/// traversal would request any made-up stripe id from the nodes.
 struct InMemory;
 
 impl EncodingTarget for InMemory {

@@ -3,7 +3,8 @@
 //! The `store` argument decides where the result goes: into memory for a reader, into stripes for a writer.
 //!
 //! An *owner* is any device that is not a guest. A state is *based on* the live set of the last prune that its writer
-//! knew. A *hold* makes the nodes keep a stripe that a live set omits.
+//! knew. A node *enforces* the live set by which it collects garbage. A *hold* makes the nodes keep a stripe that a
+//! live set omits.
 //!
 //! A commit can lose a race against a prune: A starts a backup based on live set 4, B publishes live set 5 without A's
 //! stripes, and then A's head arrives. Such a *late* head was never acknowledged, and its data may have been deleted.
@@ -58,8 +59,8 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) host: String,
     /// The live set that this state is based on.
     pub(in crate::session) live_set: LiveSetId,
-    /// Some parts come from states that are based on another live set, so `live_set` may omit their stripes. A commit
-    /// of this state must first place holds on them.
+    /// Whether some files or snapshots come from states that are based on another live set, so that `live_set` may omit
+    /// their stripes. A commit of this state must first place holds on those stripes.
     pub(in crate::session) needs_holds: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
@@ -213,8 +214,8 @@ impl<'a> VaultHistory<'a> {
             Err(error) => error,
         };
         // Two concurrent prunes publish live sets with the same number, and the nodes then enforce one of them. A
-        // recent head that names the other one looks late, but its data may still exist, so the error is not taken as
-        // final.
+        // recent head that names the other one looks late, but its data may still exist. So fail instead of skipping
+        // that head, and let a later attempt merge it.
         let may_be_timely = head.live_set == newest_live_set.number
             && self.session.now_ms() < head.created_ms.saturating_add(PRUNED_READABLE_MS);
         let is_data_gone = matches!(
@@ -294,7 +295,8 @@ impl MergedState {
         if self.skipped_heads.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
-        // A different head with the same vector as a parent comes from a clone of that device, and is concurrent.
+        // A different head with the same vector as a parent comes from a clone of that device (a second computer with a
+        // copy of its local folder), and is concurrent.
         let is_from_clone = self.parents.iter().any(|(_, vector)| *vector == head.vector);
         let is_ancestor = matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         !is_from_clone && !self.parents.is_empty() && is_ancestor
@@ -324,7 +326,9 @@ impl MergedState {
             trees::merge_trees(store, session, self, &mut commit, root).await?;
         }
         self.vector.join(&commit.vector);
+        // If the two sides are based on different live sets, each of those may omit the other side's stripes.
         self.needs_holds |= !self.parents.is_empty() && self.live_set != live_set;
+        // A parent that the new commit already includes is redundant.
         self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
         self.parents.push((parent, commit.vector));
         self.live_set = self.live_set.max(live_set);

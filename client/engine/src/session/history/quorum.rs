@@ -14,8 +14,11 @@ pub(in crate::session) const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two reads of the heads.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reads heads from a quorum. Replicas that are still catching up after a change of the ring (an *unsettled* quorum)
-/// will do, if they are not behind the state that this device has seen. Any heads that they miss are merged later.
+/// Reads heads from a quorum, and retries for up to `quorum_timeout`. Two uncertain answers will do, if they are not
+/// behind the state that this device has seen. Any heads that they miss are merged later. The two cases are:
+///
+/// - `Unsettled`: the replicas are still catching up after a change of the ring.
+/// - `NotWrittenBack`: less than a quorum has one of the heads, and copying it to the other replicas has failed.
 pub(in crate::session) async fn read_quorum_heads(
     session: &Session,
     quorum_timeout: Duration,
@@ -31,7 +34,9 @@ pub(in crate::session) async fn read_quorum_heads(
             Some(StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack) if heads.rollback.is_none() => {
                 return Ok(heads);
             }
-            // Not a rollback yet: unsettled replicas may still learn the newer state.
+            // The heads lack a state that this device has seen. The replicas may still learn that state, so the last
+            // arm waits for them until the deadline. Even then it is reported as a missing quorum, and not as a
+            // rollback.
             Some(stale @ (StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack))
                 if Instant::now() >= deadline =>
             {

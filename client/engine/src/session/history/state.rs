@@ -1,12 +1,12 @@
 //! Reads a vault's newest `State` (its files and snapshots), and reports how certain it is.
 //!
-//! Each device saves the version vector of the newest state that it has *seen*. If a quorum later returns less than
-//! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas have caught up since nodes last
-//! joined or left. Only a settled quorum is certain to have every acknowledged head.
+//! Each device saves the *version vector* (one commit counter for each writer) of the newest state that it has *seen*.
+//! If a quorum later returns less than that, the cluster has been *rolled back*. A quorum is *settled* if its replicas
+//! have caught up since nodes last joined or left. Only a settled quorum is certain to have every acknowledged head.
 //!
-//! A guest's new head replaces its last one on the replicas, but lacks the earlier snapshots if the guest could not
-//! read them or was stolen. So the replicas keep such *former* heads until an owner (a device that is not a guest) has
-//! merged them, and every state includes them.
+//! A guest's new head normally repeats the snapshots of its last one. It may lack them, because the guest could not
+//! read them or a thief has left them out. So the replicas keep a guest's *former* heads until an owner (a device that
+//! is not a guest) has merged them, and a state that is read from a quorum includes them.
 //!
 //! The functions that return a state build on each other:
 //!
@@ -74,8 +74,9 @@ pub struct State {
     pub head_count: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// The hash of the live set that lists its stripes, or `None` if the live set may omit some, as when its heads name
-    /// different ones. A later state with the same live set may use its chunks, since no prune came between.
+    /// The hash of the live set that the state is based on. It is `None` if that live set may omit some of the state's
+    /// stripes, as when the heads name different live sets. If a later state has the same hash, no prune came between,
+    /// so it may reference this state's chunks.
     pub(crate) live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
@@ -134,6 +135,8 @@ pub(in crate::session) struct Heads {
     pub(in crate::session) stale: Option<StaleReason>,
     /// See `State::may_have_lost_commits`.
     pub(in crate::session) may_have_lost_commits: bool,
+    /// Set if the heads lack a commit that this device has seen. Unlike in `State`, it is also set without a settled
+    /// quorum, where that need not be a rollback.
     pub(in crate::session) rollback: Option<Rollback>,
     /// Whether merges may drop the parts that they cannot read.
     pub(in crate::session) drops_unreadable: bool,
@@ -183,7 +186,7 @@ impl<'a> VaultHistory<'a> {
     /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
     pub async fn confirmed_state(self) -> Result<State, SessionError> {
         let heads = self.read_heads().await?;
-        // An unsettled quorum is accepted, provided that it has all that this device has seen.
+        // Fail without a quorum, or if an unsettled one lacks something that this device has seen.
         if let Some(stale) = &heads.stale
             && (!heads.has_quorum() || heads.rollback.is_some())
         {
@@ -260,7 +263,8 @@ impl<'a> VaultHistory<'a> {
         Ok(self.check_against_seen(read, &seen))
     }
 
-    /// Adopts rotated vault keys, and saves the member table with them so that an offline start has them too.
+    /// Adopts rotated vault keys. They come from the vault policy, which is a record in the member table, so the table
+    /// is saved after a change. An offline start then has the new keys too.
     fn adopt_rotated_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
         let before = self.session.inner.keys.newest_epoch().epoch;
         // Loading the vault policy's list of devices also decrypts the keys that it has for this device.

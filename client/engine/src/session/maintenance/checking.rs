@@ -87,9 +87,10 @@ pub struct CheckReport {
     pub degraded: Vec<DegradedStripe>,
     /// Shards that a node claimed to hold but could not prove.
     pub failed_proofs: u64,
-    /// Bytes that were read and compared.
+    /// The plaintext bytes of the chunks that were read and verified.
     pub bytes_read: u64,
-    /// Nodes that did not answer and may hold the missing shards.
+    /// The number of nodes that may hold the missing shards: those that did not answer, and those that were declared
+    /// lost.
     pub unavailable_nodes: usize,
     /// The tree nodes, chunk lists and chunks that cannot be read, in the order found.
     pub unreadable_parts: Vec<UnreadableItem>,
@@ -128,6 +129,7 @@ impl Maintenance<'_> {
         contents: Option<StripeSample>,
         progress: &Progress,
     ) -> Result<CheckReport, SessionError> {
+        // The sample selects the journal. A check without contents uses that of a sample with a share of 0.
         let empty_sample = StripeSample::random(0.0, 0);
         let (journal, seed) = open_check_journal(self.session, contents.unwrap_or(empty_sample));
         let scope = CheckScope::Full { contents: contents.map(|sample| StripeSample { seed, ..sample }) };
@@ -201,8 +203,8 @@ impl Maintenance<'_> {
         if degraded.is_empty() {
             return;
         }
-        // The report names the number of the state's live set, or 0 if that is unknown. With 0, nodes accept only
-        // stripes that no live set has marked as unreferenced.
+        // The report names the number of the state's live set, or 0 if that is unknown. With 0, the nodes ignore the
+        // report for any stripe that a live set has marked as unreferenced.
         let heads = self.session.history().read_heads().await.map(|heads| heads.heads).unwrap_or_default();
         let live_set =
             heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
@@ -308,8 +310,9 @@ impl<'a> CheckRun<'a> {
         match self.scope {
             CheckScope::Full { .. } => TreeSurvey { unaffected_subtrees: HashSet::new(), ..reader.survey(trees).await },
             CheckScope::SampleOnly(sample) => {
-                // Only the side effect is needed: it finds the metadata that the nodes have lost but the catalog still
-                // has.
+                // Only the side effect is needed. This finds the metadata that the nodes have lost but the catalog
+                // still has, and marks its stripes as suspect. Later reads then bypass the catalog for those stripes,
+                // and so report the loss.
                 drop(self.session.liveness().survey_state(state).await);
                 reader.clone().with_catalog().survey_for(trees, &|stripe| sample.contains(stripe)).await
             }

@@ -92,7 +92,7 @@ impl TreeLoss {
 pub struct VaultLosses {
     /// One item per affected tree.
     pub all: Vec<TreeLoss>,
-    /// The number of nodes that do not answer and may hold the missing data.
+    /// The number of nodes that may hold the missing data: those that do not answer, and those that were declared lost.
     pub unavailable_nodes: usize,
     /// Some of the data is readable again, so another check would find fewer losses.
     pub is_transient: bool,
@@ -132,7 +132,8 @@ impl UnavailableNodes {
 }
 
 impl Maintenance<'_> {
-    /// Returns the commits of guests that could not be merged into `state`. Reads no trees.
+    /// Returns the commits of guests that could not be merged into `state` because they are unreachable or damaged.
+    /// Reads no trees.
     pub(crate) async fn lost_commits(self, state: &State) -> Result<VaultLosses, SessionError> {
         self.losses(state, &[]).await
     }
@@ -173,7 +174,8 @@ impl Maintenance<'_> {
         Ok(losses)
     }
 
-    /// Asks the storage nodes to prove the stripes of these objects, to learn whether their loss may be temporary.
+    /// Audits the stripes of these objects (the storage nodes must prove that they hold their shards), to learn whether
+    /// the loss may be temporary.
     pub(in crate::session) async fn probe_lost_objects(self, lost: &HashMap<PendingPointer, LossKind>) -> LossProbe {
         let stripe_of = |object: &PendingPointer| object.sealed().ok().map(|location| location.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe_of).collect();
@@ -302,8 +304,11 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     Ok(())
 }
 
-/// Stops waiting for the guests' commits among the `losses`, and lets those guests be merged whose snapshots belong in
-/// a dropped part of the snapshot tree.
+/// Stops waiting for the guests' commits among the `losses`, so that they no longer block prunes.
+///
+/// Another guest's commit may be intact, but unmerged because its snapshots belong in a lost part of the snapshot tree.
+/// It can be merged once that part is dropped. This resets that guest's waiting record, which bounds the times of its
+/// snapshots (see `history/merging/guests.rs`), so that they keep their own times.
 async fn abandon_lost_guest_commits(writer: &mut Writer, losses: &VaultLosses) -> Result<(), SessionError> {
     let mut commits: Vec<&UnmergedCommit> = Vec::new();
     for loss in &losses.all {

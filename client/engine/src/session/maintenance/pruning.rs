@@ -2,13 +2,15 @@
 //!
 //! A prune first *repacks* stripes that are mostly dead, meaning that little of their data is still referenced: it
 //! moves that data into new stripes. It then writes a live set, which lists the stripes to keep, and a head that names
-//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`). A stripe that is stamped with the
-//! live set's number or a higher one is exempt, because it was written after the list was drawn up.
+//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`). Each stripe's header is *stamped*
+//! with the number of the newest live set that its writer knew. A stripe with this live set's number or a higher one is
+//! exempt, because it was written after the list was drawn up.
 //!
 //! A prune also keeps the stripes of *gifts*, which are files that the user has shared with another member.
 //!
-//! Concurrent writers are not blocked: `holds` protects their stripes. `forgotten` restores snapshots whose space is
-//! not freed yet, and `endangered` detects a prune that omits needed stripes.
+//! Concurrent writers are not blocked. They ask the nodes to keep the stripes that they need and that the live set
+//! omits (see `holds`). `forgotten` restores snapshots whose space is not freed yet, and `endangered` detects a prune
+//! that omits needed stripes.
 
 mod endangered;
 mod forgotten;
@@ -49,7 +51,7 @@ pub struct PrunePlan {
     pub needed_bytes: u64,
     /// Bytes of all of their shards, on all nodes together.
     pub bytes_on_nodes: u64,
-    /// Mostly dead stripes to repack.
+    /// The stripes to repack: mostly dead ones, and those that still hold erased files.
     sparse: HashSet<StripeId>,
     /// Stripes whose header no storage node has. The repack tries to rewrite the metadata that was in them.
     unknown_stripes: HashSet<StripeId>,
@@ -155,10 +157,10 @@ pub(crate) fn has_files_of_base(writer: &Writer) -> bool {
     writer.base.files_id() == writer.working.files.as_ref().map(|root| root.id)
 }
 
-/// Executes a plan: repacks, commits, and has the nodes free the dead stripes. Those stay in the trash for some days
-/// (see `Maintenance::forgotten`).
+/// Executes a plan: repacks, commits, and has the nodes free the dead stripes. Those stay in the trash for some days,
+/// during which forgotten snapshots can still be restored.
 ///
-/// Fails if any unreadable part has not been dropped first.
+/// Fails if a tree has unreadable parts. The caller must remove those first, with `losses::drop_lost_parts`.
 pub async fn prune(writer: Writer, plan: &PrunePlan, progress: &Progress) -> Result<PruneReport, SessionError> {
     Ok(prune_and_list_gifts(writer, plan, progress).await?.0)
 }
@@ -178,10 +180,11 @@ pub(crate) async fn prune_and_list_gifts(
     let job = RepackJob { stripes: &plan.sparse, lost: &plan.unknown_stripes, until_ms: u64::MAX };
     let moved = repack::repack_stripes(&mut writer, job, progress).await?;
 
-    // Others may have pruned meanwhile. Everything written from now on, including the live set's own stripe, survives
-    // this live set.
+    // The repack's checkpoints may have merged another device's prune, so compute the number again. Everything written
+    // from now on, including the live set's own stripe, survives this live set.
     let number = writer.working.live_set.number + 1;
     writer.upload.stamp_with_live_set_number(number);
+    // Drop the records of expired and unreadable gifts, and find the stripes of the others.
     let gifts = Box::pin(record::prune_gifts(&mut writer)).await?;
     // Turn what a mount began to upload but never finished into files, so that the live set includes their data.
     Box::pin(unpublished::publish_abandoned_uploads(&mut writer)).await?;
@@ -273,7 +276,7 @@ pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Re
 }
 
 /// Fails on any unreadable part, because the stripes below it are unknown. A writer that accepts partial data
-/// (`allows_lost_data`) tolerates losses that appear permanent.
+/// (`allows_lost_data`) tolerates lost *objects* (tree nodes and chunk lists), if their loss appears permanent.
 async fn fail_unless_tolerated(writer: &Writer, unreadable_items: Vec<UnreadableItem>) -> Result<(), SessionError> {
     let mut lost_objects = HashMap::new();
     let mut last_error = None;

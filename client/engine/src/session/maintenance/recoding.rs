@@ -7,7 +7,8 @@
 //! A *wide* scheme has a large k. It becomes weak when the cluster shrinks, because a node then holds several shards of
 //! a stripe, and its failure loses them all.
 //!
-//! The *goal* is the scheme for new data: the one that the user has chosen, or else the cluster's.
+//! The *goal* is the scheme for new data: the one that the user has chosen, or else the cluster's. A stripe is *signed
+//! with* the scheme that its header names, which may have more parity than was uploaded.
 
 mod weakest_scheme;
 
@@ -30,11 +31,14 @@ pub struct WeakStripes {
     stripes: HashSet<StripeId>,
     /// Live bytes in the weak stripes, compressed and deduplicated.
     pub bytes: u64,
-    /// The number of unreadable tree nodes and chunk lists. The data below them may be weak too.
+    /// The number of unreadable tree nodes and chunk lists. The data below them may be weak too. An automatic selection
+    /// also counts the stripes whose scheme is unknown.
     pub unreadable_parts: u64,
     /// The weakest scheme that remains after recoding these stripes: that of a skipped stripe, or that of new data.
+    /// `record_recode` saves it for the warning about data with too little parity.
     pub(crate) weakest_remaining: Option<Scheme>,
-    /// The scheme with the largest k among all stripes.
+    /// The scheme with the largest k among all stripes. It is saved too, because it becomes weak if the cluster
+    /// shrinks.
     pub(crate) widest_scheme: Option<Scheme>,
 }
 

@@ -5,7 +5,8 @@
 //!
 //! 1. It *copies* chunks: it fetches them, compresses and encrypts (*seals*) them again, and appends them to a new
 //!    stripe.
-//! 2. It *repoints* the trees to the copies, by rewriting the subtrees that contain such a chunk.
+//! 2. It *repoints* the trees to the copies, by rewriting the subtrees that contain such a chunk. This also moves the
+//!    tree nodes and chunk lists that lie in the selected stripes.
 //!
 //! Every few minutes it repoints and makes a *checkpoint*, an intermediate commit. After an interruption, the copies
 //! that were not committed are found through the deduplication index. Files, snapshots, their times and all ids stay
@@ -62,7 +63,8 @@ pub struct RepackReport {
 pub(super) struct RepackJob<'a> {
     /// The stripes whose live data is moved.
     pub(super) stripes: &'a HashSet<StripeId>,
-    /// Lost stripes. Objects in them are stored again if they can still be read, for example from the catalog.
+    /// Lost stripes. Objects in them are stored again if they can still be read, for example from the catalog. Chunks
+    /// in them are not copied, because the catalog has no file contents.
     pub(super) lost: &'a HashSet<StripeId>,
     /// The time at which the rest is left to a later run, in milliseconds since 1970.
     pub(super) until_ms: u64,
@@ -297,7 +299,7 @@ pub(super) fn repack_stripes<'a>(
 async fn find_reusable_stripes(writer: &mut Writer, job: &RepackJob<'_>) -> Result<HashSet<StripeId>, SessionError> {
     let scheme = writer.upload.scheme();
     let mut reusable = HashSet::new();
-    // Opening the deduplication index audits those stripes.
+    // Opening the deduplication index has the nodes prove which shards of those stripes they hold.
     for (stripe, audit) in dedup::open_index(writer).await? {
         let is_healthy = audit.scheme == Some(scheme) && audit.shards.len() >= scheme.degraded_minimum();
         if is_healthy && !job.stripes.contains(&stripe) {
@@ -315,6 +317,7 @@ async fn copy_all(
     progress: &Progress,
 ) -> Result<bool, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
+    // A subtree that references none of the job's stripes has nothing to copy, so the traversal skips it.
     let unaffected_subtrees =
         reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unaffected_subtrees;
     let mut traversal = Traversal::of_roots(reader.keys(), trees).with_visited(unaffected_subtrees);

@@ -71,11 +71,11 @@ pub struct UndoReport {
     pub reverted: u64,
     /// Files that have changed, and were left as they are.
     pub changed: u64,
-    /// Databases and repositories that have lost files, and whose old state was restored next to them.
+    /// Databases and repositories from which files have been deleted, and whose old state was restored next to them.
     pub older_copies: u64,
     /// Databases and repositories that cannot be read completely, and whose readable files were restored next to them.
     pub incomplete_copies: u64,
-    /// Snapshots, files and subtrees that were left out, because they cannot be read now.
+    /// Snapshots, files and subtrees that were left out, because they cannot be read now or no free name was found.
     pub unreadable: u64,
 }
 
@@ -241,8 +241,8 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Restores the last version of each file that exists only in the intermediate `states`, which are given oldest
-    /// first.
+    /// Restores the last version of each file that one of the past `states` has, and that was deleted later. The states
+    /// are given oldest first. They are visited newest first, and each is compared with the one after it.
     async fn restore_intermediate_files(&mut self, states: &[State], newest_state: &State) -> Result<(), SessionError> {
         let mut new_reader = self.session.reader(newest_state);
         for old_reader in

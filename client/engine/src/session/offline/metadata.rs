@@ -1,11 +1,14 @@
 //! Caches the *metadata* (tree nodes and chunk lists) of all live files in the catalog, so that a mount can show them
-//! while the cluster is unreachable. Once that is done, their state becomes the durable *offline state*.
+//! while the cluster is unreachable. Once that is done, the heads that lead to these files are saved durably. They are
+//! the *offline state*, which a mount opens if it cannot reach the cluster.
 //!
 //! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*). To
 //! *survey* a part is to read all its metadata through the catalog, and to note which stripes it references.
 //!
 //! A mount does this for every state that it reads. Any other session does it after its own commits, in the background
 //! and when it closes. The cost is proportional to what has changed.
+//!
+//! `stripes_needed_offline` tells the catalog which of this metadata it must keep after a prune.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -149,7 +152,8 @@ impl<'a> Offline<'a> {
         fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
         parts.retain(|(_, part)| !fetched.contains(&node_fingerprint(part)));
 
-        // The catalog saves a survey only after the part's metadata, so a later session need not walk that part again.
+        // The catalog saves a part's survey only after all of the part's metadata. So a saved survey proves that the
+        // metadata is there, and a later session need not walk that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut last_error = None;

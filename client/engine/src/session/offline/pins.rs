@@ -4,8 +4,9 @@
 //! After a prune, the catalog normally keeps old metadata only for the *offline state*, the newest state that a mount
 //! can show without the cluster. To *pin* a base is to keep its metadata too.
 //!
-//! Each staging has a file with the heads of its pinned bases, the oldest first. A process that cleans up the catalog
-//! reads that file, and need not open the staging itself. See LOCAL-STATE.md, "Staging", for the layout.
+//! Each staging has a file with the heads of its pinned bases, the oldest first. There can be several, because a
+//! running mount moves on to newer states while changes are staged. A process that cleans up the catalog reads that
+//! file, and need not open the staging itself. See LOCAL-STATE.md, "Staging", for the layout.
 
 use std::fs::{self, File};
 use std::io;
@@ -56,11 +57,11 @@ impl Offline<'_> {
         bases.filter_map(|heads| self.decode_heads(&heads)).collect()
     }
 
-    /// Pins the current offline state for idle stagings that have no pin file. This must run before that state
-    /// advances.
+    /// Migrates the stagings of version 0.6: pins the current offline state for each idle staging that has no pin file.
+    /// This must run before the offline state is replaced by a newer one.
     ///
-    /// Version 0.6 recorded no base, and instead kept the offline state at what its mount showed. A mount of that
-    /// version that is still running advances by itself.
+    /// Version 0.6 recorded no base, because the offline state was always the base of its staged changes. A staging
+    /// that a running mount has locked is skipped, since that mount still changes its base.
     pub(super) fn pin_unrecorded_bases(self) {
         for folder in self.staging_folders() {
             if !folder.join(PIN_FILE).exists() && !is_in_use(&folder) {
@@ -69,7 +70,7 @@ impl Offline<'_> {
         }
     }
 
-    /// Returns the base of a staging whose own records name none, as encoded heads: its oldest pin or, without a pin
+    /// Returns the base of a staging whose own journal names none, as encoded heads: its oldest pin or, without a pin
     /// file, the offline state.
     pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
         let heads = match pinned_bases(staging) {

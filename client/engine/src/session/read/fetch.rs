@@ -9,7 +9,8 @@
 //!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks_and_open_later`, which caches nothing.
 //!
 //! The memory cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
-//! wherever they are stored. Decryption and verification run on the executor.
+//! wherever they are stored. A reference to a chunk also has an *id*, which must be verified against the plaintext
+//! separately. Decryption and verification run on the executor.
 //!
 //! A *lead* is the number of bytes that the caller consumes before it needs the result of a read. Reads with less lead
 //! go first.
@@ -387,6 +388,7 @@ impl Fetcher {
             Some(disk) if !self.slots.is_held(&chunk.id) => {
                 let part =
                     disk.read_or_fetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
+                // This only checks that the disk cache has returned enough bytes.
                 slice_chunk(&part, 0, end - start)
             }
             _ => fetch.await,
@@ -435,6 +437,7 @@ impl Fetcher {
     async fn fetch_shared_chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
         let slot = self.slot(chunk.id);
         let mut slot = slot.lock().await;
+        // The slot already has the plaintext if another reader has fetched it while this one waited for the lock.
         if let Some(plain) = slot.clone().or_else(|| self.cached_verified_chunk(chunk)) {
             return Ok(plain);
         }

@@ -176,6 +176,7 @@ impl Reader {
     /// Iterates in key order over the differences between this state (left) and another.
     #[must_use]
     pub fn differences(&self, other: &Reader) -> Differences<'_> {
+        // The diff reads both trees through one reader, which therefore needs the in-memory nodes of both.
         let both = Reader { overlay: merge_overlays(&self.overlay, &other.overlay), ..self.clone() };
         Differences { both, diff: tree::Diff::new(&self.shared.keys, &self.root, &other.root) }
     }

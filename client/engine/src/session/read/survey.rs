@@ -2,11 +2,10 @@
 //! to what has changed.
 //!
 //! A tree is divided into *parts*: the subtrees of height 1, with about a thousand files each. A part is immutable, so
-//! its footprint is computed once and cached in the catalog, under a hash of its reference (its *fingerprint*). Parts
-//! that the catalog lacks are fetched several at a time.
+//! its footprint is computed once and cached in the catalog, under a hash of its reference (its *fingerprint*). A
+//! survey traverses the levels above the parts, and then fetches the parts that the catalog lacks, several at a time.
 //!
-//! A stripe's *metadata* is its tree nodes and chunk lists, each of which is an *object*. A stripe is *suspect* if the
-//! cluster may have lost it.
+//! A stripe's *metadata* is its tree nodes and chunk lists.
 
 use std::collections::HashSet;
 
@@ -57,7 +56,8 @@ impl Reader {
         self.survey_for(trees, &|_| true).await
     }
 
-    /// Like `survey`, but also lists the parts without a `wanted` stripe, for a caller that then visits the others.
+    /// Like `survey`, but also fills `unaffected_subtrees` with the parts that use no `wanted` stripe. A prune, for
+    /// example, wants the stripes that it repacks, and then visits only the other parts.
     pub(in crate::session) fn survey_for<'a>(
         &'a self,
         trees: LabeledRoots,
@@ -93,12 +93,14 @@ impl Reader {
         (tree, part): (TreeLabel, Subtree),
     ) -> BoxFuture<'_, (u128, TreeSurvey)> {
         Box::pin(async move {
+            // Yield to the runtime, because a run of cached parts never waits.
             tokio::task::consume_budget().await;
             let fingerprint = node_fingerprint(&part);
             // A part that exists only in memory has no stored location, and is not cached.
             let stored_location = part.pointer.sealed().ok();
             let cached = stored_location.and_then(|_| self.cached_footprint(fingerprint));
-            // An integrity check must fetch a sample of the metadata from the nodes, even if the footprint is known.
+            // An integrity check must fetch the metadata in its sample of stripes from the nodes, even if the footprint
+            // is known. The reader's source selects that sample.
             let is_integrity_check = matches!(self.source, MetadataSource::Recheck(_));
             if cached.is_none() || is_integrity_check {
                 self.prefetch_part(&part).await;
@@ -121,8 +123,8 @@ impl Reader {
         })
     }
 
-    /// Returns a part's footprint from the catalog. Ignores one with metadata in a suspect stripe, so that the caller
-    /// reads that metadata and learns of the loss.
+    /// Returns a part's footprint from the catalog. Ignores one with metadata in a *suspect* stripe (one that the
+    /// cluster may have lost), so that the caller reads that metadata and learns of the loss.
     fn cached_footprint(&self, fingerprint: u128) -> Option<Footprint> {
         let fetcher = &self.shared.fetcher;
         let footprint = Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok()?;

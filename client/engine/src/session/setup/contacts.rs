@@ -3,6 +3,9 @@
 //! The addresses come from a recovery sheet, an invite or a token. The user can add one with `--node`, which is
 //! `env.node`. Each endpoint has a *gate*, which decides what the endpoint presents to nodes and which nodes it
 //! accepts.
+//!
+//! A `DeviceToken` has the keys of a guest. A `ShortToken` is a short code with which an invite or a device token is
+//! fetched from a node. An `Invitation` is either such a short token, or (`Single`) an invite for a vault alone.
 
 use std::sync::Arc;
 
@@ -38,7 +41,7 @@ pub(super) async fn initial_contacts(
     }
 }
 
-/// Adds the node address that the user gave to an invite.
+/// Returns the invite with the address from `--node` added to its addresses.
 pub(super) async fn invite_with_user_address(env: &Environment, token: Invitation) -> Invitation {
     match token {
         Invitation::Short(token) => Invitation::Short(token_with_user_address(env, token).await),
@@ -69,7 +72,8 @@ pub(super) fn anonymous_endpoint(env: &Environment, cluster: ClusterId) -> Resul
     Ok((env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?)
 }
 
-/// Binds an endpoint that authenticates with the vault's own key.
+/// Binds an endpoint that authenticates with the vault's own key. Its gate is *anonymous*, that is, presents no
+/// certificate.
 pub(super) fn vault_key_endpoint(
     env: &Environment,
     vault: &VaultSecret,

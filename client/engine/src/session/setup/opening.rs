@@ -70,6 +70,7 @@ async fn connect(session: &Session, env: &Environment) -> Result<(), SessionErro
     if env.node.is_some() {
         user_node_error = session.connection().query_user_given_node(env).await.err();
     } else if session.inner.folder.has_members_newer_than(CACHED_ADDRESS_LIFETIME) {
+        // The saved addresses are probably current, so start connecting to the head replicas at once.
         session.inner.cluster.heads().dial_replicas(session.vault_id());
     }
     if let Err(error) = session.inner.cluster.connect().await {
@@ -122,7 +123,7 @@ impl Connection<'_> {
         self.session.cluster().connect().await.ok().map(drop)
     }
 
-    /// Saves the member table in the vault's folder, and records newly seen nodes.
+    /// Saves the member table in the vault's folder, and records when new nodes were first seen (see `vetting`).
     pub(in crate::session) fn save_members(self) {
         // The table is only a cache: the next session asks anyway.
         if let Err(error) =
@@ -180,6 +181,7 @@ pub(in crate::session) fn assemble(
     });
     let saved_user_addresses = shortcuts::shortcuts(&folder)?;
     cluster.members().add_extra_addresses(saved_user_addresses);
+    // Each large stripe is also written to this computer's registered copies of the vault, after its upload.
     cluster.set_copies(RegisteredCopies::of(&folder).by_path.into_keys().collect());
 
     let outage = Arc::new(OutagePolicy::new(cluster.clone()));
@@ -187,6 +189,7 @@ pub(in crate::session) fn assemble(
     let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone(), catalog));
     let readers = Arc::new(ReaderContext::new(keys.clone(), env.executor.clone(), fetcher.clone()));
     let keyring = Arc::new(Keyring::new(&secrets, keys.clone(), cluster.clone()));
+    // Load the newest keys from the vault policy in the saved member table.
     if let Err(error) = keyring.load_roster() {
         tracing::debug!(%error, "the saved charter has no keys for this device: the cluster may have a newer one");
     }

@@ -26,8 +26,9 @@ const READ_STEP: usize = 1 << 20;
 /// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 4 * BUFFER_LEN;
 
-/// Maximum all-zero chunks of a sparse file's hole per batch. The limit saves work, because deduplication recognizes
-/// them only once the first has been added to a stripe.
+/// Maximum all-zero chunks of a sparse file's hole per batch. Deduplication recognizes the zero chunk only after a
+/// batch has added it to a stripe, so each zero chunk in the first such batch costs work. The limit keeps that batch
+/// small.
 const MAX_HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
@@ -55,7 +56,7 @@ pub(crate) struct ChunkReader<R> {
     chunker: Chunker,
     keys: VaultKeys,
     buffered: Buffered,
-    /// Bytes held since the last cut.
+    /// How many bytes of `buffered` are in use. Between batches, these are the bytes after the last cut.
     filled: usize,
     /// Bytes read by `begin` that no batch has reported yet.
     uncounted: usize,
@@ -123,8 +124,8 @@ impl<R: Read> ChunkReader<R> {
 
     /// Reads until the buffer is full or the source ends. All batches after the last one are empty.
     pub(super) fn next(&mut self) -> io::Result<ChunkBatch> {
-        // Skip a hole without reading it. This is possible if the buffered bytes are all zeros too, since the order of
-        // zeros does not matter.
+        // Skip a hole without reading it. This is possible if the buffered bytes are all zeros too. They stay in the
+        // buffer, and count as following the hole, which yields the same bytes.
         if matches!(&self.buffered, Buffered::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
             && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, MAX_HOLE_CHUNKS)?
         {

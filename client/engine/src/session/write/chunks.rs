@@ -1,5 +1,6 @@
-//! The chunks of a file that is being uploaded. Their ids can be saved in the job's *journal* (its progress records in
-//! the catalog, each under a 64-bit *name*), so that a later run resumes the file instead of reading it again.
+//! The chunks of a file that is being uploaded. A *job*, such as a backup, can save their ids in its *journal* (its
+//! progress records in the catalog, each under a 64-bit key), so that a later run resumes the file instead of reading
+//! it again.
 
 use potluck_proto::id::ChunkId;
 
@@ -35,7 +36,8 @@ impl FileChunks {
         Ok(self.content.push_ref(store, chunk).await?)
     }
 
-    /// Saves the unsaved chunk ids for the file that the journal knows as `file_id`. Call it after a commit.
+    /// Saves the unsaved chunk ids for the file that the journal knows as `file_id`. Call it after a commit, when the
+    /// chunks are on the nodes, so that a later run can find them.
     pub(crate) fn save(&mut self, journal: &JobJournal, file_id: i64) {
         let Some(ids) = self.unsaved_ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
         journal
@@ -45,8 +47,9 @@ impl FileChunks {
     }
 }
 
-/// Returns the journal name of the record that lists a file's chunks from `offset` on. Since the offset is part of the
-/// name, each record is valid on its own, whichever run saved the previous one.
+/// Returns the journal key of the record that lists a file's chunks from `offset` on. Since the offset is part of the
+/// key, each record is valid on its own. One run may save the chunks from offset 0 up to 5 GB, and another those from 5
+/// GB on.
 pub(super) fn journal_key(journal: &JobJournal, file: i64, offset: u64) -> i64 {
     journal.key_for(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
 }

@@ -86,8 +86,8 @@ impl Writer {
         }
     }
 
-    /// Records in the next commit that lost data was abandoned. A copy of the vault may still have that data, and must
-    /// not drop it without the user's consent.
+    /// Records in the next commit that lost data was abandoned. A copy of the vault in a local folder may still have
+    /// that data, and must not drop it without the user's consent.
     pub(crate) fn record_abandoned_data(&mut self) {
         self.working.vector.set(ABANDONED_DATA_SLOT, self.working.vector.get(ABANDONED_DATA_SLOT).saturating_add(1));
     }
@@ -122,8 +122,8 @@ impl Writer {
         let their_trees = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
         // The merge may have changed any directory, so forget the one that was last checked.
         self.checked_dir = bytes::Bytes::new();
-        // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
-        // own head, which too few replicas accepted.
+        // If we add nothing to the merged heads, there is nothing to commit, provided that a quorum has them. Without a
+        // quorum, one of those heads may be our own earlier attempt, which too few replicas accepted.
         let has_quorum = newest.stale.is_none();
         let joins_concurrent_commits = self.working.parents.len() > 1;
         let has_other_trees = tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
@@ -210,6 +210,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
         place_holds_if_needed(writer, progress).await?;
         match try_commit(writer, progress).await? {
             Attempt::Acknowledged { concurrent } => {
+                // Without a concurrent head, ours is the newest one, so a commit that follows at once need not read the
+                // heads.
                 writer.heads_read_at = (concurrent == 0).then(Instant::now);
                 let outcome = CommitOutcome::Written { concurrent };
                 // This is the end, unless the writer is a guest whose key another computer has used for a commit at the

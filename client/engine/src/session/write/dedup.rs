@@ -3,10 +3,16 @@
 //! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 //!
-//! A prune deletes stripes behind the index's back. So the index records under which live set each stripe was known to
-//! be needed, and is opened with the newest live set, which shows whether that stripe has survived. In an *audit*, the
-//! nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all chunks below that node.
-//! A writer's `base` is the state that it last read or committed.
+//! A prune deletes stripes without updating the index. Each prune publishes a numbered *live set*, the list of the
+//! stripes that stay. So the index records under which live set each stripe was known to be needed. If that was number
+//! 4 and the newest is 5, the stripe's chunks are reused only if live set 5 lists it.
+//!
+//! A job first calls `load_chunk_index`, or `audit_known_chunks` to have the nodes prove that they hold the shards of
+//! every stripe (an *audit*). It may then call `avoid_lost`, which searches for lost stripes only after a sign of loss.
+//! By default the writer asks the nodes before it reuses a stripe, and `skip_reuse_checks` turns that off.
+//!
+//! The index *covers* a tree node once it has all chunks below that node. A writer's `base` is the state that it last
+//! read or committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -167,7 +173,8 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
     writer.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(stripes)).await.stripes.is_empty()
 }
 
-/// Opens the index for the newest live set. Returns the stripes of interrupted uploads that passed an audit.
+/// Opens the index for the newest live set, unless it is open already. Opening audits the stripes of interrupted
+/// uploads. Returns those that passed, with their audits.
 pub(in crate::session) async fn open_index(
     writer: &mut Writer,
 ) -> Result<BTreeMap<StripeId, StripeAudit>, SessionError> {
@@ -190,7 +197,7 @@ pub(in crate::session) async fn open_index(
 }
 
 /// Fetches the live set that a state is based on. The index needs it to ignore chunks in stripes that a prune has
-/// dropped. If it cannot be read, the index offers only chunks that are newer than it.
+/// dropped. If it cannot be read, the index offers only chunks that are known to have been needed since that prune.
 async fn newest_live_set(session: &Session, id: LiveSetId) -> NewestLiveSet {
     let mut live_set = None;
     if id.number > 0 {
@@ -235,8 +242,9 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
     })
 }
 
-/// Returns whether a snapshot's chunks may be indexed. A thief's snapshot could map a chunk id to wrong bytes, so a
-/// guest's counts only if this device may build on it, or has taken over from that guest.
+/// Returns whether a snapshot's chunks may be indexed. A thief's snapshot could map a chunk id to wrong bytes. So a
+/// guest's snapshot counts only if this device is that guest, or has taken over from it: the guest is a computer that
+/// this one has replaced, or a retired nightly device.
 fn is_trusted_for_dedup(
     session: &Session,
     listed: &ListedSnapshot,

@@ -43,8 +43,9 @@ impl UploadDestination {
         }
     }
 
-    /// Stores a stripe on its nodes, and in the vault's local copies. Retries during an outage, so that a router's
-    /// restart does not end a long backup. `live_set` is the number of the newest known live set.
+    /// Stores a stripe on its nodes, and in this computer's copies of the vault in local folders. Retries during an
+    /// outage, so that a router's restart does not end a long backup. `live_set` is the number of the newest known live
+    /// set.
     pub(super) async fn put(
         &self,
         header: &SignedHeader,

@@ -28,8 +28,8 @@ pub(super) enum CatalogRecording {
     Off,
     /// Records chunks and objects.
     On,
-    /// Also marks the new objects as *covered*: the deduplication index has all chunks below them, so indexing can skip
-    /// them.
+    /// Also marks the new objects as *covered*: the deduplication index has all chunks that an object leads to,
+    /// directly or through other objects. Indexing can then skip the whole subtree.
     FullyIndexed,
 }
 
@@ -56,6 +56,7 @@ impl CatalogRecording {
             catalog.store_written(&WrittenStripe { stripe, facts: StripeHeaderFields::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
             if let Some(index) = index {
+                // `born` is the number of the newest live set when the stripe was written.
                 index.add_uncommitted(header.born, &chunks, if self == Self::FullyIndexed { &objects } else { &[] });
             }
         };

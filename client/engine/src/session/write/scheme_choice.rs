@@ -8,8 +8,9 @@
 //! is the *metadata scheme*, with as many shards but more parity: 2+6 for 4+4, for example. It takes more space, so a
 //! newer program on the same device does not treat it as the user's choice.
 //!
-//! `Session::scheme` is the scheme that the choice yields, `effective` is what a writer can use with the nodes that are
-//! up now, and `header_scheme` is what its stripes are signed with.
+//! Without a fixed choice, the *planner* (`SchemePlanner`) picks a scheme for the cluster's nodes. `Session::scheme` is
+//! the scheme that the choice yields, `effective` is what a writer can use with the nodes that are up now, and
+//! `header_scheme` is what its stripes are signed with.
 
 use bytes::Bytes;
 use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
@@ -164,6 +165,7 @@ impl SchemeChoice<'_> {
             None => narrow_scheme(self.session.scheme(), cluster.count_writable()),
             // With fewer nodes than a write needs shards, the scheme stays, so that the writer reports it as too large.
             Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
+            // Keep as many parity shards as the scheme tolerates failures on this many nodes.
             Some(chosen) => Scheme::new(chosen.k(), failures_tolerated(chosen, nodes)).unwrap_or(chosen),
         }
     }
@@ -243,8 +245,9 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
     Ok(())
 }
 
-/// Returns what the user has chosen on this device. Settings that only older programs have written count as a choice
-/// only if they have a fixed scheme that was not copied from a commit.
+/// Returns the choice in this device's settings, whether the user made it here or the device adopted it. Settings that
+/// only older programs have written count as a choice only if they have a fixed scheme that was not copied from a
+/// commit.
 fn user_choice(settings: &home::VaultSettings, recorded: Option<Choice>, node_count: usize) -> Option<Choice> {
     if !matches!(LastSeenRecord::from_settings(settings), LastSeenRecord::Never) {
         return Some(Choice::from_fixed_scheme(settings.scheme));

@@ -74,7 +74,7 @@ pub(super) struct ConfirmedStripes {
 }
 
 impl ConfirmedStripes {
-    /// Treats every stripe as confirmed, except for those already found to be lost.
+    /// Treats every stripe as confirmed, except for those already found to be lost. See `dedup::skip_reuse_checks`.
     pub(super) fn trust_all(&self) {
         self.trusts_all.store(true, Ordering::Relaxed);
     }

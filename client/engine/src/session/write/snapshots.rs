@@ -1,5 +1,6 @@
 //! Lists a vault's snapshots. They are entries of the *snapshot tree*, which each commit has beside the tree of live
-//! files. A *key* is an entry's name in that tree. A guest's snapshots have keys below a folder of its own.
+//! files. That tree also holds other records, such as devices and gifts. A *key* is an entry's name in it. A guest's
+//! snapshots have keys below a folder of its own.
 //!
 //! `drafts` creates and forgets snapshots, and `compare` checks a local file against a stored one.
 
@@ -114,8 +115,8 @@ impl SnapshotList<'_> {
         listed.guest == this_guest
     }
 
-    /// Returns the files that a snapshot lacks or may hold inconsistently. If that record is unreadable, the gaps have
-    /// no paths.
+    /// Returns the files that a snapshot lacks or may hold inconsistently. If that record is missing or unreadable, the
+    /// result has only their count.
     pub async fn gaps(self, state: &State, snapshot: &Snapshot) -> Gaps {
         let recorded = self.recorded_gaps(state, snapshot).await;
         recorded.ok().flatten().unwrap_or_else(|| Gaps::from_count(snapshot.left_out))
@@ -223,7 +224,8 @@ impl SnapshotList<'_> {
         }
     }
 
-    /// The key of a snapshot made by the guest `guest`, or by the owner. A guest always writes to its own folder.
+    /// The key of a snapshot made by the guest `by`, or by the owner if that is `None`. A guest always writes to its
+    /// own folder.
     pub(in crate::session) fn snapshot_key(self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
         let key = snapshot.key(&self.session.inner.keys);
         let guest = if self.session.is_guest() { Some(self.session.device()) } else { by };

@@ -1,5 +1,5 @@
 //! Builds a file's new content from ranges of its stored version and from local bytes. The mount uses this to commit
-//! edits.
+//! edits. The gateways use `concatenate`, which joins ranges of several stored files in the same way.
 //!
 //! A file's entry references its chunks through a tree of *chunk lists*. A reference has a *depth*: 0 for a chunk, 1
 //! for a list of chunks, 2 for a list of lists, and so on. Chunks and lists that did not change are referenced again,
@@ -329,7 +329,8 @@ impl<'a, 'b> Splice<'a, 'b> {
 
     /// Substitutes zeros for unreadable bytes, if they are lost for good and the user accepts that. Fails otherwise.
     fn zero_fill_lost(&mut self, error: SessionError, liveness: Liveness, len: u64) -> Result<(), SessionError> {
-        // Data is lost for good if a complete search of the vault did not find it, or if all nodes answer.
+        // An unreadable chunk is lost for good if a complete search of the vault found no new location for it, or if
+        // all nodes answer and it still cannot be read.
         let is_dropped =
             liveness == Liveness::Pruned && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
         let is_lost_for_good = is_dropped || self.writer.session.cluster().down_or_failed_nodes().is_empty();

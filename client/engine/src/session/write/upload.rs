@@ -12,8 +12,10 @@
 //!
 //! Every step applies backpressure, so memory is bounded for any file size and network speed. Nothing here makes data
 //! visible.
+//!
 //! A prune during the upload may omit the stripes of chunks against which the upload deduplicates. So the upload
-//! remembers whether it has reused a chunk since then, and the commit then asks the nodes to keep those stripes.
+//! records whether it has reused a chunk after learning of such a prune. The commit then asks the nodes to keep those
+//! stripes.
 
 mod chunk_packing;
 mod tracker;
@@ -92,9 +94,9 @@ pub(in crate::session) struct Upload {
     scheme: Scheme,
     data: Lane,
     metadata: Lane,
-    /// A newer live set has appeared since the start, so known chunks may be unreferenced.
+    /// A newer live set has appeared since the start, so a prune may have omitted the chunks that deduplication finds.
     was_pruned: bool,
-    /// A known chunk has been reused since that live set.
+    /// Such a chunk has been reused since `was_pruned` was set.
     reused_after_prune: bool,
     /// Seals objects and single chunks on the calling task.
     inline_sealer: Sealer,
@@ -115,6 +117,7 @@ pub(in crate::session) struct Upload {
     pub(super) may_exceed_quota: bool,
     /// Bytes of a gateway's large files that are packed into separate stripes (see `objects/bulk.rs`), but not placed.
     unplaced_bulk: UnplacedBytes,
+    /// What is recorded in the catalog about each placed stripe.
     recording: CatalogRecording,
     /// Where tree nodes are read from.
     pub(in crate::session) metadata_source: MetadataSource,
@@ -184,7 +187,7 @@ impl Upload {
     }
 
     /// Sets whether the chunk index has the chunks of all trees on which this upload builds. If so, its new tree nodes
-    /// are marked as completely indexed.
+    /// are marked as covered by the index, so that later indexing skips them.
     pub(super) fn set_index_complete(&mut self, is_complete: bool) {
         if is_complete {
             self.recording = CatalogRecording::FullyIndexed;
@@ -332,7 +335,8 @@ impl Upload {
         self.signer.live_set_number = live_set;
     }
 
-    /// Stops deduplicating against the chunks seen so far. The upload must have no index.
+    /// Stops deduplicating against the chunks seen so far. The upload must have no index, because this clears
+    /// `was_pruned`, and an index would still offer chunks from before the prune.
     pub(super) fn forget_chunks(&mut self) {
         self.sealer_pool.remembered.lock().clear();
         self.was_pruned = false;

@@ -4,9 +4,11 @@
 //! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
 //!
 //! This file edits the live files, by *key* (a path in the tree; a directory's ends in `/`). `paths` removes, renames
-//! and copies by a path that the user gave, `opening` creates a writer, and `commit.rs` commits. Each writer locks a
-//! *seat*: a slot in the device's folder that holds its *counter*, its entry in the version vector. So several writers
-//! can run on one device.
+//! and copies by a path that the user gave, `opening` creates a writer, and `commit.rs` commits.
+//!
+//! Each writer counts its commits in an entry of the heads' version vector. Several writers can run on one device, and
+//! must not share an entry. So each locks a *seat*, a slot in the device's folder that stores such a *counter*.
+//!
 //! To *prepare* a file is to read and process its beginning on another thread, which lets many small files overlap.
 
 mod opening;
@@ -66,7 +68,7 @@ type CommitHook = Box<dyn Fn(CommitStamp) -> std::io::Result<()> + Send + Sync>;
 pub struct Writer {
     pub(in crate::session) session: Session,
     pub(super) seat: WriterSeat,
-    /// The state that changes are made to.
+    /// The state that this writer began with, or that it committed last. Changes go into `working`.
     pub(in crate::session) base: State,
     /// Detects that the head replicas have lost the state on which this writer builds.
     pub(super) rollback_guard: RollbackGuard,
@@ -133,9 +135,9 @@ pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, Sess
     writer_with_timeout(session, QUORUM_TIMEOUT).await
 }
 
-/// Opens a writer whose commit abandons the `lost` heads, and any newer state that only this device remembers. Warn the
-/// user first. The last live set may be lost too, so continue with `hold_all`, which makes the nodes keep all needed
-/// stripes, and `prune`.
+/// Opens a writer for a vault whose newest state is lost. Its commit abandons the `lost` heads, and any newer state
+/// that only this device remembers. Warn the user first. The last live set may be lost too, so continue with
+/// `hold_all`, which makes the nodes keep all needed stripes, and with `prune`, which publishes a new live set.
 pub(crate) fn writer_abandoning<'a>(
     session: &'a Session,
     lost: &'a LostState,
@@ -395,7 +397,8 @@ impl Writer {
         let keys = self.session.inner.keys.clone();
         let root = tree::apply(&mut self.upload, &keys, &self.working.files, changes).await?;
         if root != self.working.files {
-            // The same files may have new locations, if their old stripes were lost.
+            // If the root differs but its id does not, the same files have new locations, as when their old stripes
+            // were lost.
             let id = |root: &Root| root.as_ref().map(|root| root.id);
             self.has_moved_data |= id(&root) == id(&self.working.files);
             self.needs_commit = true;

@@ -3,6 +3,9 @@
 //! A *nightly device* is a guest that runs the scheduled backups on one of the owner's computers. It needs no
 //! passphrase and cannot delete. Its key is derived from the vault's secret and its name (`nightly:1`, `nightly:2`, and
 //! so on), so the owner can compute the ids of all nightly devices without a list.
+//!
+//! Nodes refuse a device that was *retired* (it is no longer needed) or *revoked* (it may be stolen). The member
+//! table's `is_revoked` and `has_revoked` cover both cases, and `distrusts` only the second.
 
 use potluck_proto::cert::Rights;
 use potluck_proto::id::DeviceId;
@@ -19,7 +22,8 @@ const NIGHTLY_PREFIX: &str = "nightly:";
 /// Most nightly devices that a vault can ever have.
 const MAX_NIGHTLY_DEVICES: usize = 256;
 
-/// Returns the name of a nightly device. It cannot clash, because names chosen by users contain no colon.
+/// Returns the name of the nightly device with the zero-based index `number`. It cannot clash, because names chosen by
+/// users contain no colon.
 fn nightly_name(number: usize) -> String {
     format!("{NIGHTLY_PREFIX}{}", number + 1)
 }
@@ -53,7 +57,8 @@ impl<'a> Devices<'a> {
         self.admit_device(&nightly_name(number), Rights::READ.union(Rights::WRITE), NEVER_EXPIRES).await
     }
 
-    /// Returns whether `device` is one of the vault's nightly devices.
+    /// Returns whether `device` is one of the vault's nightly devices. The vault policy's list of devices decides.
+    /// Without that list, the id is compared with the derived ids, which needs the vault's secret.
     pub(crate) fn is_nightly(self, device: DeviceId) -> bool {
         match self.session.inner.keyring.load_roster() {
             Ok(Some(roster)) => {
@@ -80,9 +85,9 @@ impl<'a> Devices<'a> {
 }
 
 impl SnapshotList<'_> {
-    /// Returns whether a snapshot counts as the user's own when the latest one is chosen. That is the case if this
-    /// device may build on it (see `trusts`), or if it was made by a nightly device that is still valid or was merely
-    /// retired.
+    /// Returns whether a snapshot counts as the user's own when the latest one is chosen. For a guest, its own
+    /// snapshots count, and for any other device, all that no guest has made (see `trusts`). So do those of a nightly
+    /// device that is still valid or was merely retired.
     #[must_use]
     pub fn counts_as_own(self, snapshot: &ListedSnapshot) -> bool {
         if self.trusts(snapshot) {

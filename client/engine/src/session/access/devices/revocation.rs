@@ -50,10 +50,10 @@ impl Devices<'_> {
         Box::pin(revoke(self.session, names, Rekey::Always)).await
     }
 
-    /// Retires a device that is no longer needed. Nodes then refuse it, but its snapshots can still count as the
-    /// latest.
+    /// Retires a device that is no longer needed. Nodes then refuse it, but its snapshots can still be chosen as the
+    /// user's latest backup (see `counts_as_own`).
     ///
-    /// Returns false, and revokes nothing, if the device's last writes cannot be merged now.
+    /// Returns false, and retires nothing, if the device's last writes cannot be merged now.
     pub async fn retire(self, device: DeviceId) -> Result<bool, SessionError> {
         self.publish_retirement(self.sign_retirement(device)?).await
     }
@@ -98,8 +98,9 @@ impl Devices<'_> {
     }
 }
 
-/// Merges the other devices' writes into this device's head before a revocation. Afterwards, a revoked device's head
-/// counts only if several replicas have it, since a thief could show one to a single replica. A failure is only logged.
+/// Merges the other devices' writes into this device's head, so that the last backups of a device survive its
+/// revocation. Once it is revoked, readers ignore its head unless several replicas have it, because a thief could have
+/// given a forged head to a single replica. A failure is only logged.
 async fn merge_last_writes(session: &Session) {
     let committed = async { session.writer().await?.force_commit().await };
     // The merge has a timeout, because a thief can use the device until it is revoked.
@@ -121,6 +122,7 @@ async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), S
 
     let roster = session.inner.keyring.load_roster()?;
     let id_in_roster = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
+    // A device that the roster does not list has a key that is derived from its name.
     let devices = Vec::from_iter(
         names.iter().map(|name| id_in_roster(name).unwrap_or_else(|| secret.device(name).public().into())),
     );

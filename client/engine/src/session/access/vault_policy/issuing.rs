@@ -62,7 +62,8 @@ impl VaultAccess<'_> {
         self.session.cluster().heads().vote_on_vault_policy(vault, round).await.map_err(SessionError::NoQuorum)
     }
 
-    /// Returns the terms and the roster that describe a vault without a policy.
+    /// Returns the terms and the roster to start from if no policy is known, because the vault never had one or it is
+    /// lost.
     async fn first_vault_policy(self) -> Result<(PolicyTerms, Roster), SessionError> {
         let secret = self.session.secret()?;
         let heads = read_quorum_heads(self.session, QUORUM_TIMEOUT).await?;
@@ -78,6 +79,7 @@ impl VaultAccess<'_> {
         let listed_devices = self.session.devices().list(&state).await?;
         for device in local_nightly_device.into_iter().chain(listed_devices) {
             let key = secret.device(&device.name);
+            // Admit only this vault's devices whose keys are derived from the recovery phrase and their names.
             if device.cert.device() == key.public().into() && device.cert.vault() == self.session.vault_id() {
                 roster.admit(secret, &device.name, &key, device.cert);
             }
@@ -88,7 +90,8 @@ impl VaultAccess<'_> {
         // none and stay exempt. If it had one that is now lost, they may be in their grace period, so none is exempt.
         let has_had_policy = self.session.inner.keys.newest_epoch().epoch > 0;
         let exempt_up_to = if has_had_policy { 0 } else { newest_live_set };
-        // A live set's number contains the serial number of the policy that allowed it, so continue from that one.
+        // The upper 32 bits of a live set's number are the lowest serial number of a policy that allows that live set.
+        // Start from there, so that the new policy allows the vault's newest live set.
         let serial_number = PolicyTerms::policy_number_of_live_set(newest_live_set);
         Ok((PolicyTerms { exempt_up_to, number: serial_number, ..PolicyTerms::default() }, roster))
     }
@@ -143,7 +146,8 @@ impl PolicyIssuer<'_> {
     /// Has a quorum promise the draft's rank. Returns false if the draft was outbid or is out of date.
     async fn try_reserve(&mut self, draft: &PolicyDraft) -> Result<bool, SessionError> {
         // Replicas refuse if they have promised `conflict_rank` or more. For a new epoch, that is the epoch's lowest
-        // rank, so that two attempts never hand out the same new keys.
+        // rank. An epoch's keys depend only on the secret and its number, so two attempts with one epoch would hand out
+        // the same keys.
         let conflict_rank = if draft.is_new_epoch { lowest_rank_of(draft.terms.epoch) } else { draft.promise.rank };
         self.highest_rank_seen = draft.promise.rank;
         if !self
@@ -166,7 +170,8 @@ impl PolicyIssuer<'_> {
         members.merge(&wire::Table { revocations, ..Default::default() });
 
         let table = members.table();
-        // Use the earlier of the corrected and the local time, so that one wrong clock cannot expire a device.
+        // Use the earlier of the session's time, which the nodes may have corrected, and the local time, so that one
+        // wrong clock cannot expire a device.
         let now_ms = self.session.now_ms().min(self.session.inner.clock.local_ms());
         for cert in roster.devices.values() {
             if table.vault_states().is_revoked(cert) || cert.is_expired(now_ms) {

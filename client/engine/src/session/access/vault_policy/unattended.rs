@@ -1,5 +1,8 @@
 //! Tells from a device's key file and certificate what it can do unattended, that is, without asking for a passphrase
 //! or the recovery phrase. Nothing here contacts a node.
+//!
+//! The recovery phrase encodes the *vault's secret*. A computer is *locked* once that secret has been removed from its
+//! key file. Whether a passphrase encrypts the key file is a separate matter.
 
 use potluck_proto::cert::{DeviceCert, Rights};
 
@@ -12,6 +15,7 @@ impl VaultFolder {
     /// backups. Contacts no node.
     pub fn is_locked_without_passphrase(&self) -> Result<bool, SessionError> {
         let Some(cert) = cert_if_no_passphrase_or_secret(self)? else { return Ok(false) };
+        // The key file has no secret. A guest lacks some rights, and locking creates a vault policy.
         Ok(cert.rights() == Rights::ALL && self.known_members()?.vault_states().vault_policy(&cert.vault()).is_some())
     }
 
@@ -29,7 +33,8 @@ impl VaultFolder {
     }
 }
 
-/// Returns the device's certificate if its key file has neither a passphrase nor the vault's secret.
+/// Returns the device's certificate if its key file has neither a passphrase nor the vault's secret. Returns `None` if
+/// it has either, or if the folder is not set up.
 fn cert_if_no_passphrase_or_secret(folder: &VaultFolder) -> Result<Option<DeviceCert>, SessionError> {
     let has_no_passphrase = folder.is_set_up() && folder.needs_passphrase()? == Some(false);
     let Some(file) = folder.keyfile()? else { return Ok(None) };

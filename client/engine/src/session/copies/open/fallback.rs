@@ -1,12 +1,13 @@
 //! Chooses which save point of a *copy* (a replica of a vault in a local folder) to read. Each update of the copy adds
-//! a *save point*: the vault's heads at that time. A sync program may have transferred the newest save point but not
-//! yet its stripes, and then an earlier one is more useful.
+//! a *save point*, stored as a `CopyState`: the vault's heads at that time. A sync program may have transferred the
+//! newest save point but not yet its stripes, and then an earlier one is more useful.
 //!
 //! An earlier save point is chosen only if less of it is missing. For example, if Tuesday's lacks the stripes A and B,
 //! and Monday's only A, then Monday's is read. If both lack only A, the search stops and Tuesday's is read: A is an old
 //! loss, and going back to before it would hide all newer files. The rule is specified in FORMAT.md, "Copy".
 //!
-//! To examine a save point, the search switches the whole session to its heads. No file contents are read.
+//! To examine a save point, the search switches the whole session to its heads. It first reads only the *upper levels*
+//! of the trees, down to subtrees of about a thousand files, and then those subtrees. No file contents are read.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -62,7 +63,8 @@ impl MissingData {
         (self.heads.len(), self.snapshots, self.files, self.stripes.len())
     }
 
-    /// Returns whether the `earlier` save point is missing at least the same data.
+    /// Returns whether going back to the `earlier` save point recovers nothing: it lacks the same heads, as many
+    /// snapshots and files, and at least the same stripes.
     fn is_also_missing_in(&self, earlier: &Self) -> bool {
         (&self.heads, self.snapshots, self.files) == (&earlier.heads, earlier.snapshots, earlier.files)
             && self.stripes.is_subset(&earlier.stripes)
@@ -146,7 +148,8 @@ impl SavePointSearch<'_> {
     async fn time_of_least_damaged(&mut self, newest: SavePoint) -> Result<u64, CopyUpdateError> {
         let mut best_ms = newest.time_ms;
         let Some(mut earlier) = self.switch_to_next_older().await? else { return Ok(best_ms) };
-        // Nearly every copy is complete. Checking only what has changed saves each command a walk of the whole vault.
+        // Nearly every copy is complete. Checking only what has changed saves each command a walk of the whole vault. A
+        // loss in a shared subtree affects both save points, so it is no reason to go back.
         if self.are_changed_subtrees_intact(&newest, &earlier).await? {
             return Ok(best_ms);
         }
@@ -155,6 +158,7 @@ impl SavePointSearch<'_> {
         while !earlier.is_empty_vault() {
             let missing = self.find_missing(&earlier, &HashSet::new()).await?;
             if least_missing.is_also_missing_in(&missing) {
+                // The loss is an old one, so going further back would only hide newer files.
                 break;
             }
             if missing.is_empty() {
@@ -251,7 +255,7 @@ impl SavePointSearch<'_> {
         Ok(missing)
     }
 
-    /// Runs a blocking query of the folders, with a timeout in case a disk hangs.
+    /// Runs a blocking operation on the folders, with a timeout in case a disk hangs.
     async fn query_disks<T: Send + 'static>(
         &self,
         query: impl FnOnce(&FolderSources) -> Result<T, CopyError> + Send + 'static,

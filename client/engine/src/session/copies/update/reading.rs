@@ -13,7 +13,7 @@ use crate::session::{Freshness, Session};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes the session read from `sources` first, and returns how fresh the cluster's state is. Fails if the folders have
-/// a head that the cluster lacks.
+/// a head that the cluster lacks, because the session would show the cluster's state and so hide the newer backups.
 pub(crate) async fn read_beside(session: &Session, sources: FolderSources) -> Result<Freshness, CopyUpdateError> {
     let copy_heads = sources.heads(&session.cluster().members().table());
     session.cluster().add_local_sources(sources);

@@ -45,7 +45,8 @@ pub(super) fn merge_heads(session: &Session, cluster_heads: &[SignedHead], copy_
     MergedHeads { newest, copy_only }
 }
 
-/// Restores what the cluster has lost of a copy's last state. Returns whether that included heads.
+/// Restores what the cluster has lost of a copy's last state. Returns true if that included heads. Returns false if at
+/// most stripes were restored, or if the cluster has a newer state, in which case nothing is done.
 pub(crate) async fn restore_cluster_from(session: &Session, copy: &CopyFolder) -> Result<bool, CopyUpdateError> {
     let update = CopyUpdate { session, copy, progress: &Progress::default() };
     let last_state = update.run_on_disk(STRIPE_TIMEOUT, |copy| copy.last_state(ANY_TIME)).await?.unwrap_or_default();
@@ -69,6 +70,8 @@ pub(crate) async fn restore_cluster_from(session: &Session, copy: &CopyFolder) -
 impl CopyUpdate<'_> {
     /// Fails unless the copy's last state can be read from the copy and the cluster together. A sync program may have
     /// delivered that state without its stripes, and restoring such heads would make the cluster unreadable too.
+    ///
+    /// The check reads all trees of that state. As a side effect, the session reads from the copy from now on.
     async fn ensure_readable(&self, last_state: &CopyState) -> Result<(), CopyUpdateError> {
         let mut sources = FolderSources::new(self.session.vault_id());
         let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
@@ -94,8 +97,11 @@ impl CopyUpdate<'_> {
         Ok(merged)
     }
 
-    /// Uploads the `needed` stripes that the cluster has lost. Then writes the `copy_only_heads`, unless a stripe was
-    /// rejected. `live_set` is the number of the newest live set.
+    /// Uploads the `needed` stripes that the cluster has lost. Then writes the `copy_only_heads`, or fails if there are
+    /// any and a stripe was rejected. `live_set` is the number of the newest live set.
+    ///
+    /// Does nothing if more than `ALWAYS_CHECKED_STRIPES` are needed, no head is lost, and the nodes report no lost
+    /// data.
     pub(super) async fn restore_to_cluster(
         &self,
         needed: BTreeSet<StripeId>,
@@ -139,8 +145,8 @@ impl CopyUpdate<'_> {
         Ok(())
     }
 
-    /// Loads a stripe from the copy and encodes it, if the cluster could not read it even with one more shard from each
-    /// of its `offline_nodes`.
+    /// Loads a stripe from the copy and encodes it, if the cluster has lost it. `offline_nodes` is the number of nodes
+    /// that do not answer. Each may hold one shard, so the stripe is lost only if it lacks more shards than that.
     ///
     /// `lacking_shards` is how many shards the stripe is short of being readable. It is `None` if no node knows the
     /// stripe, which then lacks k shards; only its header in the copy shows what k is.

@@ -7,6 +7,11 @@
 //! 3, but adds only 1 to its version vector. The replicas then know that 2 is not merged, so they keep the guest's
 //! heads and refuse every prune, which would delete the data of 2. A head that they keep although the guest has
 //! replaced it is a *former head*. Layout: FORMAT.md, "Guests".
+//!
+//! A guest's clock is not trusted, so each adopted snapshot gets a `not_before_ms`, the earliest time at which it can
+//! have been made. That is normally the time of the owner's last commit. If an owner commits on Monday and cannot read
+//! the snapshot, it stores the bound in a *waiting record*. Adopting the snapshot on Friday then still uses Monday's
+//! bound.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -124,7 +129,8 @@ impl VaultHistory<'_> {
         Ok(offer)
     }
 
-    /// Returns the state's snapshot tree with the offered snapshots added that it has never had.
+    /// Returns the state's snapshot tree with the offered snapshots added that it has never had, and without the
+    /// incomplete ones that they replace. For a writer, it also adds or removes the guest's waiting record.
     async fn adopt<S: NodeStore + Send>(
         self,
         store: &mut S,
@@ -138,7 +144,7 @@ impl VaultHistory<'_> {
         // The guest's clock is not trusted, so its new snapshots count as made after the owner's last commit. If that
         // commit could not read them, the time in the waiting record applies instead.
         let earliest_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
-        // A clock that is behind the last commit is wrong.
+        // If this computer's clock is behind the last commit, it is wrong, so use the later of the two times.
         let now_ms = merged.time_ms.max(self.session.now_ms());
         let (new_snapshots, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
         for (key, offered) in new_snapshots {
@@ -200,7 +206,8 @@ fn include_readable_heads(merged: &mut MergedState, heads: &[&SignedHead], offer
     }
 }
 
-/// Returns the `not_before_ms` of an adopted snapshot, which keeps retention from believing a forged date.
+/// Returns the `not_before_ms` of an adopted snapshot, which keeps retention from believing a forged date. It is
+/// `earliest_ms`, or the guest's own bound if that is later, though the guest's bound counts only up to `now_ms`.
 ///
 /// A thief could date snapshots on each of the coming days, and they would then displace genuine ones as those days
 /// arrive. So a date in the future is never believed, not even later.
@@ -229,8 +236,8 @@ async fn diff_offer<'o, S: NodeStore>(
     Ok((offer.snapshots.iter().filter(|(key, _)| !known.contains(*key)).collect(), changes))
 }
 
-/// Builds the tree for a guest's next commit. It shares the nodes of the last one, and links to what cannot be read
-/// now.
+/// Builds the snapshot tree for a guest's next commit, with links to the earlier commits that cannot be read now. It
+/// builds on `ours`, the tree that this writer has so far, or on the last commit's tree if `ours` is empty.
 async fn next_guest_tree<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -262,8 +269,9 @@ pub(in crate::session) fn fail_on_newer_format(
 }
 
 impl MergedState {
-    /// Abandons these commits of guests, and returns the resulting changes to the snapshot tree. A guest's heads enter
-    /// the version vector only if no other commit of that guest remains unmerged.
+    /// Abandons these commits of guests, that is, accepts the loss of their unreadable snapshots. Returns the resulting
+    /// changes to the snapshot tree. A guest's heads enter the version vector only if no other commit of that guest
+    /// remains unmerged.
     pub(in crate::session) fn abandon_guest_commits(&mut self, lost: &[&UnmergedCommit]) -> Vec<TreeChange> {
         let is_lost =
             |commit: &mut UnmergedCommit| commit.may_be_abandoned() && lost.iter().any(|lost| lost.link == commit.link);
@@ -278,8 +286,9 @@ impl MergedState {
     /// Returns the changes that reset the waiting records of guests whose snapshots could not be adopted because a part
     /// of the snapshot tree is lost. Call it when that part is dropped.
     ///
-    /// It is unknown how long they have waited, so the time 0 lets their snapshots keep their own times. With the last
-    /// commit's time, retention would treat them all as snapshots of one day.
+    /// It is unknown how long they have waited. A waiting record with the time 0 sets no lower bound, so their
+    /// snapshots keep their own times. With the last commit's time as the bound, retention would treat them all as
+    /// snapshots of one day.
     pub(in crate::session) fn reset_waiting_records(&self) -> Vec<TreeChange> {
         let blocked =
             self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::OwnerTreeUnreadable);

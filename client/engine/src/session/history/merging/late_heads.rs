@@ -1,8 +1,9 @@
 //! Decides which live set a merged state is based on, and which of the merged heads are late.
 //!
 //! Every head names the live set of the last prune that its writer knew. The head's state is *based on* that live set.
-//! A node *enforces* the live set by which it collects garbage. Most nodes enforce a live set only after a quorum of
-//! head replicas has agreed on it, and from then on that quorum refuses heads that do not know of the prune.
+//! A node *enforces* the live set by which it collects garbage. Before a majority of the nodes can enforce a live set,
+//! a quorum of head replicas must have agreed on it, and from then on that quorum refuses heads that do not know of the
+//! prune.
 //!
 //! A refused head may still have reached a few replicas. It is *late*: it was never acknowledged, and its data may have
 //! been deleted. All other heads are *timely*. For example:
@@ -54,12 +55,16 @@ impl<'a> StatePosition<'a> {
     /// Returns whether a prune that one of `states` is based on has made this state late.
     pub(super) fn is_late(&self, states: &[StatePosition<'_>], enforced: &EnforcedLiveSets) -> bool {
         states.iter().any(|rival| match rival.live_set.number.cmp(&self.live_set.number) {
+            // The rival's prune is older than the one that this state knows.
             Ordering::Less => false,
             Ordering::Equal => {
+                // Both may have pruned at once, like A and B in the example. A state that has merged the rival knows of
+                // its prune.
                 let is_concurrent_prune = rival.live_set.hash != self.live_set.hash;
                 let includes_rival = matches!(rival.vector.compare(self.vector), Causality::Before | Causality::Equal);
                 is_concurrent_prune && !includes_rival && enforced.has_majority(|live_set| *live_set == rival.live_set)
             }
+            // This state has missed the rival's prune, which matters once a majority enforces a newer live set.
             Ordering::Greater => enforced.has_majority(|live_set| live_set.number > self.live_set.number),
         })
     }

@@ -1,12 +1,12 @@
-//! Reads a guest's *offer*: the snapshots in its commits, which the owner's devices then copy into the vault's snapshot
-//! tree. It also reports the commits that cannot be read, and changes nothing.
+//! Reads a guest's *offer*: the snapshots in its commits, which the *owners* (the devices that are not guests) then
+//! copy into the vault's snapshot tree. It also reports the commits that cannot be read, and changes nothing.
 //!
-//! A guest's new head replaces its last one, so the new commit normally repeats the snapshots of the old commit. If the
-//! guest cannot read the old commit, those snapshots would be lost. The new commit therefore carries a *link* to the
-//! old one, and readers follow the link. Layout: FORMAT.md, "Guests".
+//! A guest's new commit normally repeats the snapshots of its last one. If the guest cannot read commit 2 when it makes
+//! commit 3, those snapshots would be lost. Commit 3 therefore carries a *link* to commit 2, and readers follow the
+//! link. Layout: FORMAT.md, "Guests".
 //!
-//! A guest may have several heads, because the replicas keep the replaced ones until an owner has merged them.
-//! Each guest has a fixed slot in the version vector, and its *counter* there orders its commits.
+//! A guest may have several heads, because the replicas keep its earlier heads until an owner has merged them. Each
+//! guest has a fixed slot in the version vector, and its *counter* there orders its commits.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -43,7 +43,7 @@ const PREFETCH_BATCH_LEN: usize = 8;
 /// Key prefix of links in a guest's tree of snapshots.
 const LINK_PREFIX: &str = "earlier/";
 
-/// A reference to one of a guest's commits.
+/// A reference to one of a guest's commits, taken from a head or from a link in a later commit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::session) struct CommitLink {
     /// The guest's version vector counter in the head that named the commit.
@@ -78,7 +78,7 @@ impl CommitLink {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::session) struct UnmergedCommit {
     pub(super) device: DeviceId,
-    /// The vector of the guest's newest head.
+    /// The version vector of the guest's newest head. Abandoning the commit adds it to the merged state's vector.
     pub(super) newest_vector: VersionVector,
     pub(in crate::session) link: CommitLink,
     /// The entries that are missing; 1 if not even their number is known.
@@ -91,8 +91,9 @@ impl UnmergedCommit {
         Self { device: newest.device.device(), newest_vector: newest.vector.clone(), link, missing_entry_count, cause }
     }
 
-    /// Returns whether the owner may abandon the commit. `NewerFormat` is instead resolved by an upgrade, and
-    /// `OwnerTreeUnreadable` by accepting the loss in the owner's own snapshot tree.
+    /// Returns whether the owner may abandon the commit, that is, accept the loss of its missing snapshots.
+    /// `NewerFormat` is instead resolved by an upgrade, and `OwnerTreeUnreadable` by accepting the loss in the owner's
+    /// own snapshot tree.
     pub(in crate::session) fn may_be_abandoned(&self) -> bool {
         matches!(self.cause, UnmergedCause::Unreachable(..) | UnmergedCause::Damaged(_))
     }
@@ -179,8 +180,8 @@ impl GuestOffer {
     /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `merged_counter`,
     /// which the owner has merged already.
     ///
-    /// If the guest's key was stolen, the thief's commits come after the genuine ones. So the first entry for a key
-    /// wins, and the limits are used up in order.
+    /// If the guest's key was stolen, the thief's commits come after the genuine ones. The first entry for a key wins,
+    /// and the limits are used up in order, so that a thief can neither replace nor crowd out genuine snapshots.
     pub(super) async fn read<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,

@@ -1,11 +1,12 @@
-//! Merges the two trees of one commit, its live files and its snapshots, into a `MergedState`: the result of merging
-//! the heads before it.
+//! Merges the two trees of one commit, its live files and its snapshots, into a `MergedState`. That state accumulates
+//! the concurrent commits, which are merged into it one by one.
 //!
 //! Each is a three-way merge of *our* tree (the state's) and *their* tree (the commit's) against a *base*, the tree of
 //! their common ancestor. If a prune has deleted the ancestor, the trees are merged without a base. Paths that differ
 //! then become conflict copies, so nothing is lost.
-//! If the user has accepted a loss, the state has `drops_unreadable` set. The lost parts are then cut from both sides,
-//! and no base is used, because against a base those parts would look like deletions.
+//!
+//! If the user has accepted that parts of the trees are lost, the state has `drops_unreadable` set. Those parts are
+//! then cut from both sides, and no base is used, because against a base they would look like deletions.
 
 use std::collections::HashSet;
 
@@ -85,7 +86,8 @@ pub(super) async fn merge_trees<S: NodeStore + Send>(
 
     // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
     let snapshots = snapshots_merge.run(store, keys, None, &mut Vec::new()).await?;
-    // Remove guests' snapshots that one side has forgotten while the other has added them.
+    // Two owners may have copied the same snapshot from a guest's head, and one of them forgotten it since. The merge
+    // keeps the other's entry, so remove the snapshots that have a tombstone on only one side.
     state.snapshots =
         tombstones::remove_forgotten(store, keys, [&state.snapshots, &commit.snapshots], &snapshots).await?;
     Ok(())
@@ -112,7 +114,8 @@ impl TreeMerge {
     }
 }
 
-/// Returns a tree without its lost tree nodes and the entries below them.
+/// Returns a tree without its lost tree nodes and the entries below them. A walk first finds the lost nodes. Then their
+/// entries are located (`LostEntries`), and the tree is rewritten without them.
 async fn without_lost_subtrees<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,

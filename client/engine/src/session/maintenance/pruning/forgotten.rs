@@ -25,9 +25,9 @@ const MAX_SEARCHED_COMMITS: usize = 8192;
 /// How far back to search for forgotten snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SearchDepth {
-    /// Only recent commits, and at most `MAX_ANCESTORS`.
+    /// Only recent commits, and at most `MAX_ANCESTORS` (256) of them.
     Recent,
-    /// The last `MAX_ANCESTORS` commits regardless of their age, and further recent ones.
+    /// Up to `MAX_ANCESTORS` (256) commits of any age. Beyond those, only recent ones, up to `MAX_SEARCHED_COMMITS`.
     Thorough,
 }
 
@@ -137,7 +137,7 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
         if !first_unreadable.is_lost_metadata() {
             return Err(first_unreadable.error);
         }
-        // A part of the snapshot's tree is gone, so the affected files and bytes are unknown.
+        // A part of the snapshot's tree is gone, so the affected files and bytes are unknown. `bytes: 0` reports that.
         let view = session.inner.cluster.members().view();
         let absent_node_count = view.all_members().iter().filter(|node| !view.up.contains(*node)).count();
         let snapshot = forgotten.id.clone();
@@ -162,8 +162,8 @@ async fn hold_if_all_exist(
     stripes: Vec<StripeId>,
     live_set_number: u64,
 ) -> Result<FailedHolds, SessionError> {
-    // A hold takes shards out of the trash. If too few of them are left, every member would be notified of a data loss,
-    // so check first.
+    // A hold takes shards out of the trash, so their stripe counts as needed again. If too few of them are left, the
+    // nodes would report it as lost and every member would be notified. So check first.
     let missing = session.cluster().auditor().find_missing(&stripes).await;
     if !missing.stripes.is_empty() {
         return Ok(FailedHolds { stripes: missing.stripes.into_keys().collect(), silent_nodes: missing.silent });

@@ -36,8 +36,8 @@ pub(super) struct FailedHolds {
 }
 
 impl StripeLiveness<'_> {
-    /// Announces the live set with this number to all reachable nodes. Each replies with the live set that it enforces,
-    /// and its progress.
+    /// Announces the live set with this number to all reachable nodes. Each replies with the live set by which it
+    /// collects garbage, and how much it has moved to the trash.
     pub async fn announce_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         self.session.inner.cluster.auditor().announce_live_set(self.session.vault_id(), live_set).await
     }
@@ -94,7 +94,8 @@ impl StripeLiveness<'_> {
         let mut headers = self.headers(stripes);
         while let Some((stripe, header)) = headers.next().await {
             match header {
-                // A stripe that was written under this live set or a later one survives it without a hold.
+                // `born` is the live set under which the stripe was written. With this one or a later one, it needs no
+                // hold.
                 Ok(header) if header.born >= live_set_number => {}
                 Ok(header) => _ = required_shards.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = failed.stripes.insert(stripe),
@@ -140,8 +141,8 @@ impl Writer {
             let live_set = self.session.liveness().load_live_set(live_set_id.hash).await?;
             let unlisted = self.session.liveness().unlisted_stripes(&live_set, needed.stripes());
             hold_tree_stripes(self, unlisted, live_set_id.number).await?;
-            // A gift may have been created during that prune. A lost gift must not block all commits, so lost stripes
-            // are ignored here.
+            // A gift may have been created during that prune, so the live set may omit its stripes. A lost gift must
+            // not block all commits, so lost stripes are ignored here.
             let mut gift_stripes = PinnedGifts::load(&self.session, Box::pin(self.gifts()).await?).await.stripes();
             gift_stripes.retain(|stripe| !live_set.contains(stripe));
             if !gift_stripes.is_empty() {
@@ -167,8 +168,9 @@ async fn hold_tree_stripes(writer: &Writer, stripes: Vec<StripeId>, live_set_num
     session.liveness().hold(stripes.into_iter(), live_set_number).await
 }
 
-/// Places a hold on whatever is left of the next commit's stripes. This is for a commit that replaces a lost state,
-/// when it is unknown which of them the last live set has moved to the trash.
+/// Places holds on all stripes of the next commit, without consulting the last live set, and ignores those that are
+/// already gone. This is for a commit that replaces a lost state or undoes a theft, when it is unknown which stripes
+/// the last live set has moved to the trash.
 pub(crate) async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
     let needed = needed_footprint(writer, &Progress::default()).await?;
     writer.session.liveness().try_hold(needed.stripes(), writer.working.live_set.number).await.map(drop)

@@ -1,7 +1,9 @@
 //! Keeps a record of the weakest scheme among a vault's stripes, so that a device can warn about old data with too
 //! little parity without scanning the vault.
 //!
-//! The record is in the device's settings. *Recoding* rewrites such data with the current scheme.
+//! The *weakest* scheme is the one that tolerates the fewest node failures. The record is in the device's settings. The
+//! *widest* scheme, the one with the largest k, is recorded too, because it tolerates fewer failures once the cluster
+//! has fewer nodes than it has shards. *Recoding* rewrites weak data with the current scheme.
 
 use potluck_proto::capacity::planner::{failures_tolerated, is_worth_recoding};
 use potluck_proto::stripe::Scheme;
@@ -60,7 +62,8 @@ impl SchemeChoice<'_> {
         self.record_weakest_scheme(scheme)
     }
 
-    /// Returns the weakest scheme of the vault's data that is recorded on this computer.
+    /// Returns the weakest scheme of the vault's data that is recorded on this computer, or else the scheme for new
+    /// data. It considers this device's record, that of the computer's nightly device, and the widest scheme.
     pub(crate) fn recorded_weakest_scheme(self) -> Scheme {
         self.session
             .folder()
@@ -68,7 +71,8 @@ impl SchemeChoice<'_> {
             .unwrap_or(self.session.scheme())
     }
 
-    /// Returns the weakest scheme in a state and its snapshots, or `None` if no stripe header is found.
+    /// Returns the scheme with the fewest parity shards in a state and its snapshots, or `None` if no stripe header is
+    /// found. Fails if a part of a tree cannot be read.
     pub(crate) async fn scan_weakest_scheme(self, state: &State) -> Result<Option<Scheme>, SessionError> {
         let mut needed = self.session.liveness().survey_state(state).await;
         let mut weakest = None::<Scheme>;

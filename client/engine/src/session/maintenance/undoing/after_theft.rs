@@ -1,5 +1,6 @@
 //! Opens the writer for an undo after a theft. It starts from the vault's state at an earlier time, and its commit
-//! supersedes all current heads without merging them.
+//! supersedes all current heads without merging them. The newest state is no safe base, because a thief's tree can have
+//! an unchanged id while its pointers lead nowhere.
 
 use crate::local::home;
 use crate::session::gifts::record;
@@ -10,13 +11,14 @@ use crate::session::write::writer;
 use crate::session::{CommitLog, LostState, Session, SessionError, State, Writer};
 
 /// Returns a writer that supersedes all heads with the state at `time_ms`, and the newest state if it is readable.
-/// Gifts that have ended since then stay ended.
+/// Gifts that have ended since then stay ended. If the newest state cannot be read, all gifts end.
 pub(super) async fn writer_from_old_state(
     session: &Session,
     log: &CommitLog,
     time_ms: u64,
 ) -> Result<(Writer, Option<State>), SessionError> {
     let heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
+    // Opening the writer below resets this setting, so remember it.
     let weakest_scheme = session.inner.profile().weakest_scheme_in_use;
     let newest_state = session.history().state_of(&heads).await.ok();
     // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just

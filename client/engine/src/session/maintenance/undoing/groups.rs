@@ -1,9 +1,10 @@
 //! The part of an *undo*, which restores a vault's earlier files, that handles file groups: SQLite databases and Git
 //! repositories, whose files (*members*) are valid only together. See `crate::file_group`.
 //!
-//! A group's *state* is its members at one time. Normally the undo builds on the newest vault, and `restore_group` adds
-//! the `old` state, that of the chosen time. After a theft it builds on the old vault, and `add_newer_group` adds the
-//! `newest` state. In both cases, `in_commit` is the state in the commit that is being built.
+//! A group's *state* (a `GroupVersion`) is its members at one time. Normally the undo builds on the newest vault, and
+//! `restore_group` adds the `old` state, that of the chosen time. After a theft, the newest vault cannot be trusted.
+//! The undo then builds on the old vault, and `add_newer_group` adds the `newest` state. In both cases, `in_commit` is
+//! the state in the commit that is being built.
 //!
 //! A member is *significant* if changing it changes the group. Folders, Git's index and files that merely reading
 //! creates, such as lock files, are not. A group's *root* is the path of its database file or Git folder.
@@ -60,6 +61,8 @@ impl GroupAction {
         match if_changed {
             IfChanged::Revert => Self::Revert,
             IfChanged::CopyOldStateBeside => {
+                // A member may be missing for a harmless reason, or because it was deleted, as may happen to a
+                // database's `-wal` file. A copy of the old state loses nothing in either case.
                 Self::KeepCurrent { may_have_lost_data: only_lacks_members || (is_repository && missing_count > 0) }
             }
             IfChanged::Ignore => Self::Ignore,
@@ -226,7 +229,9 @@ impl UndoRun<'_> {
         })
     }
 
-    /// Gives `wanted` the group's name. The `in_commit` state is kept beside it, unless `wanted` includes it.
+    /// Gives `wanted` the group's name. The `in_commit` state is kept beside it, unless `wanted` includes it. Changes
+    /// nothing if there is no free name for `in_commit`. If the group's path is blocked, `wanted` goes beside it
+    /// instead.
     async fn replace_group(&mut self, in_commit: &GroupVersion, wanted: &GroupVersion) -> Result<(), SessionError> {
         if !self.is_subset(in_commit, wanted) && self.put_copy_beside(in_commit, "newer").await? == Placement::NoName {
             return Ok(());

@@ -1,11 +1,12 @@
-//! The part of an *undo*, which brings back what a vault had at a chosen earlier time, that restores snapshots.
+//! Restores snapshots during an *undo*. An undo brings back what a vault had at a chosen earlier time, in its *old
+//! state*.
 //!
 //! It searches two sources: the past states that the nodes keep in their commit log, and the parents of the newest
 //! commits. A snapshot is restored only if all its data is still available.
 //!
-//! After a theft, the undo starts from the old state instead of the newest one. A snapshot that the thief has added is
-//! then filed as a guest's, under the thief's device, so that it neither counts as the latest nor supplies chunks to
-//! later backups.
+//! After a theft (`UndoMode::RebuildFromOld`), the undo starts from the old state instead of the newest one. A snapshot
+//! that the thief has added is then filed under the thief's device, as if a guest (a device that may only add
+//! snapshots) had made it. So it neither counts as the latest nor supplies chunks to later backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +32,8 @@ struct SnapshotSearch {
 }
 
 impl UndoRun<'_> {
-    /// Restores the snapshots that one of the past `states`, given oldest first, lists and the newest state lacks.
+    /// Restores the snapshots that one of the past `states` lists and the newest state lacks. The `states` are given
+    /// oldest first. They begin at `old_state`, or earlier if `deleted_since_ms` is set.
     pub(super) async fn restore_snapshots(
         &mut self,
         log: &CommitLog,
@@ -135,6 +137,7 @@ impl UndoRun<'_> {
         oldest: Option<&State>,
         newest_state: &State,
     ) -> Result<(), SessionError> {
+        // `forgotten` searches the ancestors of the current heads' commits.
         for listed in self.session.maintenance().forgotten(newest_state).await.unwrap_or_default() {
             let is_in_range = oldest.is_some_and(|oldest| listed.snapshot.time_ms > oldest.committed_ms);
             if listed.snapshot.complete
@@ -160,6 +163,7 @@ impl UndoRun<'_> {
     }
 
     /// Takes over, as the owner's own, the snapshots that a device for scheduled backups made before it was stolen.
+    /// Since that device is distrusted now, they would otherwise never count as the user's latest backup.
     async fn take_over_nightly_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
             let is_by_nightly_device = listed.guest.is_some_and(|guest| self.session.devices().is_nightly(guest));

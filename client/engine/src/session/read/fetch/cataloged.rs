@@ -32,11 +32,11 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// Where a reader gets tree nodes and chunk lists.
 #[derive(Clone, Default)]
 pub(in crate::session) enum MetadataSource {
-    /// From the cluster, through the memory cache. Only a session with a disk cache, such as a mount, uses the catalog
-    /// too.
+    /// The default: from the memory cache, or else from the cluster. A session with a disk cache, such as a mount, also
+    /// tries the catalog before the cluster.
     #[default]
     Cluster,
-    /// From the catalog, in any session. Objects that it lacks are fetched and added.
+    /// From the catalog, in any session. Objects that it lacks, and those in suspect stripes, are fetched and added.
     Catalog,
     /// Like `Catalog`, but each object in the sampled stripes is fetched from the cluster once. An integrity check uses
     /// this.
@@ -47,7 +47,8 @@ pub(in crate::session) enum MetadataSource {
     CatalogOnly,
 }
 
-/// Which objects an integrity check must fetch from the cluster, and which of them it has fetched.
+/// Which objects an integrity check must fetch from the cluster (those in the `sample` of stripes), and which of them
+/// it has fetched. The `journal` saves the latter on disk, so that an interrupted check can resume.
 pub(in crate::session) struct RecheckProgress {
     sample: StripeSample,
     journal: Arc<JobJournal>,
@@ -219,7 +220,8 @@ impl Fetcher {
         let start = run.first()?.range().start;
         let end = run.iter().map(|pointer| pointer.range().end).max()?;
         // Fetch the stripe's header separately. A read that has to find the header would also fetch the first block,
-        // which is of no use here. Right after a failure, that search would only fail slowly again.
+        // which is of no use here. Skip this if a read of the stripe has just failed, because looking for the header
+        // would fail slowly too.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }

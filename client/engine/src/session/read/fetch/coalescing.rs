@@ -2,9 +2,12 @@
 //! mount.
 //!
 //! A stripe is divided into *areas* of 1 MiB. The tree nodes and files of a folder are stored together, so a program
-//! that reads the whole folder soon needs the whole area. An area is fetched after several small reads, or
-//! speculatively by spending *credit*, which reading small files earns. A single lookup therefore fetches nothing
-//! extra.
+//! that reads the whole folder soon needs the whole area. An area is fetched after several small reads in it, or
+//! speculatively.
+//!
+//! *Credit* is the number of bytes that may be fetched speculatively. Fetching a small file earns six times its size,
+//! and a read that an area serves earns twice its size. So about 170 KiB of small files pay for one area, while a
+//! single lookup fetches nothing extra.
 //!
 //! Areas go into the disk cache, because `cp -r` reads files in no useful order. To avoid fetching bytes twice, an area
 //! is never fetched whole once much of it has been read directly.
@@ -40,7 +43,7 @@ const SMALL_READS_PER_FETCH: usize = 8;
 /// An area is not fetched whole once larger reads have fetched more than this many of its bytes.
 const DIRECT_READ_LIMIT: u64 = AREA_LEN / 8;
 
-/// Maximum areas in memory. This is more than the credit can pay for.
+/// Maximum areas in memory. It exceeds the 16 that a full credit pays for, so one round of speculation fits.
 const MAX_CACHED_AREAS: usize = 24;
 /// Maximum areas whose read statistics are remembered.
 const MAX_TRACKED_AREAS: usize = 8192;
@@ -160,6 +163,7 @@ impl AreaPolicy {
         } else {
             stats.fetched_directly += len;
         }
+        // Without enough small reads, the area is fetched only if the credit pays for it.
         let reason = if stats.small_reads >= SMALL_READS_PER_FETCH {
             FetchReason::ManySmallReads
         } else {

@@ -2,7 +2,7 @@
 //!
 //! A `PartSource` lists the files' *parts*: inline bytes, or slices of chunks. The stream joins neighbouring chunks
 //! into *groups*, and starts one fetch for each group. The fetches wait in `queue`, and their results in `ready`. The
-//! *window* is the memory that both occupy.
+//! *window* is the memory that both occupy. Each result is a `StreamItem`: either bytes or an unreadable range.
 //!
 //! Failures are delivered in order too: the stream returns all bytes before an unreadable chunk, and can continue after
 //! it.
@@ -152,6 +152,7 @@ impl FileStream {
     /// Returns whether to start another fetch. Read-ahead pauses at a failure: the caller may stop there, and in an
     /// outage each further chunk list would fail slowly.
     fn may_read_ahead(&self) -> bool {
+        // Either the read that was queued last cannot be located, or the caller's next item is a failure.
         let has_failed =
             matches!(self.queue.back(), Some(QueuedRead::Unlocatable(_))) || matches!(self.ready.front(), Some(Err(_)));
         self.window_used < self.window_limit && !self.is_all_queued && !has_failed
@@ -213,6 +214,7 @@ impl FileStream {
 
     /// Groups the `first` chunk with those that follow it both in the file and in its stripe.
     async fn collect_group(&mut self, first: ChunkSlice) -> ChunkGroup {
+        // With a limit of 0, the stream's first group has only one chunk.
         let max_stored_len = if self.has_started_fetching { GROUP_LIMIT } else { 0 };
         let max_plaintext_len = self.window_limit.min(GROUP_LIMIT as usize);
         let mut group = ChunkGroup::new(first);

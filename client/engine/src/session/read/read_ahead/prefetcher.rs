@@ -90,7 +90,8 @@ pub(super) async fn run_prefetcher(file: FileReader, mut run: watch::Receiver<Se
         let is_over = tokio::select! {
             biased;
             changed = run.changed() => changed.is_err(),
-            // The position can change without a wake-up, so the reader is idle only if it is still the same.
+            // The reader updates the position at each read, but wakes this task only now and then. So it is idle only
+            // if the position is still the same.
             () = prefetcher.wait_until_idle() => *run.borrow() == last_position,
         };
         if is_over {
@@ -114,7 +115,8 @@ impl Prefetcher {
         let keep_behind_bytes = MAX_READ_DISTANCE.min(window);
         self.held.retain(|chunk| chunk.end_offset.saturating_add(keep_behind_bytes) > run.end);
         self.next_offset = self.next_offset.max(run.end);
-        // A long run bypasses the operating system's page cache, which it would flood.
+        // The chunks of a long run are written to the disk cache past the operating system's page cache, which they
+        // would flood.
         let write_mode = if run.is_long() { WriteMode::Direct } else { WriteMode::Buffered };
         while self.next_offset < self.file.size().min(run.end.saturating_add(window)) {
             let lead = self.next_offset - run.end;
@@ -151,6 +153,7 @@ impl Prefetcher {
                 break;
             }
             if shared.fetcher.check_cache_and_prefetch(&chunk).await {
+                // The chunk is a hole, or is cached in memory or on disk, so it needs no fetch.
                 self.next_offset = end_offset;
                 break;
             }

@@ -1,7 +1,11 @@
 //! One attempt to commit: stores the commit object, signs a head that points to it, and writes that head to a quorum.
 //!
 //! The writer's *counter* is its entry in the head's version vector (see `counters`). It is saved as unacknowledged
-//! before the head is sent, so that it is never used twice, even after a crash.
+//! before the head is sent, and as acknowledged only when the writer closes. A device that finds it unacknowledged, as
+//! after a crash, starts a new entry, so that no counter is ever used twice. The file belongs to the writer's *seat*,
+//! the slot that it has locked on this device.
+//!
+//! The writer's `working` state is the one that it commits, and its `base` is the one that it last read or committed.
 
 use std::time::Duration;
 
@@ -126,11 +130,11 @@ fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<Sig
     Ok(head)
 }
 
-/// Saves `counter` as used and unacknowledged, and calls the writer's hook.
+/// Saves `counter` as used and unacknowledged, and calls the writer's `before_sending` hook with the commit's stamp.
 fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<(), SessionError> {
-    // A checkpoint records its acknowledgement only in memory, in `unsaved_counter`. While that is set, the disk still
-    // says "unacknowledged", so after a crash the device would start a new entry in the version vector, and no further
-    // save is needed. A guest's entry is fixed, though, so it must save every count.
+    // If `unsaved_counter` is set, this writer's previous commit was acknowledged, but the disk still says
+    // "unacknowledged". After a crash the device would start a new entry in the version vector, so no further save is
+    // needed. A guest cannot start a new entry, because its certificate fixes its number, so it must save every count.
     let is_unacknowledged_on_disk = writer.unsaved_counter.take().is_some();
     if !is_unacknowledged_on_disk || writer.session.is_guest() {
         writer.seat.set_counter(&WriterCounter { is_all_acknowledged: false, ..counter })?;

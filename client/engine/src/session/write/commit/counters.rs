@@ -1,7 +1,8 @@
 //! Chooses the version vector entry for a writer's next head.
 //!
 //! A writer owns one entry of the version vector. The entry is identified by a random `writer_number`, and its
-//! `counter` grows by one with each commit. Both are saved in the device's folder.
+//! `counter` grows by one with each commit. Both are saved in the device's folder, through `writer.seat`. While a
+//! writer is open, its `unsaved_counter` may be newer than that.
 //!
 //! A counter claims that a head includes all earlier heads of its writer number. So the number may be used again only
 //! if every head sent under it was acknowledged. Otherwise the writer picks a new number. A guest is the exception,
@@ -34,20 +35,20 @@ pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionErro
     Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
 }
 
-/// Makes the next head supersede an earlier one of ours that most replicas refused because of a prune. A replica that
-/// had missed the prune may have accepted that head, and would otherwise keep it.
+/// Makes the next head supersede an earlier one of ours that most replicas refused, because it did not know of the
+/// newest prune. A replica that had missed the prune may have accepted that head, and would otherwise keep it.
 pub(super) fn include_refused(writer: &mut Writer, newest: &Heads) {
     let Some(refused) = writer.refused_counter.take() else { return };
-    // A clone may have used the same counter for a head that was acknowledged. Only if the heads are certain to be
-    // complete has that one been merged, so that superseding it loses nothing.
+    // A clone may have used the same counter for a head that was acknowledged. Superseding that head loses nothing only
+    // if it has been merged, and that is certain only if the heads are complete.
     let are_heads_complete = newest.stale.is_none();
     if are_heads_complete && writer.working.vector.get(refused.writer_number) < refused.counter {
         writer.working.vector.set(refused.writer_number, refused.counter);
     }
 }
 
-/// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
-/// this machine, whose head need not include ours.
+/// Finds an owner's head whose entry for this writer is exactly `counter`, so that it includes the head sent under that
+/// counter. A higher count does not qualify: it comes from a clone of this machine, whose head need not include ours.
 pub(super) fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Option<&SignedHead> {
     heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.writer_number) == counter.counter)
 }

@@ -1,11 +1,13 @@
-//! The steps of a commit that only a guest takes.
+//! The steps of a commit that only a *guest* takes: a device that may add snapshots, but cannot change or remove
+//! anything else.
 //!
 //! A guest's commit holds only its own snapshots. An *owner* (a device that is not a guest) later *adopts* them, by
 //! copying them into the vault's snapshot tree.
 //!
 //! A guest has a fixed entry in the version vector, so two computers that share its key count up the same entry. If
 //! they commit at the same instant, their heads are *twins*: they differ, but have equal vectors. Replicas return one
-//! twin as the guest's current head, and the other among its unmerged heads.
+//! twin as the guest's current head, and the other among its *unmerged* heads, which they keep until an owner has
+//! merged them.
 
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
 
@@ -34,7 +36,7 @@ pub(super) async fn merge_twin_heads(writer: &mut Writer) -> bool {
     twins.retain(|head| head.id() != just_committed.head);
     let trees_before = tree_ids(&writer.working.files, &writer.working.snapshots);
     if let Err(error) = session.history().merge(&mut writer.upload, &mut writer.working, &twins).await {
-        // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
+        // Our commit is still acknowledged, and the replicas keep the twin until an owner's next commit merges it.
         tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
     }
     writer.needs_commit |= tree_ids(&writer.working.files, &writer.working.snapshots) != trees_before;

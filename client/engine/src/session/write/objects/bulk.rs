@@ -1,11 +1,12 @@
-//! Uploads the large files of the gateways' object store. They go into stripes that are separate from those of the
-//! `Writer` that all requests share.
+//! Uploads the large files of the gateways' object store. All S3, WebDAV and restic requests share one `Writer`, whose
+//! commit waits for all its stripes. So large files go into separate stripes, where they delay no other request.
 //!
 //! No commit waits for these stripes. Therefore a chunk may be passed to the writer, which builds the file's entry,
 //! only once its stripe is *placed*, that is, stored on the nodes.
 //!
-//! Files take turns to *pack* their chunks, that is, to append them to the one *open* stripe. That stripe is then
-//! *closed*, coded and sent. Until it has an id, a *sequence* number identifies it.
+//! Files take turns to *pack* their chunks, that is, to append them to the one *open* stripe. The oldest upload
+//! normally goes first (see `queue`). A full stripe is *closed*, coded and sent. Until it has an id, a *sequence*
+//! number identifies it.
 //!
 //! A stripe leaves this computer either for its holders, or for a *helper* node that distributes it. A stripe with a
 //! helper costs this computer no bandwidth, so more stripes may be in flight then.
@@ -40,7 +41,8 @@ const FAST_UPLINK_RATE: f64 = 4e6;
 /// How long an upload waits for the uplink.
 const UPLINK_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How often a waiting upload checks the queue, whose order also changes with time.
+/// How often a waiting upload checks the queue. Its order changes without a notification, as when an upload becomes
+/// overdue.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why the open stripe is to be sent.
@@ -131,8 +133,8 @@ impl BulkUploader {
         })
     }
 
-    /// After a prune, writes the new live set's number into all further stripes, and stops deduplicating against older
-    /// chunks.
+    /// After a prune, writes the number of its live set (the list of stripes that stay) into all further stripes, and
+    /// stops deduplicating against older chunks, which that prune may have omitted.
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
         // A stripe survives all live sets up to the number in its header.

@@ -1,12 +1,14 @@
 //! Uploads a file whose bytes a gateway pushes as they arrive. It is chunked exactly like a file that is read from
 //! disk, so the two deduplicate against each other.
 //!
-//! Chunks are *sealed* (compressed and encrypted), appended to a stripe, and *placed* (stored on the nodes) with it. A
-//! file of up to `CHUNK_MIN` bytes is a single chunk, which goes through the `Writer` that all requests share, and is
-//! sent with its commit. A *large* file's chunks go through the bulk uploader, which has stripes of its own.
+//! Chunks are *sealed* (compressed and encrypted), appended to a stripe, and *placed* (stored on the nodes) with it.
+//! Sealing yields a `SealOutcome`: a new chunk, or a duplicate of a stored one. A file of up to `CHUNK_MIN` bytes is a
+//! single chunk, which goes through the `Writer` that all requests share, and is sent with its commit. A *large* file's
+//! chunks go through that writer's *bulk uploader* (see `bulk`), which has stripes of its own.
 //!
-//! Only that writer and its bulk uploader know the file's stripes until a commit references them. So the upload is
-//! *bound* to the writer, and fails if the writer does.
+//! Only the shared writer and its bulk uploader know the file's stripes until a commit references them. So the upload
+//! is *bound* to the writer, and fails if the writer does. `close_on_error` ends the writer after any error but a full
+//! quota.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,7 +157,8 @@ impl ObjectUpload {
         Ok(chunks.map_err(VaultError::from)?)
     }
 
-    /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly.
+    /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly. Returns
+    /// the file's `LargeUpload`, so that the caller can finish it.
     async fn send_chunks(&mut self, chunks: Vec<SealOutcome>) -> Result<&LargeUpload, ObjectError> {
         let bulk = self.binding.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
         // Chunks that deduplicate against unreadable stripes become new chunks again.
@@ -202,7 +205,7 @@ impl ObjectUpload {
     }
 }
 
-/// Returns the bytes that those chunks will take in stripes that are not duplicates.
+/// Returns the stored size of the new chunks among these. Duplicates take no space.
 fn new_stored_bytes(chunks: &[SealOutcome]) -> u64 {
     let mut bytes = 0;
     for chunk in chunks {
@@ -232,8 +235,8 @@ impl UploadedObject {
             return Ok(entry);
         }
         Box::pin(upload.append_placed_chunks(open)).await?;
-        // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The commit
-        // must then ask the nodes to keep them.
+        // A prune during the upload has omitted the file's first stripes from its live set, since no tree referenced
+        // them. The commit must then place holds on them, which make the nodes keep them.
         open.writer.working.needs_holds |= open.was_pruned_since(upload.binding()?);
         for chunk in small_file_chunks {
             let packed = open

@@ -149,8 +149,8 @@ impl SharedWriter {
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
         // Drop a writer that has failed.
         slot.take_if(|open| open.binding.failure().is_some());
-        // If changes are waiting, the writer was refreshed for them, and their commit will merge the newest heads
-        // anyway.
+        // If callers are waiting for a commit, the writer was refreshed for their changes, and that commit will merge
+        // the newest heads anyway.
         let needs_refresh = |open: &OpenWriter| purpose == WriterUse::Transaction && open.waiting.is_empty();
         if slot.as_ref().is_none_or(needs_refresh) {
             if let Some(error) = self.failure_since(requested_at) {
@@ -222,6 +222,7 @@ impl SharedWriter {
     fn update_binding(&self, OpenWriter { writer, binding, .. }: &mut OpenWriter) {
         let live_set = writer.working.live_set;
         if live_set != binding.live_set {
+            // New stripes must survive the prune's live set, and that live set may omit the chunks seen so far.
             writer.upload.stamp_with_live_set_number(live_set.number);
             writer.upload.forget_chunks();
             binding.bulk.follow_live_set(live_set.number);
@@ -270,9 +271,9 @@ impl SharedWriter {
     }
 }
 
-/// Empties the writer's working state if one of the `heads` includes all of it, so that the next merge starts from that
-/// head alone. A prune may have moved data to new stripes, and a merge would keep our old pointers. No changes may be
-/// waiting for a commit.
+/// Empties the writer's working state (the one that its next commit builds on) if one of the `heads` includes all of
+/// it, so that the next merge starts from that head alone. A prune may have moved data to new stripes, and a merge
+/// would keep the working state's pointers into the old ones. No changes may be waiting for a commit.
 fn discard_superseded_state(writer: &mut Writer, heads: &Heads) {
     let our_vector = &writer.working.vector;
     let is_superseded =

@@ -3,8 +3,9 @@
 //! A new snapshot starts as a *draft*: an editable copy of the previous snapshot's tree. So unchanged files are not
 //! read or stored again. A *key* is an entry's name in a tree: a file's path, or the name of a snapshot in the snapshot
 //! tree.
-//! A guest's commits hold only its own snapshots. The other devices later copy those into the vault's snapshot tree,
-//! where their keys name the guest as the author.
+//!
+//! A *guest* is a device that may only add snapshots, and its commits hold only its own. The other devices later copy
+//! those into the vault's snapshot tree, where their keys name the guest as the author.
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
@@ -87,6 +88,7 @@ impl Writer {
                 let change_index = draft.changes.len();
                 draft.pending_lists.push((change_index, content));
             }
+            // The file is finished already or has no pending chunk references, so nothing needs to be deferred.
             file => resumable::set_content(self, &mut entry, file).await?,
         }
         self.set_in_draft(draft, key, Some(entry)).await
@@ -128,7 +130,7 @@ impl Writer {
         self.save_snapshot_as(None, draft, snapshot_fields, replaced).await
     }
 
-    /// Saves a draft as a snapshot that is attributed to the guest `guest_author`.
+    /// Like `save_snapshot`, but attributes the snapshot to the guest `guest_author`, if there is one.
     pub(crate) async fn save_snapshot_as(
         &mut self,
         guest_author: Option<DeviceId>,
@@ -137,8 +139,8 @@ impl Writer {
         replaced: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
         flush_draft(self, draft).await?;
-        // The caller may save this draft again after later commits. Its tree reuses old stripes, which a prune may omit
-        // in between, so each of those commits must ask the nodes to keep them.
+        // The caller may save this draft again after later commits. The draft's tree references old stripes, and a
+        // prune in between may omit them. So each later commit must ask the nodes to keep its stripes.
         self.references_old_chunks = true;
         self.insert_snapshot(guest_author, replaced, Snapshot { files: draft.files.clone(), ..snapshot_fields }).await
     }
@@ -175,8 +177,8 @@ impl Writer {
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
-    /// Applies changes to the snapshot tree. Removing a guest's snapshot also adds a *tombstone*, which keeps it from
-    /// being merged in again.
+    /// Applies changes to the snapshot tree. Of several changes to one key, the first wins. Removing a guest's snapshot
+    /// also adds a *tombstone*, which keeps it from being merged in again.
     pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<TreeChange>) -> Result<(), SessionError> {
         let keys = self.session.inner.keys.clone();
         let is_guest = self.session.is_guest();
@@ -191,8 +193,8 @@ impl Writer {
             }
         }
         let root = tree::apply(&mut self.upload, &keys, &self.working.snapshots, changes.clone()).await?;
-        // Once the other devices have copied a guest's earlier snapshots, it drops them by rebuilding its tree from
-        // only these changes.
+        // A guest remembers its uncommitted changes. Once the other devices have copied its earlier snapshots, it
+        // rebuilds its tree from these changes alone (see `drop_adopted_snapshots`).
         if is_guest {
             self.guest_snapshot_changes.extend(changes);
         }

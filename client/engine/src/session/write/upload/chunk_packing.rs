@@ -3,9 +3,12 @@
 //! To *seal* a chunk is to compress and encrypt it, and to *pack* it is to append it to the open stripe. Chunks are
 //! sealed in parallel and packed in order. A *source* is a reader of a file's bytes. A very short file is stored
 //! *inline*, in its tree entry, and has no chunks.
-//! The pool that seals chunks also finds duplicates: among the chunks that this upload *remembers*, and in the vault's
-//! deduplication index. A repack, which moves chunks out of old stripes, uses `copy_of`, `begin_moving` and
-//! `pack_moved`.
+//!
+//! The pool that seals chunks also finds duplicates. It searches the chunks that this upload *remembers* in memory, and
+//! then the vault's deduplication index.
+//!
+//! A repack moves chunks out of old stripes. It looks for an existing copy with `copy_of`, and otherwise fetches the
+//! chunk with `begin_moving` and packs it with `pack_moved`.
 
 use std::collections::{HashSet, VecDeque};
 use std::io::Read;
@@ -159,6 +162,7 @@ impl Upload {
     ) -> Result<ChunkRef, SessionError> {
         Progress::add(&progress.bytes_read, plain.len() as u64);
         let hashed = HashedChunk { id: seal::chunk_id(&self.destination.keys, &plain), plain };
+        // Offer the chunk to the disk cache, so that a mount can read its own writes locally.
         self.sealer_pool.cache(std::slice::from_ref(&hashed));
         let sealed = self.sealer_pool.seal_one(&mut self.inline_sealer, hashed).map_err(VaultError::from)?;
         self.pack_unless_duplicate(sealed, &mut UploadStats::default(), progress).await
@@ -246,7 +250,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Packs a chunk unless it is a duplicate.
+    /// Packs a chunk unless it is a duplicate. A duplicate is reused only if its stripe is still readable (see
+    /// `reuse.rs`).
     pub(in crate::session) async fn pack_unless_duplicate(
         &mut self,
         chunk: SealOutcome,
@@ -276,7 +281,7 @@ impl Upload {
         self.pack(&new).await
     }
 
-    /// Returns the id of this upload's stripe with this running number, if that stripe is certain to be on the nodes.
+    /// Returns the id of this upload's stripe with this sequence number, if that stripe is certain to be on the nodes.
     fn id_if_stored(&self, sequence: u64) -> Option<StripeId> {
         let is_idle = self.tracker.status.lock().pending == 0;
         if is_idle { self.stripe_id(sequence) } else { None }
@@ -297,6 +302,7 @@ impl Upload {
         if self.quota_allowance.try_reserve(bytes) {
             return Ok(());
         }
+        // Only a limited allowance can have refused the bytes.
         let QuotaAllowance::Left(_, quota) = self.quota_allowance else { return Ok(()) };
         // A gateway sets `may_exceed_quota` for files that may use the small excess that nodes allow.
         let fits_in_excess =
@@ -313,7 +319,7 @@ impl Upload {
         let pointer = match self.data.packer.append(chunk) {
             Some(pointer) => pointer,
             None => {
-                // The stripe is within our limit, but the packer's own limit is reached.
+                // The stripe is within the lane's `stripe_limit`, but the packer has no space for the chunk.
                 self.close_stripe(LaneKind::Data, NextStripe::Follows).await?;
                 let too_long = || SessionError::Internal("a chunk is longer than a block".into());
                 self.data.packer.append(chunk).ok_or_else(too_long)?

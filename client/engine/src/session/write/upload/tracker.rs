@@ -82,8 +82,9 @@ pub(in crate::session::write) struct UploadTotals {
     pub(in crate::session::write) degraded: bool,
 }
 
-/// Codes a closed stripe, stores it on the nodes, and calls `record` with it. Only then does it count as sent. The
-/// stripe has `data_len` bytes before coding.
+/// Codes a closed stripe, stores it on the nodes, and calls `record`, which adds it to the catalog. Only then does it
+/// count as sent. The stripe has `data_len` bytes before coding. The caller lowers the tracker's `pending` count
+/// afterwards.
 pub(super) async fn place<F: Future<Output = Result<(), SessionError>>>(
     destination: &UploadDestination,
     signer: pack::StripeSigner,

@@ -41,8 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An automatic scheme with at most this many parity shards is used without first probing which nodes are up.
 const MAX_PARITY_WITHOUT_PROBE: usize = 2;
 
-/// Takes a seat, reads and merges the heads, and chooses the scheme. The heads of `state_to_abandon` are superseded
-/// instead of merged.
+/// Takes a seat, reads and merges the heads, and chooses the scheme. The lost heads of `state_to_abandon` are not
+/// merged. The next commit only includes their version vectors, so that the replicas drop them.
 pub(super) async fn open_writer(
     session: &Session,
     quorum_timeout: Duration,
@@ -171,7 +171,7 @@ fn prepare_guest_state(
     own_heads: &[SignedHead],
     seat: &WriterSeat,
 ) -> Result<(), SessionError> {
-    // That is needed only if there has been a prune since the guest's earlier backups.
+    // The nodes must be asked to keep those stripes only if there has been a prune since the guest's earlier backups.
     working.needs_holds = base.live_set != Some(working.live_set.hash)
         || own_heads.iter().any(|head| LiveSetId::named_by(head) != working.live_set);
     if working.snapshots.as_ref().is_some_and(|root| root.count >= MAX_GUEST_ENTRIES) {
@@ -186,7 +186,8 @@ fn prepare_guest_state(
     Ok(())
 }
 
-/// Updates this device's records of the weakest and the widest scheme with which the vault's data is coded.
+/// Updates this device's records of the weakest and the widest scheme with which the vault's data is coded. They let it
+/// warn about data with too little parity without scanning the vault (see `maintenance/recoding/weakest_scheme.rs`).
 async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) -> Result<(), SessionError> {
     let weakest = session.inner.profile().weakest_scheme_in_use.unwrap_or(session.scheme());
     let nodes = session.cluster().members().ring().len();
