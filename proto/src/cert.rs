@@ -1,9 +1,9 @@
 //! Certificates and revocations. They admit nodes and vaults to a cluster, and devices to a vault.
 //!
-//! The *cluster key* is the secret key whose public half is the cluster's id. That key, or a *delegate* (a node that it
-//! has allowed to invite, by a *delegation*), signs the certificates of nodes and vaults. A vault's key signs those of
-//! its devices. Decoding verifies the signature, but the caller must still check that a certificate belongs to *this*
-//! cluster and is still in force. Layout: FORMAT.md, "Certificates".
+//! The *cluster key* is the secret key whose public half is the cluster's id. By a *delegation*, it can allow a node to
+//! invite, which makes that node a *delegate*. The cluster key or a delegate signs the certificates of nodes and
+//! vaults. A vault's key signs those of its devices. Decoding verifies the signature, but the caller must still check
+//! that a certificate belongs to *this* cluster and is still in force. Layout: FORMAT.md, "Certificates".
 //!
 //! Decoding errors call a delegation by its old name, "mandate".
 
@@ -63,6 +63,7 @@ pub(crate) fn decode_signer(
     mut decoder: Decoder<'_>,
     cluster: ClusterId,
 ) -> Result<(Option<Arc<Delegation>>, PublicKey), DecodeError> {
+    // This count is 0 or 1, and says whether a delegation follows.
     if decoder.count("delegates", 1)? == 0 {
         return decoder.finish().map(|()| (None, cluster.into()));
     }
@@ -337,8 +338,8 @@ impl DeviceCert {
         self.rights
     }
 
-    /// Returns a *guest's* device number, which is its slot in version vectors and the only one that its heads may
-    /// name; `None` for the owner's devices.
+    /// Returns a *guest's* device number; `None` for the owner's devices. A head counts each device's commits under
+    /// that device's number, and a guest's heads may name only its own.
     ///
     /// A guest is a device without the right to prune. Its number derives from its key, so its heads never replace
     /// another device's. The owner's devices decide what enters the vault from a guest's heads.

@@ -19,6 +19,7 @@ pub const WRONG_CLOCK_ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
 
 /// The wall clock can end a period only if the machine has also run for 1/30 of that period, which is 48 minutes a day.
+/// So a period does not end at once even if all clocks jump together.
 const MIN_RUNNING_DIVISOR: u32 = 30;
 
 /// A moment measured by two clocks. It starts a period that a wrong wall clock must not cut short.

@@ -1,11 +1,15 @@
 //! Heads: a device's signed pointers to a state of its vault, and the rule that decides which heads supersede others.
 //!
 //! A head *dominates* another if its version vector does. Heads that do not dominate each other are concurrent: head
-//! replicas keep all of them, and a client merges their commits. The head of a guest, a device that may not prune,
-//! dominates only that guest's earlier heads. Layout: FORMAT.md, "Heads".
+//! replicas keep all of them, and a client merges their commits. A guest is a device that may not prune. Decoding
+//! allows only the guest's own entry in its vector, so its head dominates only its earlier heads. Layout: FORMAT.md,
+//! "Heads".
 //!
-//! A *device number* is a writer's slot in the version vector. A head also names the newest *live set* that its writer
-//! knew, which is the numbered list of needed stripes that a prune publishes.
+//! A *device number* is a writer's slot in the version vector. Two slots hold counters that belong to no device. Every
+//! head inherits its predecessors' counters, so these survive whichever program version writes the next head.
+//!
+//! A head also names the newest *live set* that its writer knew, which is the numbered list of needed stripes that a
+//! prune publishes.
 //!
 //! Decoding errors call a live set by its old name, "sweep".
 
@@ -23,9 +27,8 @@ pub(crate) const HEAD_VERSION: u16 = 1;
 /// The most entries in a version vector. It has one for each device number that ever wrote.
 pub const VECTOR_LIMIT: usize = 4096;
 
-/// A reserved device number. Its counter says how often heads were lost with their replicas, and the vault's owner has
-/// accepted that. Every head inherits its predecessors' counters, so the count survives whichever program version
-/// writes the next head.
+/// The reserved device number that counts accepted losses. If too many head replicas are gone for good, the others
+/// report that heads may be lost. They stop once the vault's owner writes a head that raises this counter.
 pub const ACCEPTED_LOSSES_SLOT: u64 = 0;
 
 /// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
@@ -155,7 +158,7 @@ pub struct Head {
     pub device: DeviceCert,
     /// The commits that this state includes.
     pub vector: VersionVector,
-    /// The number of the newest live set that the writer follows.
+    /// The number of the newest live set that the writer knew.
     pub live_set: u64,
     /// That live set's hash; zero at live set 0.
     pub live_set_hash: Digest,
@@ -365,11 +368,14 @@ impl HeadSet {
             .unwrap_or(0)
     }
 
-    /// Whether a head may enter the set, judged by the live set that it names.
+    /// Whether a head may be added, judged by the live set that it names. Nodes delete the stripes that a live set
+    /// omits, and these rules keep a head from depending on such a stripe:
     ///
-    /// A head that names an older live set than the set's never may. One that names a newer live set must dominate all
-    /// heads in the set. If two concurrent live sets share a number, a head that follows one of them must dominate the
-    /// heads that follow the other.
+    /// - A head that names an older live set than the stored heads is refused, as it may refer to pruned stripes.
+    /// - Any other head of a guest is allowed, because its live set is ignored.
+    /// - A head that names a newer live set must dominate all stored heads, or their stripes might be deleted.
+    /// - Two concurrent prunes can publish different live sets with the same number. A head that names one of them must
+    ///   dominate the heads that name the other.
     #[must_use]
     pub(crate) fn live_set_allows(&self, head: &Head) -> bool {
         let dominates = |held: &SignedHead| head.vector.compare(&held.vector) == Causality::After;

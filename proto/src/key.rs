@@ -91,7 +91,8 @@ impl SignatureContext {
 }
 
 impl PublicKey {
-    /// Checks that `signature` is this key's over `bytes` in `context`. Weak keys are refused.
+    /// Checks that `signature` is this key's over `bytes` in `context`. Weak keys are refused. Successes are cached for
+    /// the whole process, so checking the same record again is cheap.
     pub(crate) fn verify(&self, context: SignatureContext, bytes: &[u8], signature: &[u8]) -> Result<(), BadSignature> {
         let cache_key = CacheKey::of(self, context, bytes, signature);
         if cache_key.is_verified() {

@@ -86,7 +86,7 @@ pub struct MemberTable {
     vaults: BTreeMap<VaultId, VaultCert>,
     /// The devices that have lost their access to a vault.
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
-    /// For each vault, the newest statement by which the cluster key has closed or reinstated it.
+    /// For each vault, the newest statement by which the cluster key has ended or reinstated it.
     endings: BTreeMap<VaultId, VaultEnding>,
     /// Each node's own statement of its name and reachability.
     advertisements: BTreeMap<NodeId, Arc<SignedAdvertisement>>,
@@ -94,6 +94,7 @@ pub struct MemberTable {
     delegations: BTreeMap<(NodeId, DelegationSlot), Delegation>,
     /// The newest administrative decision on each subject, such as the scheme or a vault's owner.
     admin_records: BTreeMap<DecisionSubject, Arc<AdminRecord>>,
+    /// Each vault's newest policy, which sets its deletion grace period and names the devices that get its keys.
     vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
 }
 

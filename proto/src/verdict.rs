@@ -1,8 +1,8 @@
 //! The verdict: the answer to "is the data safe?", computed from the member table and each member's status reply.
 //!
-//! Commands, the web UI and the metrics all show the result of this pure function. Each head replica keeps *count* of
-//! which nodes hold each vault's stripes, and reports that count in its status reply. `spare` evaluates one count,
-//! `cluster` combines the counts into *findings* on each vault's weakest data, and `rules` picks the answer and its
+//! Commands, the web UI and the metrics all show the result of this pure function. Each head replica tracks which nodes
+//! hold each vault's stripes, and puts a report on that, called a *count*, into its status reply. `spare` evaluates one
+//! report, `cluster` combines them into *findings* on each vault's weakest data, and `rules` picks the answer and its
 //! text. verdict/README.md has the rules and limits.
 //!
 //! | entry point | gives |
@@ -92,7 +92,7 @@ pub struct Verdict {
     /// How many more node failures all data tolerates, at least. `None` if that is unknown, or nothing is stored.
     #[serde(rename = "may_fail")]
     pub tolerated_failures: Option<u64>,
-    /// Whether the answer is unknown only because the nodes are still counting.
+    /// Whether the answer is unknown only because the replicas' reports are not up to date yet.
     #[serde(skip)]
     pub is_count_pending: bool,
 }
@@ -164,7 +164,7 @@ impl ClusterAssessment {
     }
 }
 
-/// The verdict for one member: on their own vault, or on the whole cluster if that vault is unknown or ended.
+/// The verdict for one person: on their own vault, or on the whole cluster if that vault is unknown or ended.
 #[derive(Debug, Clone)]
 pub struct MemberVerdict {
     /// The text for the terminal, which may name commands and ids.
@@ -249,20 +249,21 @@ fn replies_of_members<'a>(
     replies.into_iter().filter(|(node, _)| table.status(node) == Some(MemberStatus::Member)).collect()
 }
 
-/// Returns the first four bytes of an id, by which the messages `Margin` and `Stall` name nodes.
+/// Returns the first four bytes of an id. A status reply names nodes that way in `Margin`, its summary of the weakest
+/// stripes, and in `Stall`, which lists the nodes that a head replica waits for.
 #[must_use]
 pub fn short_id_prefix(id: &[u8]) -> u32 {
     id.first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
-/// Returns the first eight bytes of a vault's id, by which reports name it. Eight bytes are too many for another vault
-/// to find a key with the same prefix.
+/// Returns the first eight bytes of a vault's id, by which reports name it. That is too long to forge: nobody can find
+/// another key with the same prefix.
 #[must_use]
 pub fn vault_prefix(vault: &VaultId) -> u64 {
     id_prefix(&vault.0)
 }
 
-/// Returns the first eight bytes of an id, by which a count names nodes and vaults.
+/// Returns the first eight bytes of an id, by which a report names nodes and vaults.
 fn id_prefix(id: &[u8]) -> u64 {
     id.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }

@@ -23,16 +23,16 @@ pub use messages::{
 /// The protocol versions that this program speaks, oldest and newest.
 pub const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 
-/// The longest message, in bytes. A longer member table travels in pages.
+/// The longest protobuf message, in bytes. A longer member table travels in pages.
 pub const MESSAGE_LIMIT: usize = 4 << 20;
 
-/// The longest payload, in bytes: one shard of the largest stripe with k = 1.
+/// The longest payload, which is the raw bytes after a message: one shard of the largest stripe with k = 1.
 pub const PAYLOAD_LIMIT: usize = crate::stripe::DATA_LIMIT;
 
 /// The most stripes in one `HaveShards`.
 pub const HAVE_LIMIT: usize = 4096;
 
-/// The most stripes in one `Enroll` or `WriteHead`.
+/// The most stripes that one `Enroll` or `WriteHead` adds to a vault's inventory.
 pub const ENROLL_LIMIT: usize = 16_384;
 
 /// Decodes an id from a message's field, which must have exactly 32 bytes.

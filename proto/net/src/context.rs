@@ -1,13 +1,12 @@
 //! `EndpointContext`: the state that all tasks of one endpoint share, namely its configuration, connection pool,
 //! budgets and lifecycle.
 //!
-//! A *link* is a connection whose peer the `Gate` has admitted, after both sides have shown their certificates in the
-//! *Hello*. A *stranger* is a peer without a certificate. A *knock* is a small packet that opens a NAT or tests a port,
-//! and a *circuit* is a connection through a relay.
+//! A *link* is a connection whose peer the `Gate` has admitted after the first exchange, the Hello. A peer that is
+//! admitted without a certificate is a *stranger*.
 //!
-//! A *call* is an outgoing RPC, and a *request* is an incoming one, which occupies a *slot* while it is served. A
-//! *budget* limits slots or bytes for the whole endpoint. One peer may use only its *share* of each budget, so that it
-//! cannot starve the others.
+//! A call is an outgoing RPC, and a request is an incoming one, which occupies a *slot* while it is served. A `Budget`
+//! limits slots or bytes for the whole endpoint. One peer may use only a part of each budget, so that it cannot starve
+//! the others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +42,8 @@ pub(crate) enum Lifecycle {
     Failed,
 }
 
-/// Sends a packet from a port other than the endpoint's own.
+/// Sends a knock, a small packet outside QUIC, from a port other than the endpoint's own. The receiver's NAT has never
+/// seen that port, so the knock arrives only if the receiver is publicly reachable.
 pub(crate) type KnockSender = Arc<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 
 /// The state that all tasks of one endpoint share.
@@ -56,12 +56,13 @@ pub(crate) struct EndpointContext {
     /// Handles requests. Incoming connections are refused until it is set.
     pub(crate) service: OnceLock<Arc<dyn Service>>,
     pub(crate) stats: Mutex<EndpointStats>,
-    /// Separates knocks and relayed packets from the socket's QUIC packets.
+    /// Separates knocks and relayed packets from the socket's QUIC packets. Its `routes` are the relayed connections
+    /// (circuits) that end here, and its `relay` has those that this endpoint forwards for others.
     pub(crate) demux: Arc<Demux>,
     /// Looks up a peer's host names and rendezvous nodes.
     pub(crate) route_hints_source: OnceLock<Box<dyn Fn(PublicKey) -> RouteHints + Send + Sync>>,
     pub(crate) knock_sender: OnceLock<KnockSender>,
-    /// The rate limit of each node and vault on the calls for NAT traversal.
+    /// The rate limits on the calls for NAT traversal, keyed by the id of the calling node or vault.
     pub(crate) rendezvous_limits: Mutex<BTreeMap<[u8; 32], TokenBucket>>,
     pub(crate) state: watch::Sender<Lifecycle>,
     /// The number of calls and requests under way.
@@ -82,8 +83,8 @@ pub(crate) struct EndpointContext {
     connection_permits: Arc<Semaphore>,
     /// Limits the dials at once.
     pub(crate) dial_permits: Semaphore,
-    /// Limits dials to peers behind NAT. They wait for dials to rendezvous nodes, so they must not take those dials'
-    /// permits, or all could wait for each other.
+    /// Limits dials to peers behind NAT. Each waits for a dial to a rendezvous node, so the two kinds would deadlock if
+    /// they shared their permits.
     pub(crate) nat_dial_permits: Semaphore,
     /// Limits the datagrams that wait for a connection.
     pub(crate) waiting_datagram_permits: Arc<Semaphore>,
@@ -145,6 +146,7 @@ impl EndpointContext {
     /// Waits for a slot for a request on `link`; `None` if none becomes free in time.
     pub(crate) async fn acquire_request_slot(&self, link: &Link) -> Option<Vec<OwnedSemaphorePermit>> {
         if link.is_stranger() {
+            // A stranger can make up any number of keys, so only the total is limited, and not each key's share.
             let no_shares = Shares::new();
             return self.stranger_slots.take(&no_shares, 1).await;
         }
@@ -184,7 +186,8 @@ impl EndpointContext {
         } else {
             quic::raise_limits(&link.connection, self.limits.requests_per_connection);
         }
-        // The peer's congestion control needs the path's delay from before any transfer has built a queue.
+        // Let the peer measure the path's delay now, before any transfer has built a queue. Its congestion control
+        // compares later delays with that one.
         link.send_idle_timestamp();
         self.pool().add(&link);
         (self.on_link)(self, &link);

@@ -69,6 +69,7 @@ impl Endpoint {
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         let failed = |source| BindError::Socket { address: unspecified, source };
         let address = socket.local_addr().map_err(failed)?;
+        // The demultiplexer takes the packets for NAT traversal off the socket, and leaves the rest to QUIC.
         let (demux, socket) = Demux::new(socket, address, limits.relay);
         let socket = match limits.upload {
             Some(rate) => Arc::new(ThrottledSocket::new(socket, rate)),
@@ -376,6 +377,8 @@ async fn send_when_connected(context: &Arc<EndpointContext>, peer: &Peer, data: 
     }
 }
 
+/// Sends a datagram on `link`, and counts it as sent or dropped. An occasional timestamp for the peer's congestion
+/// control goes with it.
 fn send(context: &EndpointContext, link: &crate::link::Link, data: Bytes) {
     link.touch();
     link.send_idle_timestamp();

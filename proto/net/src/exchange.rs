@@ -50,7 +50,7 @@ pub(crate) fn reply_limit(request: &request::Kind) -> FrameLimit {
 
 /// Sends an encoded request and waits until `deadline` for a reply of at most `limit`.
 ///
-/// Closes the link, and fails early, if the peer stops acknowledging packets.
+/// Closes the link, and fails early, if the peer stops acknowledging packets or the machine was suspended.
 pub(crate) async fn exchange(
     context: &EndpointContext,
     link: Arc<Link>,
@@ -67,6 +67,7 @@ pub(crate) async fn exchange(
         if let Ok(result) = timeout_at(next_check, &mut round_trip).await {
             return result;
         }
+        // A round-trip time that includes a suspension of the machine would delay every retransmission for as long.
         if link.close_if_rtt_inflated() {
             return Err(CallError::Closed("its connection has outlasted a pause".into()));
         }

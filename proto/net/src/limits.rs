@@ -23,7 +23,8 @@ pub struct EndpointLimits {
     /// Most bytes of answers being built or sent at once, as estimated by [`super::Service::answer_bytes`]. One caller
     /// gets at most three quarters.
     pub response_budget: usize,
-    /// Most requests served at once. One caller gets at most a third. Strangers share an additional eighth.
+    /// Most requests served at once; each takes one of this many *slots*. One caller gets at most a third. Strangers
+    /// share an additional eighth.
     pub requests: usize,
     /// Most requests served at once for one connection.
     pub requests_per_connection: u32,
@@ -43,7 +44,7 @@ pub struct EndpointLimits {
     pub backoff: (Duration, Duration),
     /// Interval of keep-alives on a quiet connection.
     pub keep_alive: Duration,
-    /// A connection is dead after this much silence.
+    /// A connection is dead after this much silence. While a call waits on it, the shorter `DEAD_AFTER` applies.
     pub idle_timeout: Duration,
     /// The dialler closes a connection after this long without calls or datagrams.
     pub unused_timeout: Duration,
@@ -118,15 +119,19 @@ impl Default for EndpointLimits {
 pub(crate) const EARLY_WINDOW: u32 = 256 << 10;
 
 /// Receive window of a connection, in bytes. It is part of the protocol: neither side has more than this in unanswered
-/// requests, except for a single larger one. Otherwise requests that wait for the budget could fill the window, and
-/// block those that already hold budget.
+/// requests, except for a single larger one.
+///
+/// That rule prevents a deadlock. Requests that wait for the receiver's budget are not read, and could fill the window.
+/// The requests that hold the budget could then never arrive in full and release it.
 pub(crate) const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// A frame up to this length does not wait behind longer ones.
+/// A frame up to this length is *short*, and does not wait behind longer ones. The shortest of those, up to
+/// `SMALL_REQUEST`, are *small*, and are also sent first.
 pub(crate) const SHORT_FRAME: usize = MIB;
 
-/// Bytes of short requests that may be unanswered beyond [`CONNECTION_WINDOW`]. If a peer has no budget for them, they
-/// delay the others by [`ADMISSION_TIMEOUT`] at worst.
+/// Bytes of short requests that may be unanswered in addition to [`CONNECTION_WINDOW`], so that long requests cannot
+/// hold them up. If the peer has no budget for them, they occupy a part of its window until it refuses them, and so
+/// delay other requests by at most [`ADMISSION_TIMEOUT`].
 pub(crate) const SHORT_WINDOW: usize = MIB;
 
 /// The most that a connection keeps unacknowledged, in bytes.
@@ -181,7 +186,8 @@ pub(crate) const MAX_ADDRESSES: usize = 8;
 /// Delay before each further address is tried.
 pub(crate) const ATTEMPT_STAGGER: Duration = Duration::from_millis(200);
 
-/// Two connections made within this time count as a simultaneous dial. The one that the lower key dialled wins.
+/// Two connections made within this time count as a simultaneous dial. A direct one wins, and then the one that the
+/// lower key dialled.
 pub(crate) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
 
 /// How long a second connection to the same peer is kept: the peer may not have seen the preferred one yet.
@@ -199,7 +205,8 @@ pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this much silence a waiting call pings the peer, because a slow service is silent too.
 pub(crate) const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// The interval between timestamps for congestion control while a long frame is being received.
+/// While a long frame is being received, this side sends its clock's reading at this interval. From those timestamps,
+/// the sender's congestion control learns how long the acknowledgements are queued.
 pub(crate) const TRANSFER_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shortest interval between the timestamps that accompany gossip on an otherwise idle link.
@@ -208,8 +215,8 @@ pub(crate) const IDLE_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(30);
 /// After this much silence, a call at its deadline reports the peer as unreachable rather than slow.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// After this much silence the connection is closed, long before the idle timeout. It must be long enough for a process
-/// that is merely starved on a busy machine.
+/// If a call waits through this much silence, the connection is closed, long before the idle timeout. It must be long
+/// enough for a process that is merely starved on a busy machine.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(3);
 
 /// A round-trip time this long was measured while the machine was suspended. Such a connection is closed: QUIC would

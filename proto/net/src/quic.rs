@@ -1,17 +1,20 @@
 //! Configures QUIC: packet sizes, flow-control windows and timeouts. The submodules add TLS, framing and close codes.
 //!
-//! `tests/bench transport_config` measured these alternatives. It moves shards between two processes on loopback, and
-//! compares speed and both sides' CPU time per GB with one endless raw QUIC stream. Each row is one run on a machine
-//! with 25 % noise. Only the difference in the second row exceeds the noise.
+//! A connection starts with narrow limits. They are raised after the *Hello*, the first exchange, in which both sides
+//! show their certificates.
 //!
-//! | | speed / raw QUIC's | CPU / raw QUIC's |
-//! |---|---|---|
-//! | as it is here | 0.86 to 1.06 put, 0.92 get | 1.05 to 1.2 |
-//! | packets of 1,452 bytes at most, not 6,500 | 0.49 | 2.3 |
-//! | an acknowledgement for every 10, or 30 packets, not 2 | 0.93, 0.79 | 1.1, 1.2 |
-//! | 2 or 16 MB sent ahead, not 8 | 0.88, 0.98 | 1.05 |
-//! | 2 MB ahead of a stream's reader, not 8 | 1.04 to 1.3 | 0.8 to 1.0 |
-//! | socket buffers of 1 or 8 MB, not 4 | 0.77, 0.91 | 1.2 |
+//! `tests/bench transport_config` measured the alternatives below. It moves shards between two processes on loopback,
+//! and compares speed and both sides' CPU time per GB with one endless raw QUIC stream. Each figure is from one run on
+//! a machine with 25 % noise. Only the difference for the packet size exceeds the noise.
+//!
+//! | setting | current | tried | speed / raw QUIC's | CPU / raw QUIC's |
+//! |---|---|---|---|---|
+//! | all unchanged | | | 0.86 to 1.06 put, 0.92 get | 1.05 to 1.2 |
+//! | `LARGEST_PACKET` | 6,500 bytes | 1,452 | 0.49 | 2.3 |
+//! | packets per acknowledgement | 2 | 10; 30 | 0.93; 0.79 | 1.1; 1.2 |
+//! | `SEND_WINDOW` | 8 MB | 2; 16 | 0.88; 0.98 | 1.05 |
+//! | `STREAM_WINDOW` | 8 MB | 2 | 1.04 to 1.3 | 0.8 to 1.0 |
+//! | socket buffers | 4 MB | 1; 8 | 0.77; 0.91 | 1.2 |
 //!
 //! So only the packet size is known to matter on one machine. The windows are for long paths, where 2 MB would allow
 //! only 20 MB/s at 100 ms.
@@ -71,7 +74,7 @@ impl QuicConfig {
         let mut endpoint = EndpointConfig::new(Arc::new(reset_key));
         endpoint.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(connection_ids)));
         endpoint.max_udp_payload_size(limits.largest_packet).map_err(|error| unusable(&error))?;
-        // The demultiplexer recognises knocks and relayed packets by this bit being clear.
+        // Relayed and hole-punching packets share the socket. They have this bit clear, so QUIC's own must have it set.
         endpoint.grease_quic_bit(false);
         endpoint.rng_seed(rng_seed);
 
@@ -94,6 +97,7 @@ impl QuicConfig {
     }
 }
 
+/// Returns the settings with which a connection starts. `streams` is how many streams the peer may open at once.
 fn transport_config(
     limits: &EndpointLimits,
     idle: IdleTimeout,

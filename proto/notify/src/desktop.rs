@@ -29,12 +29,14 @@ pub fn desktop_needs_confirmation() -> bool {
 pub(crate) async fn show(Notification { title, text, is_good, .. }: &Notification) -> Result<(), String> {
     // The freedesktop specification treats the body as markup, but not the title.
     let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    // A notification about a problem stays until it is dismissed.
+    // A notification about a problem stays until it is dismissed (0). Others get the desktop's default time (-1).
     let expiry = if *is_good { "-1" } else { "0" };
     let call = ["--user", "--", "call", SERVICE, "/org/freedesktop/Notifications", SERVICE, "Notify", "susssasa{sv}i"];
     let notify_send_body = body.replace('\\', "\\\\");
     let programs = [
         ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
+        // The arguments are the application, the notification to replace (none), the icon, the title, the body, the
+        // numbers of actions and of hints, and the expiry.
         ("busctl", [&call[..], &["Potluck", "0", "drive-harddisk", title, &body, "0", "0", expiry]].concat()),
         ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &notify_send_body]),
         ("powershell", vec!["-NoProfile", "-NonInteractive", "-Command", TOAST]),

@@ -49,6 +49,7 @@ pub(crate) fn address(targets: &NotificationTargets, channel: NotificationChanne
     let authorization = encoded.map(|login| format!("Basic {login}"));
     match without_login.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
         None => Err("write an address that begins with https:// or http://".into()),
+        // Something follows the host, and it is not a valid port.
         Some(uri) if uri.port().is_none() && uri.host() != Some(host) => {
             Err("its port is no number. In a password, write / ? # as %2F %3F %23".into())
         }

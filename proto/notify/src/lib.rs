@@ -20,7 +20,8 @@ pub use self::flags::TargetFlags;
 /// The timeout for one notification on one channel.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Why a channel cannot be used. The text has no password and no secret part of an address.
+/// Why a channel cannot be used. The text has no password and no secret part of an address. A failure to send is cut to
+/// 300 characters.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", channel.name())]
 pub struct NotifyError {

@@ -14,7 +14,7 @@ use self::unix as system;
 #[cfg(windows)]
 use self::windows as system;
 
-/// A signal's number on Unix. The first three are the same on all systems.
+/// A signal's number on Unix. The three below are the same on all systems.
 pub(crate) type SignalNumber = i32;
 pub(crate) const HANG_UP: SignalNumber = 1;
 pub(crate) const INTERRUPT: SignalNumber = 2;

@@ -1,21 +1,24 @@
 //! A model of the cluster's nodes, members and usage, which decides the erasure scheme for new data.
 //!
-//! Each node signs a vote on the scheme, and the median vote is in force (`voting`). A node changes its vote only if
-//! everybody keeps enough space (`transitions`). `preview` applies the same rules to a hypothetical change, and
-//! `advice` finds the schemes that a person is offered.
+//! Each node signs a vote on the scheme. The votes are ordered by parity shards and then by data shards, and the median
+//! is in force (`voting`). A node changes its vote only if everybody keeps enough space (`transitions`). `preview`
+//! applies the same rules to a hypothetical change, and `advice` finds the schemes that a person is offered.
 //!
 //! A *member* is a person. All of their nodes are in one zone, so the zone's name identifies them. Their *share* is how
 //! much they may store. It is a part of the space that their nodes provide, and they earn it by keeping those nodes
 //! reliable. The `shares` module computes it.
 //!
 //! A very small cluster stores plain copies, and adds a copy for each node that joins. So that these will fit, it keeps
-//! a part of its space free, the *reserve*. The nodes vote on the reserve together with the scheme.
+//! a part of its space free, the *reserve*. The nodes vote on the scheme and the reserve together, as one *decision*.
+//!
+//! For example, two nodes use the scheme 1+1 and upload two copies. But they write 1+2 into the stripe headers, so that
+//! repair sees a missing copy, and adds it when a third node joins.
 //!
 //! | nodes | copies of new data | `CapacityReserve` | space that may be filled |
 //! |---|---|---|---|
 //! | 1 | 1 | `ForThreeCopies` | 1/3 |
 //! | 1, too full for three copies | 1 | `ForTwoCopies` | 1/2 |
-//! | 2 | 2, but the stripe headers name 3 | `ForThreeCopies` | 2/3 |
+//! | 2 | 2, and a third that counts as missing | `ForThreeCopies` | 2/3 |
 //! | 3 | 3, and repair adds the third to older stripes | `None` | all |
 //! | 3, if three copies would cost a member too much | 2 | `KeptAfterThirdNode` | 2/3 |
 
@@ -63,13 +66,13 @@ pub struct CapacityModel {
     previous_decision: Option<RingDecision>,
     /// Whether the nodes' votes decide the scheme. If not, `SchemePlanner` computes it from the disks and uptimes.
     is_decided_by_votes: bool,
-    /// The scheme that a person has last chosen.
+    /// The scheme that a person has last chosen by hand. It need not be in force any more.
     choice: Option<SchemeChoice>,
     /// Whether the cluster has never had a second node.
     has_only_had_one_node: bool,
     /// Whether shares are enforced.
     has_shares: bool,
-    /// The disks that count for shares, including those of lost nodes.
+    /// The disks that count for shares. A lost node's disk is included, because the share that it earned falls slowly.
     member_disks: Vec<MemberDisk>,
     /// The nodes on the ring.
     nodes: BTreeMap<NodeId, ModelNode>,
@@ -169,8 +172,8 @@ impl CapacityModel {
         unreported_nodes.any(|(_, node)| node.stored_bytes as f64 > half_of_all_bytes)
     }
 
-    /// Expresses what each member has earned as a fraction of their usable space, so that it also applies to other
-    /// disks.
+    /// Expresses what each member has earned as a fraction of their usable space, so that a preview can apply it to
+    /// hypothetical disk sizes.
     fn update_earned_fractions(&mut self, space: &UsableSpace) {
         let contributions = space.contributions();
         for member in &self.members {
@@ -234,8 +237,8 @@ impl CapacityModel {
     /// is far larger than the others is partly unusable.
     #[must_use]
     pub fn usable_space(&self) -> UsableSpace {
-        // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
-        // the reserve for those copies at once.
+        // Repair adds third copies as soon as a third node runs, but the votes may change only weeks later, when that
+        // node is vetted. So release the reserve for those copies at once.
         let awaits_vote = self.decision.reserve == CapacityReserve::ForThreeCopies && self.nodes.len() > 2;
         let without_reserve = SchemeDecision::from(self.scheme());
         self.usable_space_under(if awaits_vote { without_reserve } else { self.decision })
@@ -315,12 +318,12 @@ impl CapacityModel {
         self.earned_fractions.get(zone).copied().unwrap_or(NEWCOMER_SHARE_FRACTION)
     }
 
-    /// Returns the handle that computes how much each member may store.
+    /// Returns the handle that computes how much each member may store under one scheme.
     fn limits(&self) -> MemberLimits<'_> {
         MemberLimits { model: self }
     }
 
-    /// Returns the handle that checks whether another scheme leaves everybody enough space.
+    /// Returns the handle that compares another scheme with the current one, to see if everybody keeps enough space.
     fn budgets(&self) -> Budgets<'_> {
         Budgets { model: self }
     }

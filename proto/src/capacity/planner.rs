@@ -1,8 +1,8 @@
 //! Proposes erasure schemes from the nodes' capacities, zones and uptime, and estimates what each scheme gives.
 //!
 //! The planner looks at offered capacity, not at free space. A *zone* is a failure domain, such as one member's home.
-//! The planner's proposal is in force only in a cluster whose nodes do not vote on the scheme; otherwise the module
-//! `cluster` decides. client/manual/every-day/shares.md lists its results.
+//! Normally the nodes vote on the scheme, and the module `cluster` decides. The planner's proposal is in force only if
+//! more than 32 nodes would vote, or too few have voted. client/manual/every-day/shares.md lists its results.
 
 mod durability;
 mod free_capacity;
@@ -38,7 +38,7 @@ const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
 /// capacity.
 const AVAILABILITY_WEIGHT: f64 = 0.2;
 
-/// The weight of capacity that is usable only if a stripe may depend on a single zone.
+/// The weight of capacity that is usable only if the loss of one zone may make some stripes unreadable.
 const SINGLE_ZONE_WEIGHT: f64 = 0.5;
 
 /// Three nodes keep three copies, unless two copies give more than this many times the capacity.
@@ -111,8 +111,8 @@ impl SchemePlanner {
     /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
     #[must_use]
     pub fn best_scoring_scheme(&self) -> Scheme {
-        // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
-        // durability needs this much parity too.
+        // Cap the mean uptime at the assumed one. A higher uptime would favour schemes with less parity. But a good
+        // month says little about the years that data must last, and parity also protects against failed disks.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
         let cautious_planner = Self::new(
             self.nodes.iter().map(|node| NodeProfile { uptime: node.uptime - excess_uptime, ..node.clone() }),
@@ -219,12 +219,12 @@ pub(crate) fn replication_scheme(count: usize) -> Scheme {
 }
 
 /// Returns the scheme for an upload while only `up_count` nodes answer: the `planned` one if they suffice for it, or
-/// else the one with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has
-/// that many.
+/// else the one with the most parity for which they do. For example, 4+4 becomes 4+2 if five nodes are up. It keeps at
+/// least two parity shards, if the planned scheme has that many.
 #[must_use]
 pub fn narrow_scheme(planned: Scheme, up_count: usize) -> Scheme {
-    // An upload must store the k data shards and half of the parity shards. So k + m / 2 <= up_count, which means m <=
-    // 2 * (up_count - k).
+    // An upload must store the k data shards and half of the parity shards. So k + m / 2 <= up_count, which means
+    // m <= 2 * (up_count - k). Taking that difference as at least 1 keeps two parity shards.
     let parity = 2 * up_count.saturating_sub(planned.k()).max(1);
     Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
 }
@@ -238,7 +238,8 @@ pub fn failures_tolerated(scheme: Scheme, nodes: usize) -> usize {
 /// Orders schemes, the weakest first: by the failures tolerated, then by the number of nodes that a read needs.
 #[must_use]
 pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
-    // A third copy also counts on two nodes, because repair adds it when the next node joins.
+    // Assume at least three nodes, so that 1+2 is stronger than 1+1 even on two. Repair adds its third copy when the
+    // next node joins.
     (failures_tolerated(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
 }
 

@@ -5,9 +5,10 @@
 //! client/manual/every-day/shares.md.
 //!
 //! A *member* is a person, identified by the zone of their nodes. The *usable* space of those nodes is the part that
-//! whole stripes can fill. A whole share is 80 % of it, so 100 GB give a share of 80 GB. A newcomer starts with a whole
-//! share. After that it must be *earned*: the other nodes report how reliably the member's nodes serve, and if they say
-//! that only 60 GB are earned, that is the share. Beyond the share, a member may *borrow* space that nobody needs.
+//! whole stripes can fill: with two copies on disks of 10, 2 and 2 TB, only 4 TB of the first. A whole share is 80 % of
+//! it, so 100 GB give a share of 80 GB. A newcomer starts with a whole share. After that it must be *earned*: the other
+//! nodes report how reliably the member's nodes serve, and if they say that only 60 GB are earned, that is the share.
+//! Beyond the share, a member may *borrow* space that nobody needs.
 //!
 //! `accounts` adds up the reports, `disks` computes the usable space, `charges` finds what counts against each share,
 //! and `lending` adds what can be borrowed.
@@ -72,7 +73,11 @@ pub fn member_hash(zone: &str) -> u64 {
     Digest::of(zone.as_bytes()).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// Returns the share of each account; `None` where no share applies. Shares do not depend on what anybody stores.
+/// Returns the share of each account, for `charges` and for the model of the cluster. Shares do not depend on what
+/// anybody stores.
+///
+/// An account gets `None` if shares are off, if its vault has a fixed quota or belongs to no member, or if no other
+/// member contributes space and no reserve is kept.
 pub(crate) fn compute_shares(space: &UsableSpace, usages: &[AccountUsage]) -> Vec<Option<f64>> {
     let contributions = space.contributions();
     let has_other_contributors = |zone: &str| {
@@ -85,7 +90,7 @@ pub(crate) fn compute_shares(space: &UsableSpace, usages: &[AccountUsage]) -> Ve
             if usage.is_active { contributions.get(zone).copied().unwrap_or_default() } else { Default::default() };
         let earned_bytes = usage.earned_bytes.unwrap_or(NEWCOMER_SHARE_FRACTION * contribution.usable);
         // A member who owns all nodes competes with nobody, and needs no limit. The exception is a cluster's first
-        // node, which keeps space free for the copies and the members that come with further nodes.
+        // node, which keeps space free for the second and third copies of its data, and for the members who bring them.
         let is_limited = usage.has_share && (has_other_contributors(zone) || space.is_lone_node_with_reserve());
         is_limited.then(|| space.share(contribution, earned_bytes))
     };

@@ -16,7 +16,8 @@ use self::matrices::MatrixCache;
 use crate::stripe::{SHARDS_LIMIT, Scheme};
 use crate::sync::Mutex;
 
-/// The most cached codecs. A cluster uses few schemes, and the library's own cache makes each cost up to 4 MiB.
+/// The most cached codecs. A cluster uses few schemes, and each codec can take up to 4 MiB, because
+/// reed-solomon-erasure caches matrices too.
 const CODECS_LIMIT: usize = 8;
 
 static CODECS: Mutex<BTreeMap<(SimdLevel, Scheme), Arc<MatrixCache>>> = Mutex::new(BTreeMap::new());

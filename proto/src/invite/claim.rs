@@ -24,7 +24,7 @@ pub enum ClaimKind {
     Vault = 2,
     /// A device's sealed keys.
     Device = 3,
-    /// Nothing: the parts of the invite that have not been redeemed become void.
+    /// The cancellation of those parts of the invite that have not been redeemed.
     VoidRest = 4,
     /// The return of a member whose vault the cluster already has. The newcomer's node replaces that member's absent
     /// node.

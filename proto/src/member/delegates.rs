@@ -25,10 +25,11 @@ use crate::wire;
 /// readmit their vaults, and repair can read their shards. Those with the lowest ids stay, so that all tables agree.
 const VOID_LIMIT: usize = 16;
 
-/// The number of an endorsement that comes with a dismissal, and only keeps its node in the cluster.
+/// The sequence number of an endorsement that comes with a dismissal, and only keeps its node in the cluster.
 const BLANKET_ENDORSEMENT: u64 = 0;
 
-/// The number of an endorsement by which the cluster key vouches for one particular node. It replaces a blanket one.
+/// The sequence number of an endorsement that *confirms* one particular node, so that it is trusted at once. It is
+/// higher, so it replaces a blanket one.
 const INDIVIDUAL_ENDORSEMENT: u64 = 1;
 
 /// The two places in which the table keeps a `Delegation` about a node.
@@ -62,7 +63,8 @@ impl MemberTable {
         Delegations { table: self }
     }
 
-    /// Keeps the delegation if it outranks the stored one. Returns whether it was kept.
+    /// Keeps the delegation if it outranks the stored one, as a higher sequence number does. Returns whether it was
+    /// kept.
     pub(super) fn insert_delegation(&mut self, delegation: Delegation) -> bool {
         let slot = if delegation.kind() == DelegationKind::Endorsed {
             DelegationSlot::Endorsement
@@ -78,7 +80,7 @@ impl MemberTable {
         is_new
     }
 
-    /// Signs the entry by which the cluster key vouches for one particular node: see `is_confirmed`.
+    /// Signs the endorsement by which the cluster key confirms one particular node: see `is_confirmed`.
     #[must_use]
     pub fn sign_confirmation(cluster_key: &SecretKey, node: NodeId) -> wire::Table {
         let endorsement = Delegation::issue(cluster_key, node, INDIVIDUAL_ENDORSEMENT, DelegationKind::Endorsed);
@@ -146,8 +148,8 @@ impl<'a> Delegations<'a> {
         !self.is_issuer_valid(cert.delegation()) && self.endorsement(&cert.node()).is_none()
     }
 
-    /// Whether the cluster key has vouched for this particular node. Other new nodes are trusted, for example to vote,
-    /// only after 30 days.
+    /// Whether the cluster key has confirmed this particular node: it has admitted the node itself, made it a delegate,
+    /// or endorsed it individually. Other new nodes are trusted, for example to vote, only after 30 days.
     #[must_use]
     pub fn is_confirmed(self, node: &NodeId) -> bool {
         let was_admitted_by_cluster_key =
@@ -195,8 +197,9 @@ impl<'a> Delegations<'a> {
         is_void(cert) && reaches_void_limit(void_of_same_signer)
     }
 
-    /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A delegate that is
-    /// lost only by votes is not included, because a long holiday is enough for that.
+    /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A node that has the
+    /// cluster key dismisses them. A delegate that is lost only by votes is not included, because a long holiday is
+    /// enough for that.
     pub fn departed_delegates(self) -> impl Iterator<Item = NodeId> + use<'a> {
         let delegates = self
             .table
@@ -226,8 +229,8 @@ impl<'a> Delegations<'a> {
         wire::Table { delegations: vec![permission.as_bytes().clone()], ..Default::default() }
     }
 
-    /// Signs the entries that dismiss a delegate, and that keep the nodes and vaults which it has admitted so far. The
-    /// result is empty if the node is not a delegate.
+    /// Signs the entries that dismiss a delegate, and that keep in force what it has signed so far: its nodes, its
+    /// vaults and its admin records. The result is empty if the node is not a delegate.
     #[must_use]
     pub fn sign_dismissal(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
         let Some(permission) = self.permission(&node) else { return wire::Table::default() };

@@ -94,7 +94,7 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
     total_bytes > PAGE_BYTES
 }
 
-/// A read-only view of the entries that are sent to peers and newcomers.
+/// A read-only view that selects the entries to send to a peer or a newcomer. Both sides of an exchange use it.
 #[derive(Debug, Clone, Copy)]
 pub struct TableResponder<'a> {
     table: &'a MemberTable,
@@ -163,7 +163,9 @@ impl TableResponder<'_> {
         table
     }
 
-    /// Adds the entries that the caller lacks to a `reply` that is otherwise complete.
+    /// Adds the entries that the caller lacks to `reply`, and sets `more` if further pages follow. The node has filled
+    /// in the other fields, such as its digest and the nodes that are `up`. Fails if the caller accepts no pages and
+    /// the reply is too long.
     ///
     /// If the table needs several pages, a caller that has no entries yet first gets those of the `contacts`. It can
     /// then continue with one of them if this node fails.
@@ -190,7 +192,12 @@ impl TableResponder<'_> {
     }
 }
 
-/// The caller's side of an exchange of tables. It first fetches what is missing here, then sends what is missing there.
+/// The caller's side of an exchange of tables. It goes through up to four stages:
+///
+/// 1. It fetches the pages that the local table lacks.
+/// 2. If the tables still differ, it sets `is_sending`, and gets the peer's entry hashes unless it has them.
+/// 3. It sends the pages that the peer lacks.
+/// 4. It sets `is_last_page_queued`, and ends with the next reply that announces no further page.
 #[derive(Debug, Default)]
 pub struct TableRequester {
     /// The entries to send with the next call.

@@ -57,8 +57,8 @@ impl<'a> NodeNames<'a> {
         self.table.records.keys().map(|node| (*node, label(node))).collect()
     }
 
-    /// Returns a node's label for the web UI: `attic`, or `attic (Ann's)` if two names are alike, or the owner's name
-    /// if the node has none. It never includes an id, so it may not be unique.
+    /// Returns a node's label for the web UI: its bare name, such as `attic`, or its owner's name if it has none. If
+    /// two names are alike, the owner follows in brackets. It never includes an id, so it may not be unique.
     #[must_use]
     pub fn plain_label(self, node: &NodeId) -> String {
         // A node's zone is the name of its owner.

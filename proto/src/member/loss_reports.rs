@@ -1,14 +1,14 @@
 //! Loss reports, by which a person declares their own node lost or stolen, and the rules for replacing that node.
 //!
-//! A vault's *owner* is a person, identified by the zone of their nodes. The vault's key signs a report, so it takes
-//! the recovery phrase and nobody else can forge it. The recovery of a lost computer then brings in a *successor* node
-//! without asking the cluster's founder (`replaceable_node`). Whoever has the cluster key can always admit one
-//! (`readmit`).
+//! A vault's *owner* is a person. All of a person's nodes are in one zone, whose name identifies the person. The
+//! vault's key signs a report, so it takes the recovery phrase and nobody else can forge it. The recovery of a lost
+//! computer finds that computer's node (`node_of_computer`), and brings in a *successor* without asking the cluster's
+//! founder (`replaceable_node`). Whoever has the cluster key can always admit one (`readmit`).
 //!
 //! A report is encoded as the revocation of a device that does not exist. A revocation is already signed by a vault,
 //! and every node passes it on, so the member table needs no new kind of entry. The device's id holds `TAG`, the kind
-//! of loss, the *generation* of the node's record (which increases when the node runs again), and the start of the
-//! node's id. Layout: FORMAT.md, "Revocation".
+//! of loss, the *generation* of the node's own entry in the table (which increases when the node runs again), and the
+//! start of the node's id. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberStatus, MemberTable, SignedRecord};
 use crate::cert::{MemberCert, Revocation};
@@ -25,8 +25,8 @@ const TAG: &[u8; 7] = b"machine";
 /// How many bytes of the node's id are at the end of the device id.
 const NODE_PREFIX_LEN: usize = 16;
 
-/// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any owner
-/// could otherwise bring in a majority.
+/// A recovery phrase admits at most one node in this time. Otherwise an owner could report a node, replace it, start
+/// the old one again, and repeat that until their nodes had a majority of the votes.
 const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * DAY_MS;
 
 /// What has happened to a reported node.
@@ -87,8 +87,9 @@ impl MemberTable {
     /// Admits `node` by the cluster key, as a node of the vault's owner. Returns `None` if the owner has never had a
     /// node.
     ///
-    /// If one of the owner's nodes is removed or reported, the new one becomes its successor. The table also names one
-    /// node as the vault's own. If that node is removed or reported, the new one is named instead.
+    /// If one of the owner's nodes is removed or reported, the new one becomes its successor. The table also assigns
+    /// one node to the vault, normally the one that joined with it. If there is none, or it is removed or reported, the
+    /// new one is assigned instead.
     pub fn readmit(
         &mut self,
         cluster_key: &SecretKey,
@@ -142,7 +143,7 @@ impl<'a> LossReports<'a> {
         self.table.records().filter(move |record| Some(record.cert.zone()) == zone)
     }
 
-    /// Returns the reports about nodes that have not run since.
+    /// Returns the reports about nodes that have not run since, whether they are lost or stolen.
     pub fn reported_lost(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
         self.reports_in_force().filter(|report| !report.has_run_since)
     }
@@ -215,9 +216,9 @@ impl<'a> LossReports<'a> {
         self.reports_in_force().filter(move |report| report.vault == vault).map(|report| report.record)
     }
 
-    /// Whether nobody can be asked to rewrite a vault's data with a new scheme, because the cluster key has closed the
-    /// vault or its owner no longer has a node. An owner who has reported the loss of their newest node is expected
-    /// back.
+    /// Whether a vault is *orphaned*: the cluster key has ended it, or its owner no longer has a node. Nobody can then
+    /// be asked to rewrite its data with a new scheme. An owner who has reported the loss of their newest node is
+    /// expected back, so their vault is not orphaned.
     #[must_use]
     pub fn is_vault_orphaned(self, vault: &VaultId) -> bool {
         if self.table.vault_states().has_ended(vault) {

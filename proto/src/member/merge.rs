@@ -28,7 +28,8 @@ pub(crate) const FORGED_ENTRY_COST: usize = 64;
 pub struct MergeStats {
     /// Entries that were new.
     pub added: usize,
-    /// Entries that were refused: damaged, forged, of another cluster, or over a limit.
+    /// Entries that could not be decoded, because they are damaged, forged or too long. Valid entries that the table
+    /// does not want, such as those of another cluster, are not counted.
     pub refused: usize,
 }
 
@@ -61,8 +62,8 @@ impl MemberTable {
         merge.add_all(&table.vault_policies, VaultPolicy::decode, |entry| self.insert_vault_policy(entry));
 
         if merge.stats.added > 0 {
-            // Drop surplus void certificates only now. An inviting node's dismissal comes with renewed certificates for
-            // its vaults, and those are merged after it.
+            // The table keeps only a few of the certificates that a dismissed delegate has signed. Drop the others only
+            // now, because a dismissal comes with renewed certificates for its vaults, and those are merged after it.
             self.drop_surplus_certificates();
             self.count_votes();
         }

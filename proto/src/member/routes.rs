@@ -165,8 +165,7 @@ impl Routes<'_> {
     }
 }
 
-/// Picks up to 15 of the `candidates`, in a stable order that is different for each `node`. The witnesses of a node's
-/// loss are picked in the same way.
+/// Picks up to 15 of the `candidates` by rendezvous hashing, in a stable order that is different for each `node`.
 fn pick_by_hash(node: &NodeId, candidates: Vec<NodeId>) -> Vec<NodeId> {
     witnesses(node, candidates)
 }

@@ -28,6 +28,7 @@ impl MemberTable {
 
     /// Keeps the policy if its vault is known and it is newer than the stored one. Returns whether it was kept.
     pub(super) fn insert_vault_policy(&mut self, vault_policy: VaultPolicy) -> bool {
+        // The bytes break a tie, so that all tables keep the same policy.
         let is_newer =
             |old: &VaultPolicy| (old.rank(), old.as_bytes()) < (vault_policy.rank(), vault_policy.as_bytes());
         let is_new = self.vaults.contains_key(&vault_policy.vault())
@@ -46,7 +47,8 @@ impl<'a> VaultStates<'a> {
         self.table.vault_policies.get(vault).map(Arc::as_ref)
     }
 
-    /// Whether the live set that a head names is within its vault's [`VaultPolicy::live_set_limit`].
+    /// Whether the live set that a head names is within its vault's [`VaultPolicy::live_set_limit`]. The limit keeps a
+    /// stolen device from using up all numbers.
     #[must_use]
     pub fn allows_live_set(self, head: &SignedHead) -> bool {
         self.vault_policy(&head.vault()).is_none_or(|vault_policy| head.live_set <= vault_policy.live_set_limit())
@@ -69,7 +71,7 @@ impl<'a> VaultStates<'a> {
         self.ending(vault).is_some_and(VaultEnding::ends)
     }
 
-    /// Whether the vault has revoked the device's certificate.
+    /// Like `has_revoked`, for the device with this certificate.
     #[must_use]
     pub fn is_revoked(self, device: &DeviceCert) -> bool {
         self.has_revoked(device.vault(), device.device())

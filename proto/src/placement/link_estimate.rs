@@ -30,7 +30,8 @@ pub struct LinkEstimate {
     seconds: f64,
     /// The bytes that were requested and have not arrived.
     outstanding: u64,
-    /// When the last request ended, or when the first bytes were due after an idle time.
+    /// The start of the busy time that has not been measured yet: when the last request ended, or when the first bytes
+    /// were due after an idle time.
     busy_since: Duration,
 }
 
@@ -60,7 +61,8 @@ impl LinkEstimate {
         self.assumed_rate = rate.max(1);
     }
 
-    /// Records a request. It must end with [`Self::on_delivered`] or [`Self::on_abandoned`], for as many bytes.
+    /// Records a request. It must end with [`Self::on_delivered`], [`Self::on_abandoned`] or `on_ended`, for as many
+    /// bytes.
     pub fn on_request(&mut self, bytes: u64, now: Duration) {
         if self.is_stale(now) {
             self.bytes = 0.0;
@@ -84,7 +86,8 @@ impl LinkEstimate {
         self.end(bytes, usual.min(cost(bytes) as f64 / 2.0), now);
     }
 
-    /// Records the end of a request, of which the given number of bytes have `arrived`.
+    /// Records the end of a request for `asked` bytes, whether it succeeded or not. Use this if it is known how many
+    /// bytes have `arrived`.
     pub fn on_ended(&mut self, asked: u64, arrived: u64, now: Duration) {
         let credited = if arrived < asked { arrived } else { cost(asked) };
         self.end(asked, credited as f64, now);
@@ -142,7 +145,7 @@ mod tests {
 
     const SHARD: u64 = 250_000;
 
-    /// A line that has delivered a piece in each tenth of a second, and the time then.
+    /// Returns a link that has delivered a shard in each tenth of a second, and the time after that.
     fn measured() -> (LinkEstimate, Duration) {
         let mut link = LinkEstimate::default();
         let mut now = Duration::ZERO;

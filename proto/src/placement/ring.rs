@@ -71,7 +71,8 @@ pub(crate) fn point_count_for(capacity: u64) -> u64 {
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
 }
 
-/// Returns the most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
+/// Returns the most data that a writer gathers for one stripe. The ring fills disks evenly only if that is a small part
+/// of each, so a simulation with scaled-down disks gets stripes of 512 KiB.
 #[must_use]
 pub fn target_stripe_bytes() -> usize {
     #[cfg(feature = "testing")]
@@ -109,6 +110,7 @@ fn digest(entries: &BTreeMap<NodeId, RingEntry>) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
+/// Converts eight bytes of a hash to a position on the ring.
 fn position(bytes: [u8; 8]) -> u64 {
     u64::from_le_bytes(bytes) >> NODE_BITS
 }
@@ -199,8 +201,8 @@ impl Ring {
         self.nodes.binary_search(node).is_ok()
     }
 
-    /// Whether there are too few zones to spread all stripes of this scheme as preferred, judging by a sample of
-    /// stripes.
+    /// Whether there are so few zones that some stripes of this scheme get more than ceil(m/2) homes in one zone,
+    /// judging by a sample of stripes.
     #[must_use]
     pub fn has_few_zones(&self, scheme: Scheme) -> bool {
         const SAMPLE: u8 = 64;
@@ -265,8 +267,8 @@ impl Ring {
     }
 
     /// Returns the preference list of a stripe. Its first n nodes are the stripe's homes. If possible, a zone gets at
-    /// most half as many shards as the stripe can lose, rounded up, and failing that at most m, so that the stripe
-    /// survives the loss of that zone.
+    /// most ceil(m/2) shards, and failing that at most m, so that the stripe survives the loss of that zone. For 4+4,
+    /// those limits are 2 and 4.
     #[must_use]
     pub fn stripe_preference_list(&self, stripe: &StripeId, scheme: Scheme) -> PreferenceList<'_> {
         self.preference_list(stripe.as_bytes(), scheme.zone_cap(), scheme.m())

@@ -1,4 +1,4 @@
-//! Statements by which the cluster key ends a vault, which closes it for good, or reinstates it.
+//! Statements by which the cluster key ends a vault, or reinstates one that it has ended.
 //!
 //! An ended vault is read-only. Each node counts its own running time since it received the statement, and moves the
 //! vault's shards to its trash after [`ENDED_VAULT_RETENTION`]; wall clocks play no part. The statements travel in the

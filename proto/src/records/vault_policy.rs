@@ -3,8 +3,8 @@
 //!
 //! A policy names the devices that get the current encryption keys, whose generation is the *epoch*. It also sets the
 //! deletion grace period. So a stolen device can neither add devices nor destroy backups at once. Policies travel in
-//! the member table, where the newest wins. `promise` keeps two concurrent changes from overwriting each other. Layout:
-//! FORMAT.md, "Vault policies". Error messages use the policy's old name, "charter".
+//! the member table, where the newest wins. The module `promise` keeps two concurrent changes from overwriting each
+//! other. Layout: FORMAT.md, "Vault policies". Error messages use the policy's old name, "charter".
 //!
 //! A *live set* is a vault's list of the stripes that it still needs, and nodes delete the others. Each new live set
 //! has a higher 64-bit number, whose upper half may not exceed the policy's number. So policy 2 allows live sets up to
@@ -55,8 +55,8 @@ pub struct VaultPolicy {
 }
 
 impl PolicyTerms {
-    /// Returns the lowest policy number that allows the live set with this number. A vault's first policy starts above
-    /// it.
+    /// Returns the lowest policy number that allows the live set with this number. A vault without a known policy
+    /// numbers its next one from there, because a lower number would forbid the live set that its heads already name.
     #[must_use]
     pub fn policy_number_of_live_set(live_set: u64) -> u32 {
         (live_set >> 32) as u32

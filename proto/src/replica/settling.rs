@@ -1,4 +1,7 @@
-//! Decides whether a head replica has exchanged heads with enough nodes to *settle*, so that its answers count again.
+//! Decides whether a head replica has exchanged heads with enough nodes to *settle*.
+//!
+//! After a restart, or a change of a vault's replicas, a replica may lack heads that were acknowledged. Its answers to
+//! devices therefore count towards no quorum until it has settled.
 //!
 //! A *list* is the set of a vault's r head replicas. Up to f = r / 7 of them may lie, and a quorum is more than
 //! (r + f) / 2. When the list changes from ABC to ABD, ABC becomes a *past* list. A replica settles once a quorum of
@@ -41,7 +44,8 @@ impl<'a> RequiredList<'a> {
         if self.is_merged { self.list.len() } else { self.list.quorum() }
     }
 
-    /// Returns how many of the nodes that answer must not have lost any part of their store.
+    /// Returns how many of the nodes that answer must be *intact*, that is, not have lost any part of their store. So
+    /// many include an honest node of every quorum that has acknowledged a head: four of seven, for example.
     fn min_intact(&self) -> usize {
         if self.is_merged { self.list.len() } else { self.list.min_intact() }
     }
@@ -58,7 +62,7 @@ pub struct ReplicaAnswer {
     pub past: Vec<ReplicaList>,
     /// The number of the loss that the node reports ([`Replica::loss_number`]); 0 if it reports none.
     pub loss_number: u64,
-    /// Whether the node has lost a part of its store, and so may lack heads that it has acknowledged.
+    /// Whether the node has lost a part of its store, and so may lack heads that it has acknowledged. It is not intact.
     pub forgotten: bool,
 }
 
@@ -190,13 +194,18 @@ impl<'a> AnswerRound<'a> {
         is_gone: impl Fn(&NodeId) -> bool,
         silent_count: usize,
     ) -> ListStatus {
-        // A list that may be invented delays settling only until all but f of the live nodes have answered.
+        // A list that may be invented delays settling only until all but f of the ring's live nodes have answered.
+        // Waiting for all of them would let a liar block settling by staying silent.
         let is_presumed_invented = evidence == Evidence::PossiblyInvented && silent_count <= self.max_liars;
         let has_past_heads = self.has_heads_of_past_lists();
+        // A merged list has a quorum only if all of its nodes answer, which may never happen. So here it is enough that
+        // the replica has that list's heads from elsewhere.
         if self.has_quorum(requirement) || is_presumed_invented || (requirement.is_merged && has_past_heads) {
             return ListStatus::Satisfied;
         }
 
+        // Any other list is waited for as long as somebody may still answer. Only after that may heads from elsewhere
+        // stand in for a past list. Nothing stands in for the current one.
         let answered_count = requirement.list.count_among(&self.answered_nodes);
         let remaining_count = requirement.list.members().filter(|node| !is_gone(node)).count();
         let has_everybody_answered = answered_count == remaining_count && silent_count == 0;
@@ -218,6 +227,9 @@ impl<'a> AnswerRound<'a> {
 
     /// Whether this replica has the heads of all past lists without asking those lists. That is so if it has settled
     /// under the current list before, or if more than f peers have, since it has just exchanged heads with them.
+    ///
+    /// Settling clears a replica's past lists. So a replica without any counts as having settled before, even if it is
+    /// unsettled again now.
     fn has_heads_of_past_lists(&self) -> bool {
         let replica = self.replica;
         let has_settled_before = replica.past.is_empty() && !replica.has_lost_heads && !replica.forgotten;

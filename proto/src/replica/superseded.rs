@@ -55,7 +55,7 @@ impl SupersededHeads {
         }
     }
 
-    /// Returns the head to drop if a guest has too many: the one that was replaced soonest after the one before it.
+    /// Returns the head to drop if a guest has too many: the one with the shortest gap in time to its predecessor.
     /// Among equals, the newest is dropped.
     ///
     /// For example, a guest has written a head each day, and then a thief writes one each second. The thief's heads are
@@ -73,6 +73,7 @@ impl SupersededHeads {
         let gap_ms =
             |earlier: usize, later: usize| self.0[later].replaced_ms.saturating_sub(self.0[earlier].replaced_ms);
         let neighbours = indices.iter().zip(&indices[1..]);
+        // `min_by_key` takes the first of equals, which in reverse order is the newest.
         let (_, later) = neighbours.rev().min_by_key(|(earlier, later)| gap_ms(**earlier, **later))?;
         Some(*later)
     }

@@ -100,8 +100,9 @@ struct Word<'a> {
     line: usize,
     /// The index of its part within the line.
     part: usize,
-    /// How many numbers in its line lack a word, plus how many words lack a number. A numbered list has none, and
-    /// `printed 12 march 2026` has two: `printed` and `2026`.
+    /// How untidy the word's line is: how many of its numbers lack a word, plus how many words lack a number. A
+    /// numbered list has 0, and `printed 12 march 2026` has 2, for `printed` and `2026`. If several words carry the
+    /// same number, the lowest count wins. So `march` does not become word 12.
     stray_count: usize,
 }
 
@@ -114,7 +115,8 @@ pub fn parse(text: &str) -> Result<Key, PhraseError> {
         candidates_by_number.iter().filter_map(|candidates| candidates.first().copied()).collect();
 
     if let Some(missing_index) = candidates_by_number.iter().position(Vec::is_empty) {
-        // Even if the words are numbered, the missing number may only be mistyped. So try their order in any case.
+        // Some number has no word. The text may have no numbers at all, or one of them may be mistyped. In both cases
+        // the order of the words can still give the key.
         let is_mostly_numbered = first_candidates.len() > WORDS / 2;
         return parse_unnumbered(&words)
             .map_err(|error| if is_mostly_numbered { PhraseError::Missing(missing_index + 1) } else { error });
@@ -156,7 +158,8 @@ impl<'a> Token<'a> {
         let letters = text.trim_start_matches(|character: char| character.is_ascii_digit());
         let digits = &text[..text.len() - letters.len()];
         let number = digits.parse().ok();
-        // `3rd` has no word. Neither has `3`, or any other token that ends in its own number.
+        // `3rd` has no word, and neither has `3`, which ends in its own digits. That test also drops the rest of a
+        // token such as `3x3`, which is no word of the list anyway.
         let is_ordinal = ["st", "nd", "rd", "th"].contains(&letters);
         let is_only_number = number.is_some() && (is_ordinal || text.ends_with(digits));
         Self { number, word: if is_only_number { "" } else { letters } }
@@ -247,6 +250,7 @@ fn words_in_parts<'a>(words: &[Word<'a>], is_wanted: impl Fn(&[Word<'a>]) -> boo
 /// Returns all runs of 24 consecutive words that begin and end at the boundary of a part of a line. Runs that are set
 /// off by blank lines come first.
 fn candidate_runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
+    // A boundary is the index of the word that follows it. `ends` has the boundary after each run.
     let neighbours_at = |boundary: usize| words[..boundary].last().zip(words.get(boundary));
     let splits_a_part = |boundary| neighbours_at(boundary).is_some_and(|(word, next)| in_same_part(word, next));
     let lacks_blank_line = |boundary| neighbours_at(boundary).is_some_and(|(word, next)| next.line <= word.line + 1);
@@ -256,7 +260,8 @@ fn candidate_runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
     ends.into_iter().map(|end| &words[end - WORDS..end]).collect()
 }
 
-/// Finds the key by the order of the words. It tries whole lines, then columns, then lines with other words in them.
+/// Finds the key by the order of the words. It first takes only the parts of lines in which all words are known, and
+/// reads them along the rows, then down the columns. Last, it tries the parts that have other words too.
 fn parse_unnumbered(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     let words_of_fully_known_parts = words_in_parts(words, |part| count_known(part) == part.len());
     let runs = candidate_runs(&words_of_fully_known_parts);

@@ -52,7 +52,9 @@ pub(super) struct ClusterFacts<'a> {
 /// One head replica's report on one vault.
 struct ReplicaReport<'a> {
     status: &'a StatusReply,
+    /// The report on all vaults that the replica tracks.
     count: &'a Count,
+    /// The part of it that is about this vault.
     vault_part: &'a VaultCount,
 }
 
@@ -147,14 +149,15 @@ impl<'a> ClusterFacts<'a> {
             is_complete: report.is_complete(),
         };
         let rated_reports = Vec::from_iter(reports.iter().map(rate));
+        // A report is exact if it is up to date on all nodes that answer.
         let is_any_exact = rated_reports.iter().any(|report| report.evaluation.is_exact);
         let mut findings = Findings::worst_of_same_data(select_relevant(rated_reports, half_of_replicas));
         if is_coverage_proven {
             return findings;
         }
 
-        // The reports may omit stripes. If enough nodes are silent to hold a whole stripe, they may be its only
-        // holders.
+        // The reports may omit stripes, whose only holders may be the silent nodes. That is possible if the answering
+        // nodes hold no shards at all, if enough nodes are silent to hold a whole stripe, or if commits were missed.
         let silent_nodes = self.silent_possible_holders(nodes);
         let may_hide_stripes =
             self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || may_have_missed_commits;

@@ -6,7 +6,7 @@ use super::Replies;
 use crate::id::NodeId;
 use crate::member::MemberTable;
 
-/// The publicly reachable members among those that have answered. A node of unknown reachability counts as one.
+/// How many of the members that have answered are publicly reachable. A node of unknown reachability counts as one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum EntryPoints {
     /// There are several, or no member is behind a NAT.
@@ -20,6 +20,7 @@ pub(super) enum EntryPoints {
 
 impl EntryPoints {
     pub(super) fn of(table: &MemberTable, replies: &Replies<'_>) -> Self {
+        // A reply's `way` is the reachability that the node has detected.
         let is_hidden = |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
         let (hidden, public): (Vec<NodeId>, Vec<NodeId>) = replies.keys().partition(|node| is_hidden(node));
         match public[..] {

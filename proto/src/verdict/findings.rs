@@ -25,7 +25,8 @@ impl DataAmount {
 /// What is known of the weakest data of a vault, or of all vaults.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
-    /// A lower bound of the spare shards of all stripes that are not known to be unreadable.
+    /// A lower bound of the spare shards of all stripes that are not known to be unreadable. It is negative if some
+    /// stripe may have fewer than k reachable shards, but that is not proven.
     pub(crate) spare: Option<i64>,
     /// The data that has only that many spare shards.
     pub(crate) weakest: DataAmount,
@@ -58,7 +59,7 @@ impl Findings {
         }
     }
 
-    /// Adds data that cannot be read until `nodes_needed` of the `awaited` nodes are back.
+    /// Adds data that cannot be read until `needed` of the `awaited` nodes are back.
     pub(super) fn add_unreadable(
         &mut self,
         amount: &DataAmount,

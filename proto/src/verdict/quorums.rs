@@ -20,7 +20,8 @@ use crate::wire::Stall;
 /// Too few of a vault's head replicas answer, so no backup of that vault can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingQuorum {
-    /// The size of a quorum, minus the nodes that must return. Without a stall, that is the replicas that answer.
+    /// The size of a quorum, minus the number of nodes that must return. Without a stall, that is the number of
+    /// replicas that answer. With one, only the difference from `quorum_size` means anything.
     pub up: usize,
     /// The size of a quorum.
     pub quorum_size: usize,
@@ -40,7 +41,8 @@ impl MissingQuorum {
     }
 }
 
-/// Finds each vault's replicas. A ring is slow to build, so this builds one only if the answer depends on it.
+/// Checks each vault's quorum. That needs the vault's replicas, and so the ring. A ring is slow to build, so this
+/// builds one only if the answer depends on it.
 pub(super) struct Quorums<'a> {
     table: &'a MemberTable,
     replies: &'a Replies<'a>,
@@ -49,7 +51,9 @@ pub(super) struct Quorums<'a> {
     silent_count: usize,
     /// Keyed by the prefix of the vault's id, then by the stalled replica.
     stalls: BTreeMap<u64, BTreeMap<NodeId, &'a Stall>>,
+    /// The ring, if the caller has one already.
     known_ring: Option<&'a Ring>,
+    /// The ring that is otherwise built on first use.
     built_ring: OnceCell<Ring>,
 }
 
@@ -102,6 +106,7 @@ impl<'a> Quorums<'a> {
         let awaited_nodes =
             Vec::from_iter(silent_nodes.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
 
+        // In the example, `lacking` is 2 and A has returned, which leaves a claim for one more node.
         let returned_count = stall.awaited.len().saturating_sub(awaited_nodes.len());
         let claimed_count = (stall.lacking as usize).saturating_sub(returned_count);
         // The stall is another node's claim. No more nodes can return than are away, and no more than a quorum are

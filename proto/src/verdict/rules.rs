@@ -7,7 +7,7 @@
 //! | if | the answer is |
 //! |---|---|
 //! | some data cannot be read | No |
-//! | it is not proven that all data can be read | Unknown |
+//! | it is not proven that all data can be read, or some shows no spare shard while the nodes count | Unknown |
 //! | some data tolerates no failure | Careful |
 //! | the nodes are still counting their shards | not known yet, an Unknown that will pass in a moment |
 //! | some data tolerates one failure, and repair needs a person's help | Careful |
@@ -37,7 +37,7 @@ pub(super) struct Audience {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadingPlace {
     Terminal,
-    /// The dashboard, which shows the terminal's sentences as a headline. Names of one word have no quotes there.
+    /// The dashboard, which shows the terminal's sentences as a headline, but without quotes around one-word names.
     Dashboard,
     /// A member's web UI. Its text names no commands, ids, zones or vaults.
     WebUi,
@@ -105,6 +105,7 @@ impl SentenceBuilder<'_> {
         if self.stripes.silent_node_count == self.stripes.member_count {
             return unknown("no machine answers", self.advise_bringing_back());
         }
+        // These silent nodes may be the only holders of stripes that no report lists.
         if !findings.possible_sole_holders.is_empty() {
             let names = self.list_nodes(&findings.possible_sole_holders);
             let advice = self.advise(
@@ -151,6 +152,7 @@ impl SentenceBuilder<'_> {
         if self.stripes.malformed > 0 {
             return careful("some data cannot be repaired", self.advise_on_stuck_repair(Reason::Malformed), None);
         }
+        // Too few head replicas of these vaults answer to acknowledge a backup.
         if !self.findings.without_quorum.is_empty() {
             let why = format!("{}. What is stored can still be read", self.describe_missing_quorum());
             return careful(&why, self.advise_bringing_back(), spare);

@@ -5,8 +5,9 @@
 //! there is one spare shard. If C is *silent*, meaning that it has not answered the status request, there is none.
 //!
 //! The report also lists its *sources*: the nodes that the replica has asked what they hold, and how current each
-//! answer is. If an answer is out of date, the spare shards are known only within bounds. Nodes and vaults are named by
-//! the first eight bytes of their ids.
+//! answer is. If an answer is out of date, the spare shards are known only within bounds. Say that A, B and C answer,
+//! and so does a fourth node D, which the replica has not heard from since the last commit. D may have gained a shard,
+//! so there are one or two spare shards. Nodes and vaults are named by the first eight bytes of their ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +33,7 @@ pub(super) struct KnownNode<'a> {
 
 /// What one report proves about one vault.
 pub(super) struct Evaluation {
+    /// The vault's weakest and unreadable data, with the nodes that it depends on.
     pub(crate) findings: Findings,
     /// Whether the report includes all shards on the nodes that answer. Otherwise there may be more spare shards.
     pub(crate) is_exact: bool,
@@ -39,6 +41,8 @@ pub(super) struct Evaluation {
 
 /// Whether a node that answers still has the shards of `vault` that it last listed to the reporting replica.
 fn still_has_shards(source: &Source, status: &StatusReply, vault: u64) -> bool {
+    // A node's own `Count` also has its state: its recent losses, and its `run`, which differs after each start.
+    // `is_counted` means that it has answered the replica since it came up.
     let Some(node_state) = &status.count else { return false };
     let has_listed_since_start = source.is_counted && node_state.run == source.run;
     // A node numbers the changes to what it holds. So a loss with a later number than the replica has seen is news.
@@ -56,7 +60,7 @@ struct Sources<'a> {
     nodes: &'a Nodes<'a>,
     /// The nodes that still have the shards that the report lists.
     intact: BTreeSet<u64>,
-    /// The nodes that answer, and may hold shards that the report does not list.
+    /// The nodes that answer, and may hold shards that the report does not list. Such a node can be intact too.
     uncertain: BTreeSet<u64>,
 }
 
@@ -98,8 +102,9 @@ impl<'a> Sources<'a> {
         let holders = self.holders(set);
         let k = i64::from(set.needed.max(1));
         let min_holder_count = holders.intersection(&self.intact).count();
-        // A report has space for only so many sets. Its last one (`is_rest`) stands for all further sets and names all
-        // their holders, so the upper bound must assume that each of those has its shards.
+        // A report has space for only so many sets, and merges the further ones (`is_rest`). A merged set names all
+        // their holders, so the upper bound must assume that each of those has its shards. It is encoded with the
+        // fewest spare shards of them all, so the lower bound needs no special case.
         let up_to_date_holder_count = if set.is_rest {
             holders.len()
         } else {
@@ -109,9 +114,9 @@ impl<'a> Sources<'a> {
         SpareBounds { lower: min_holder_count as i64 - k, upper: max_holder_count as i64 - k }
     }
 
-    /// Returns the silent nodes whose return could make a set readable, if it lacks `missing_shards`. Those are its
-    /// holders and, if they are too few, the nodes that the replica has never heard from. For the set that stands for
-    /// all further ones, any silent source could help.
+    /// Returns the silent nodes whose return could make a set readable. `missing_shards` is how many more shards that
+    /// takes. The result has the set's silent holders and, if they are too few, the nodes that the replica has never
+    /// heard from, which have no `age_ms`. For a merged set, any silent source could help.
     fn nodes_needed_back(&self, set: &HolderSet, missing_shards: i64) -> Vec<NodeId> {
         let id_if_silent =
             |prefix: &u64| self.nodes.get(prefix).filter(|node| node.status.is_none()).map(|node| node.id);
@@ -127,6 +132,8 @@ impl<'a> Sources<'a> {
     fn will_improve_soon(&self, report: &Count, replica_status: &StatusReply) -> bool {
         let has_just_started =
             |prefix| self.nodes[prefix].status.is_some_and(|status| status.uptime_ms < REPORT_TIMEOUT_MS);
+        // `complete_age_ms` is the time since all nodes that were up had last answered. It is absent if they never
+        // have.
         let outdated_for_ms = report.complete_age_ms.unwrap_or(replica_status.uptime_ms);
         let is_within_timeout = outdated_for_ms < REPORT_TIMEOUT_MS;
         // The replica keeps asking a node that has not answered since the last commit.
@@ -161,7 +168,7 @@ pub(super) fn evaluate(
             // The next report will decide, so do not raise an alarm on the lower bound.
             findings.is_count_pending = true;
         } else {
-            // A negative lower bound proves no loss. The verdict turns it into "unknown".
+            // The lower bound may be negative here, which proves no loss. The verdict turns that into "unknown".
             findings.add_readable(lower, &amount);
         }
         findings.may_understate_amounts |= set.is_rest && lower < upper;

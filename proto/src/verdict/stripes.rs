@@ -143,7 +143,8 @@ impl StripeTotals {
 
 /// Counts the nodes whose last survey may not describe the cluster as it is now.
 fn count_stale_surveys(members: &BTreeSet<NodeId>, replies: &Replies<'_>) -> u64 {
-    // A survey from before some node's start was made without that node.
+    // A survey from before some node's start was made without that node. So a survey must also be no older than the
+    // shortest uptime.
     let max_age_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
     let is_current = |node: NodeId, status: &StatusReply| {
         sees_same_nodes_up(node, status, members, replies)

@@ -95,6 +95,7 @@ fn create(path: &Path) -> io::Result<File> {
 /// owner.
 pub fn make_inner_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
+        // Fail if the parent is missing, because `make_private_folder` would create it.
         folder.parent().map_or(Ok(()), |above| above.metadata().map(drop))?;
         os::make_private_folder(folder)?;
         os::hand_over(&os::open_folder(folder)?, folder);

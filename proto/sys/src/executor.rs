@@ -132,7 +132,9 @@ impl Executor {
 #[derive(Debug)]
 #[must_use]
 pub struct StartedWork<T> {
+    /// The wrapper only makes this type unwind-safe, which a channel by itself is not.
     receiver: AssertUnwindSafe<oneshot::Receiver<Result<T, ExecutorError>>>,
+    /// Dropping this takes the work out of the queue. It is `None` for inline work, or if the executor is closed.
     _ticket: Option<Ticket>,
 }
 

@@ -1,5 +1,5 @@
-//! Loads a web server's token, TLS certificate and key from its data folder, and creates the token. Error messages
-//! never quote the files' contents.
+//! Loads a web server's token, TLS certificate and key from its data folder, and creates the token. Requests from other
+//! machines must present that token. Error messages never quote the files' contents.
 
 use std::fs::{self, File};
 use std::io;

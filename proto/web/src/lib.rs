@@ -1,7 +1,7 @@
 //! What Potluck's HTTP servers share: connection limits, TLS, and authorization. The node's dashboard, the agent's web
 //! UI and the gateway use it. It has no routes of its own.
 //!
-//! Serve with a [`BoundedListener`] listener, and with [`ConnectionInfo`] as axum's connection info. Then call
+//! Serve with a [`BoundedListener`], and with [`ConnectionInfo`] as axum's connection info. Then call
 //! [`HttpAccess::admit`] before each response that is not public.
 
 mod access;

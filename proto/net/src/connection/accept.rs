@@ -128,7 +128,8 @@ impl Drop for IpPermit {
     }
 }
 
-/// Runs one connection's handshake, and adds it to the pool. The connection then keeps the last two permits.
+/// Runs one connection's handshake, and adds the connection to the pool. `_handshake` is released when this function
+/// returns. `connection_permit` and `ip_permit` are held for as long as the connection lives.
 async fn accept(
     context: Arc<EndpointContext>,
     incoming: quinn::Incoming,
@@ -150,6 +151,7 @@ async fn accept(
     }
 }
 
+/// Runs the TLS handshake and then the Hello. The error is a reason for the log.
 async fn handshake(context: &EndpointContext, incoming: quinn::Incoming) -> Result<AdmittedConnection, String> {
     let connecting = incoming.accept().map_err(|error| error.to_string())?;
     let connection = connecting.await.map_err(|error| error.to_string())?;

@@ -55,7 +55,8 @@ fn check_peer(gate: &dyn Gate, key: PublicKey, hello: &wire::Hello) -> Result<Pe
         return Err(wire::Error::new(wire::Code::UnsupportedVersion, message));
     }
 
-    // All releases speak protocol version 1, but only those from 0.6 on set `reads_stamps`.
+    // All releases speak protocol version 1, but only those from 0.6 on set `reads_stamps`, which says that they
+    // understand the timestamps for congestion control.
     if !hello.reads_stamps {
         // Users on both sides read this message, so it names both programs.
         let software = printable_software(hello);

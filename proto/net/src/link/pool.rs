@@ -1,8 +1,9 @@
 //! The connection pool: tracks each peer's links, running dial and back-off, and decides which link a call uses or
 //! whether to dial. It is synchronous and does no I/O.
 //!
-//! A *link* is an established connection to an admitted peer, and a *dial* is the attempt to make one. A link's
-//! `caller` is the peer, whichever side has dialled.
+//! A *link* is an established connection to an admitted peer, and a *dial* is the attempt to make one. A peer can have
+//! several links, for example after both sides have dialled at once. Calls use the preferred one, and the others are
+//! *spare*.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +23,7 @@ use crate::limits::{
 use crate::quic::close_code;
 use crate::{CallError, EndpointLimits, PeerRole};
 
-/// A dial's result, shared by all its waiters.
+/// A dial's result, shared by all its waiters. It is `None` while the dial is running.
 pub(crate) type DialResult = Option<Result<Arc<Link>, CallError>>;
 
 /// What a caller must do to get a link to a peer.
@@ -49,7 +50,7 @@ struct Dial {
     started_at: Instant,
     /// The peer is online but behind NAT, so the dial goes through a rendezvous node and takes longer.
     needs_rendezvous: bool,
-    /// The addresses that it tries; `None` once a second dial tries others.
+    /// The addresses that it tries; `None` once `take_address_change` has reported others.
     addresses: Option<Vec<SocketAddr>>,
     /// Delivers the result to all waiting callers.
     result_sender: watch::Sender<DialResult>,
@@ -107,7 +108,9 @@ impl Pool {
         PoolDecision::Dial(receiver)
     }
 
-    /// Returns whether `peer` has an address that the running dial does not try. Returns true at most once per dial.
+    /// Returns whether `peer` has an address that the running dial does not try. The caller then tries that address in
+    /// an extra dial, which the pool does not track. To allow only one such dial, this returns true at most once per
+    /// dial.
     pub(crate) fn take_address_change(&mut self, peer: &Peer) -> bool {
         let dial = self.peers.get_mut(&peer.key).and_then(|entry| entry.dial.as_mut());
         let lacks_an_address =
@@ -146,8 +149,9 @@ impl Pool {
         active_links.filter(|link| link.claim_direct_attempt_if_due(now)).map(|link| link.peer.key).collect()
     }
 
-    /// How long `key` has left a dial or call unanswered, beyond normal round trips. It is zero while no peer is
-    /// connected: the fault may be local, and there is no round-trip time to compare with.
+    /// How long `key` has left a dial or call unanswered, beyond normal round trips. It also pings a connected peer
+    /// that has been quiet. The result is zero while no peer is connected: the fault may be local, and there is no
+    /// round-trip time to compare with.
     pub(crate) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
         if let Some(link) = self.active_link(key) {
             return link.ping_and_measure_silence();
@@ -233,7 +237,8 @@ impl Pool {
     pub(crate) fn remove_expired(&mut self, limits: &EndpointLimits, now: Instant) {
         let own_key = self.own_key;
         self.peers.retain(|_, entry| {
-            // A link with an inflated round-trip time works until its first lost packet, and then stalls.
+            // A round-trip time is inflated if it includes a suspension of the machine. Such a link works until its
+            // first lost packet, and then stalls.
             entry.links.retain(|link| link.is_open() && !link.close_if_rtt_inflated());
             let preferred = preferred_link(own_key, &entry.links).cloned();
             for link in entry.links.iter().filter(|link| link.is_outgoing) {
@@ -266,6 +271,7 @@ impl Pool {
 fn preferred_link(own_key: PublicKey, links: &[Arc<Link>]) -> Option<&Arc<Link>> {
     links.iter().filter(|link| link.is_open()).reduce(|old, new| {
         let simultaneous = new.established_at.saturating_duration_since(old.established_at) < SIMULTANEOUS_DIAL_WINDOW;
+        // The lower rank wins.
         let rank = |link: &Link| (link.peer.is_relayed(), link.dialler(own_key));
         if simultaneous && rank(old) < rank(new) { old } else { new }
     })

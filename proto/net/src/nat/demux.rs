@@ -35,6 +35,7 @@ const HEADER_LEN: usize = 9;
 /// Most packets that are handed to the system at once, as in quinn.
 const MAX_SEGMENTS: usize = 10;
 
+/// Builds the packet of a knock, which is only a header.
 pub(crate) fn knock(token: u64) -> [u8; HEADER_LEN] {
     header(KNOCK, token)
 }
@@ -90,7 +91,7 @@ impl Demux {
         receiver
     }
 
-    /// Sends packets of `stride` bytes each, or drops them.
+    /// Sends packets of `stride` bytes each to the next machine on their path, or drops them.
     pub(crate) fn send(&self, to: Hop, packets: &[u8], stride: usize) {
         let Some(socket) = self.socket.upgrade() else { return };
         if !self.is_ipv6 && to.address.is_ipv6() {
@@ -139,6 +140,7 @@ impl Demux {
         for packet in packets.chunks_mut(stride) {
             packet[0] = DELIVER;
         }
+        // The relay returns the destination only if its rate limit lets the packets pass at once.
         let to = self.relay.lock().take(circuit, from, packets, stride, Instant::now());
         match to {
             Some(to) => self.send(to, packets, stride),
@@ -175,6 +177,7 @@ impl DemuxSocket {
                 }
                 Some((FORWARD, circuit)) => self.demux.forward(circuit, from, &mut buffer[at..at + len], stride),
                 Some((DELIVER, circuit)) => self.deliver(circuit, from, &buffer[at..at + len], stride),
+                // The only remaining tag is `KNOCK`.
                 Some((_, token)) => {
                     let listener = self.demux.listeners.lock().remove(&token);
                     if let Some(listener) = listener {

@@ -3,7 +3,7 @@
 //!
 //! A *circuit* joins two peers, and each of its two directions is a *lane*. Within the relay's bandwidth budget,
 //! packets pass at once. Beyond it they wait in short per-lane queues that are served round robin, so a sender sees a
-//! slow link rather than a lossy one. Light traffic, such as gossip and heads, is exempt from the budget.
+//! slow link rather than a lossy one. A low rate on each lane, enough for gossip and heads, is exempt from the budget.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -50,6 +50,7 @@ pub(crate) fn billed_party(caller: &Caller) -> [u8; 32] {
 #[derive(Debug)]
 struct Lane {
     end: Caller,
+    /// The address of that end, and the local IP address from which to send to it.
     hop: Hop,
     exemption: TokenBucket,
     queue: VecDeque<Vec<u8>>,

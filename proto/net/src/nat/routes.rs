@@ -1,8 +1,9 @@
 //! Gives each *circuit*, a connection through a relay, a made-up *virtual address*, so that QUIC can treat a relayed
 //! peer like any other. Also validates the addresses that peers report.
 //!
-//! A virtual address belongs to the circuit, not to the peer. A relay cannot prove whose packets it carries, and could
-//! otherwise hijack another relay's connection. A connection that loses its relay is dialled again.
+//! A virtual address belongs to the circuit, not to the peer, because a relay cannot prove whose packets it carries. If
+//! each peer had one address, a relay could claim to carry that peer, and so take over a connection that runs through
+//! another relay. A connection that loses its relay is dialled again.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,6 +37,7 @@ pub(crate) fn parse_address(reported: &str) -> Option<SocketAddr> {
 /// Returns whether a peer at `reporter` may direct packets to `target`. A peer on the Internet must not point into the
 /// LAN, and only a peer on loopback may point to loopback.
 pub(crate) fn may_redirect(reporter: SocketAddr, target: SocketAddr) -> bool {
+    // These pairs sort as Internet, then LAN, then loopback.
     let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
     nearness(target) <= nearness(reporter)
 }
@@ -47,9 +49,11 @@ pub(crate) struct Hop {
     pub(crate) local: Option<IpAddr>,
 }
 
+/// One circuit that ends at this process.
 #[derive(Debug)]
 struct Route {
     relay: Hop,
+    /// The circuit's number, which the relay has picked at random.
     circuit: u64,
     last_traffic: Instant,
 }
@@ -75,6 +79,7 @@ impl Routes {
         }
         self.assigned += 1;
         // Spread the counter over the address and the port. One bit is set in each, because neither may be all zeros.
+        // So the first circuit gets 0.128.0.1:32768.
         let [.., a, b, c, d, e] = self.assigned.to_be_bytes();
         let address = SocketAddr::from((Ipv4Addr::new(0, a | 0x80, d, e), u16::from_be_bytes([b | 0x80, c])));
         self.by_circuit.insert((relay.address, circuit), address);

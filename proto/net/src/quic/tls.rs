@@ -1,8 +1,8 @@
 //! TLS 1.3 with raw Ed25519 public keys on both sides (RFC 7250), and what QUIC needs besides.
 //!
-//! There are no certificates, names or authorities here: a peer is its key. The `Gate` checks its membership
-//! afterwards. A dialler passes the expected key to its own TLS stack as the `ServerName`, which is never sent. If it
-//! knows only an address, it passes [`ANY_KEY_NAME`].
+//! There are no X.509 certificates, names or authorities here: a peer is its key. The `Gate` checks its membership
+//! certificate afterwards. A dialler passes the expected key to its own TLS stack as the `ServerName`, which is never
+//! sent. If it knows only an address, it passes [`ANY_KEY_NAME`].
 
 use std::sync::Arc;
 
@@ -110,7 +110,7 @@ fn parse_spki(spki: &[u8]) -> Option<PublicKey> {
     Some(PublicKey(key))
 }
 
-/// The `ServerName` that matches any key. Only the gate then checks the peer, by its certificate.
+/// The `ServerName` that matches any key. Only the gate then checks the peer, by its membership certificate.
 pub(crate) const ANY_KEY_NAME: &str = "anyone.potluck";
 
 /// The `ServerName` that stands for `key`: a label has at most 63 characters, so the key takes two.

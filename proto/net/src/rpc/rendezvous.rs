@@ -75,6 +75,7 @@ fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: Allow
 
     let mut buckets = context.rendezvous_limits.lock();
     let now = Instant::now();
+    // All devices of a vault share one limit, because a vault can create any number of them.
     let bucket = buckets.entry(billed_party(&link.peer)).or_insert_with(|| TokenBucket::new(RATE_LIMIT, now));
     if bucket.take(cost, now) {
         Ok(())
@@ -97,6 +98,7 @@ pub(crate) async fn introduce(
         .filter(|target| matches!(target.peer.role, PeerRole::Node(_)));
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
+    // A hop has an end's address, and the local IP address from which the relay must send to it.
     let ends = [link, &target].map(|end| (end.current_peer(), end.hop()));
     let new_circuit = context.random_token();
     let [dialler_address, target_address] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
@@ -128,6 +130,7 @@ pub(crate) fn summon(
     }
     let demux = context.demux.clone();
     let knock = demux::knock(summon.token);
+    // A rendezvous node on the Internet must not make this node send packets into its LAN.
     if may_redirect(relay.address, address) {
         send_three_times(move || demux.send(Hop { address, local: None }, &knock, knock.len()));
     }

@@ -18,6 +18,7 @@ const BUFFER: usize = 4 << 20;
 pub(crate) fn open(address: SocketAddr, runtime: &dyn Runtime) -> io::Result<Arc<dyn AsyncUdpSocket>> {
     let socket = bind(address)?;
     match os::prepare_plain_socket(&socket) {
+        // This system needs the fallback. If "don't fragment" could not be set, its packets may be fragmented.
         Some(dont_fragment) => Ok(Arc::new(PlainSocket::new(socket, dont_fragment.is_err())?)),
         None => runtime.wrap_udp_socket(socket),
     }
@@ -64,7 +65,8 @@ pub(crate) fn send_from_temporary_port(own: SocketAddr, to: SocketAddr, packet: 
     }
 }
 
-/// The sizes of the receive and send buffers, in bytes. The kernel may silently grant less than requested.
+/// The sizes of the receive and send buffers, in bytes. The kernel may silently grant less than requested. Linux
+/// reports twice the usable size, which `BUFFER_FACTOR` corrects.
 fn buffers(socket: &socket2::Socket) -> io::Result<(usize, usize)> {
     Ok((socket.recv_buffer_size()? / BUFFER_FACTOR, socket.send_buffer_size()? / BUFFER_FACTOR))
 }

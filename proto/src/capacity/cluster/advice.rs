@@ -2,8 +2,11 @@
 //!
 //! The nodes vote for another scheme only if no member (a person) loses much capacity. Any other trade of capacity
 //! against safety needs a person's decision. These methods of `CapacityModel`, the model of a cluster's disks and
-//! usage, find the trades that are worth offering. A cluster of more than 32 nodes does not vote, and computes its
-//! scheme.
+//! usage, find the trades that are worth offering. A cluster of more than 32 vetted nodes does not vote, and computes
+//! its scheme.
+//!
+//! A scheme is *better* if `planner/ranking.rs` ranks it higher: first by tolerating two failures, then mainly by
+//! capacity.
 
 use super::budgets::GROWTH_MARGIN;
 use super::{CapacityModel, overhead};
@@ -26,6 +29,7 @@ impl CapacityModel {
     }
 
     /// Returns the scheme that is recommended for these nodes, if files would be readable more of the time with it.
+    /// Availability beyond the planner's target of 85 % makes no difference.
     fn more_available_scheme(&self) -> Option<Scheme> {
         // A cluster that does not vote computes its scheme, and a scheme that a person has chosen is not questioned.
         if !self.is_decided_by_votes || self.is_manually_chosen() {
@@ -47,6 +51,7 @@ impl CapacityModel {
     /// Whether the cluster will keep its scheme unless a person chooses another.
     fn is_scheme_stable(&self) -> bool {
         let mut improved_model = self.clone();
+        // Make the changes that the nodes would vote for by themselves.
         improved_model.improve_if_harmless();
         improved_model.scheme() == self.scheme()
     }
@@ -59,6 +64,7 @@ impl CapacityModel {
             return None;
         }
         let member_index = self.members.iter().position(|member| member.account.vaults.contains(vault))?;
+        // The member's share or quota under the current scheme and reserve, once what they have earned has adjusted.
         let current_limit = self.limits().long_term(self.decision)[member_index];
         let wanted_bytes =
             GROWTH_MARGIN * self.members[member_index].stored_bytes_trusting_reports().max(current_limit);
@@ -91,7 +97,7 @@ impl CapacityModel {
     #[must_use]
     pub fn schemes_to_offer(&self) -> Vec<Scheme> {
         let planner = self.planner();
-        // Offer up to one more parity shard than the cluster has, or than it should have.
+        // Offer up to one more parity shard than the cluster has, or than a cluster of its size should have.
         let max_parity = self.scheme().m().max(planner.target_parity()) + 1;
         let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_with_parity(min_parity)));
         schemes.push(self.scheme());

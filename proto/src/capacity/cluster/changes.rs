@@ -3,6 +3,9 @@
 //! The changes go to a copy of the `CapacityModel`, which describes a cluster's disks, members and scheme. A *member*
 //! is a person, identified by the zone of their nodes. Their *share*, which is how much they may store, depends on
 //! their disks and on how reliably those have served.
+//!
+//! The model has each node in two lists. `nodes` has only those on the ring. `member_disks` also has the lost ones,
+//! which still count for their members' shares.
 
 use super::{CapacityModel, ModelNode};
 use crate::capacity::planner::NodeProfile;
@@ -39,6 +42,7 @@ impl CapacityModel {
         // The scheme is updated only after the last change, because replacing a node takes two changes.
         let mut editor = ModelEditor { model: self };
         let moved_bytes = changes.iter().map(|change| editor.apply(change)).sum();
+        // First make the changes of scheme that the new ring forces, then those that the nodes would vote for.
         self.adapt_scheme_to_ring();
         self.improve_if_harmless();
         moved_bytes
@@ -83,6 +87,8 @@ impl ModelEditor<'_> {
                 0.0
             }
             ClusterChange::ChooseScheme(scheme) => {
+                // The decision is the scheme in force. The choice records that a person has picked it, so that no
+                // automatic change overrides it.
                 model.decision = (*scheme).into();
                 // The number orders real choices, and does not matter in a preview.
                 model.choice = Some(SchemeChoice { number: 0, scheme: *scheme, node_count: model.nodes.len() });
@@ -95,8 +101,7 @@ impl ModelEditor<'_> {
     fn add_node(&mut self, zone: &str, capacity: u64) -> f64 {
         let model = &mut *self.model;
         let id = model.next_joining_id();
-        // Two nodes store two copies, but their stripe headers name three. Repair gives the missing copy to the third
-        // node.
+        // With two nodes, stripes are written as 1+2 with one copy missing. Repair gives that copy to the third node.
         let gets_third_copy = model.header_scheme() != model.scheme();
         let profile = NodeProfile { capacity, zone: zone.into(), uptime: model.planner().uptime() };
         let is_first_node_of_member = model.ring_nodes().all(|(disk, _)| disk.profile.zone != zone);
@@ -170,8 +175,8 @@ impl ModelEditor<'_> {
         let former_node_count = self.model.nodes.len() as u64 + 1;
         for member in &mut self.model.members {
             member.account.stored_bytes -= member.account.stored_bytes / former_node_count;
-            // Data that was only on the removed node must move. If that node held 120 GB and the fullest other one
-            // holds 100 GB, that one grows to 120 GB.
+            // The exception is data whose only copy was on the removed node, which must move. If that node held 120 GB
+            // and the fullest other one holds 100 GB, that one grows to 120 GB.
             let on_removed_node = member.bytes_by_node.remove(removed_id).unwrap_or(0);
             if let Some(on_fullest_node) = member.bytes_by_node.values_mut().max() {
                 *on_fullest_node = on_removed_node.max(*on_fullest_node);

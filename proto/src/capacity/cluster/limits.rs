@@ -4,8 +4,9 @@
 //! They *earn* the share by serving reliably, up to 80 % of the space that stripes can fill on their own nodes. So
 //! reliable nodes with 100 GB of such usable space earn a share of 80 GB.
 //!
-//! What a member has earned falls only slowly. If those nodes shrink, the limit right after the change can therefore be
-//! higher than the limit in the long run. Space that a member could borrow beyond their share is never counted here.
+//! The model may be a preview, to which a hypothetical change has been applied. What a member has earned falls only
+//! slowly. If their nodes shrink, the limit right after the change can therefore be higher than the limit in the long
+//! run. Space that a member could borrow beyond their share is never counted here.
 
 use super::CapacityModel;
 use crate::capacity::shares::{self, AccountUsage, NEWCOMER_SHARE_FRACTION, UsableSpace};
@@ -14,7 +15,7 @@ use crate::records::advertisement::SchemeDecision;
 /// The time for which limits are computed.
 #[derive(Clone, Copy)]
 enum Horizon {
-    /// The members still have all that they earned before the last change.
+    /// The members still have all that they earned before the previewed change.
     RightAfterChange,
     /// What the members have earned has adjusted to their present nodes.
     LongTerm,
@@ -30,17 +31,19 @@ impl MemberLimits<'_> {
     pub(super) fn fully_earned_share(&self, zone: &str) -> f64 {
         let space = self.model.usable_space();
         let Some(&contribution) = space.contributions().get(zone) else { return 0.0 };
-        // A newcomer is trusted with a whole share, so that fraction is also what reliable nodes earn.
+        // The contribution is the space that the member's nodes provide. Reliable nodes earn 80 % of it, which is also
+        // the fraction that a newcomer starts with.
         space.share(contribution, NEWCOMER_SHARE_FRACTION * contribution.usable)
     }
 
-    /// Returns the limits in the long run. `decision` has the scheme, and says how much space a very small cluster
-    /// keeps free for further copies.
+    /// Returns the limits in the long run, under the scheme and the reserve of `decision`. A reserve lowers all shares.
+    /// For example, two nodes keep a third of their space free for a third copy, so earning 90 GB gives a share of 60
+    /// GB.
     pub(super) fn long_term(&self, decision: SchemeDecision) -> Vec<f64> {
         self.limits_at(Horizon::LongTerm, decision)
     }
 
-    /// Returns the limits while the members still have all that they earned before the last change.
+    /// Returns the limits while the members still have all that they earned before the previewed change.
     pub(super) fn right_after_change(&self) -> Vec<f64> {
         self.limits_at(Horizon::RightAfterChange, self.model.decision)
     }

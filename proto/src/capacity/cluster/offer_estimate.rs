@@ -1,8 +1,11 @@
 //! Estimates how much a newcomer could store for the space that they offer. The setup wizard shows this.
 //!
 //! A member is a person, and all of their nodes are in one zone, whose name identifies the member. A member is limited
-//! by a fixed quota, or by a *share*: up to 80 % of the space that stripes can fill on their own nodes. Unreliable
+//! by a fixed quota, or by a *share*: up to 80 % of the space that stripes can fill on that member's nodes. Unreliable
 //! nodes lower the share later, but a newcomer starts with all of it.
+//!
+//! Stripes may not fill a whole offer, because a node holds only one shard of each. For example, with two copies and
+//! two other disks of 2 TB each, only 4 TB of an offer of 10 TB are usable.
 
 use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shard_space;
@@ -16,7 +19,7 @@ pub struct OfferEstimate {
     /// The bytes that are offered.
     #[serde(rename = "given")]
     pub offered_bytes: u64,
-    /// Bytes of files that the member could keep without borrowing.
+    /// Bytes of files that the member could keep without borrowing the space that others leave unused.
     #[serde(rename = "files")]
     pub file_bytes: u64,
     /// How many node failures the cluster would tolerate.
@@ -41,7 +44,8 @@ impl OfferEstimate {
     /// Estimates an offer, perhaps of 0 bytes, by the member with this `zone`. A `quota` of 0 means none.
     #[must_use]
     pub fn of(table: &MemberTable, zone: &str, quota: u64, offered_bytes: u64) -> Self {
-        // Passing no aged nodes is harmless, because `apply` treats all nodes as old enough to vote.
+        // Normally only the nodes that have been known for 30 days vote on the scheme. Passing none as that old is
+        // harmless, because `apply` lets all nodes vote.
         let mut model = CapacityModel::of(table, &AgedNodes::default());
         assume_even_usage(&mut model);
         let joining_node = model.next_joining_id();

@@ -20,9 +20,9 @@ use crate::stripe::Scheme;
 pub struct ChangePreview {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
-    /// The scheme that would follow automatically with somewhat less data, or more uptime. It is shown because both
-    /// figures are uncertain: usage is an estimate while a node is down or new, and one holiday distorts a young node's
-    /// uptime.
+    /// The scheme that the cluster would adopt by itself if it stored somewhat less, or its nodes were up more. It is
+    /// shown because both inputs are uncertain. Usage is only an estimate while a node is down or new, and one holiday
+    /// distorts a new node's uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "later_scheme")]
     pub scheme_if_conditions_improve: Option<String>,
@@ -127,7 +127,8 @@ impl CapacityModel {
     }
 
     /// Returns the fewest and smallest additional nodes with which the cluster would come to tolerate one more failure.
-    /// It tries up to three nodes, of each size that the cluster has already.
+    /// It tries up to three nodes, of each size that the cluster has already. A cluster that does not vote on its
+    /// scheme gets `None`.
     #[must_use]
     pub fn disks_for_more_parity(&self) -> Option<NeededDisks> {
         let mut sizes = sorted_disk_sizes(self);
@@ -179,9 +180,11 @@ fn scheme_with_less_data(original: &CapacityModel) -> Option<Scheme> {
         return None;
     }
     let mut model = original.clone();
+    // A full node would rule out the schemes that need it, but with less data it has space again.
     for node in model.nodes.values_mut() {
         node.is_full = false;
     }
+    // Five steps that each remove an eighth leave 51 % of the data.
     for _ in 0..5 {
         scale_data(&mut model, |bytes| bytes - bytes / 8);
         model.improve_if_harmless();
@@ -195,6 +198,7 @@ fn scheme_with_less_data(original: &CapacityModel) -> Option<Scheme> {
 /// Returns the first other scheme that the cluster adopts while its nodes' downtime shrinks to less than half.
 fn scheme_with_more_uptime(original: &CapacityModel) -> Option<Scheme> {
     let mut model = original.clone();
+    // Three steps that each remove a quarter leave 42 % of the downtime.
     for _ in 0..3 {
         for disk in &mut model.member_disks {
             disk.profile.uptime += (1.0 - disk.profile.uptime) / 4.0;

@@ -9,9 +9,12 @@
 //!
 //! Neither kind lets new data tolerate fewer failures than the old scheme does on the same nodes.
 //!
-//! The nodes vote on a *decision*, which is the scheme together with a *reserve*. The reserve is the space that two
-//! nodes keep free for the third copy, which repair adds when a third node joins. A node is *vetted*, and may vote,
-//! once it has been known for 30 days or the cluster key has confirmed it.
+//! The nodes vote on a *decision*, which is the scheme together with a *reserve*. Two nodes use 1+1, and their reserve
+//! (`ForThreeCopies`) is the space for the third copy that repair adds when a third node joins. Three nodes normally
+//! go on to 1+2, which needs no reserve. If they stay at 1+1, they keep that space free (`KeptAfterThirdNode`), unless
+//! a member would then be full.
+//!
+//! A node is *vetted*, and may vote, once it has been known for 30 days or the cluster key has confirmed it.
 
 use super::CapacityModel;
 use super::budgets::{MIN_CAPACITY_KEPT, NEARLY_ALL};
@@ -36,6 +39,7 @@ impl CapacityModel {
         }
         self.restore_decision_of_returning_ring();
 
+        // Stored stripes have a third shard if the scheme had one, or if repair has added it under 1+1.
         let had_third_copy = self.scheme().n() > 2 || self.decision.reserve == CapacityReserve::KeptAfterThirdNode;
         self.decision.scheme = self.scheme_fitted_to_node_count();
         if self.nodes.len() < 3 && had_third_copy {
@@ -44,11 +48,11 @@ impl CapacityModel {
         }
     }
 
-    /// Moves the decision to the current ring. If that is the previous ring again, because a lost node has returned,
-    /// the previous decision comes back.
+    /// Makes the decision refer to the current ring, and remembers the old one as the previous decision. If the current
+    /// ring is the previous one again, because a lost node has returned, the previous decision comes back instead.
     fn restore_decision_of_returning_ring(&mut self) {
-        // The rule is the same as for a single vote, so put the model's decisions into one. Its choice number is not
-        // read.
+        // `adjusted_to_ring` has this rule for a vote, so wrap the model's decisions in a vote. It does not read the
+        // choice number. `ring_hash` is still that of the old ring, and `hash_of_ring` computes the current one.
         let current = RingDecision { decision: self.decision, ring_hash: self.ring_hash };
         let old_vote = SchemeVote { current, previous: self.previous_decision, choice_number: 0 };
         let vote = old_vote.adjusted_to_ring(self.hash_of_ring(), self.voters().count());
@@ -78,8 +82,10 @@ impl CapacityModel {
     pub fn improve_if_harmless(&mut self) -> bool {
         let before = self.decision;
         while let Some(scheme) = self.best_harmless_scheme() {
+            // A decision that is made from a scheme alone has no reserve.
             self.decision = scheme.into();
         }
+        // The reserve of two nodes is left only if no better scheme was adopted.
         let stays_at_two_copies = self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThreeCopies;
         if self.is_usage_known && stays_at_two_copies {
             // Repair still adds a third copy to the older stripes. Keep space for it, unless a member would then be

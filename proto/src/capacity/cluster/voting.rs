@@ -4,8 +4,9 @@
 //! So no particular node has to be up for the scheme to change, and a stolen node that may invite has one vote like any
 //! other. A scheme that a person chooses overrides older votes. Layout: FORMAT.md, "Advertisements".
 //!
-//! A vote has a *decision*: a scheme with a *reserve*, the space that a very small cluster keeps free for further
-//! copies. It names the ring that the decision is for by a hash of the nodes' zones and capacities.
+//! A vote has a *decision*: a scheme with a *reserve*, the space that a very small cluster keeps free. For example, a
+//! lone node keeps two thirds free, so that its data still fits as 1+2 when two more nodes have joined. A vote names
+//! the ring that its decision is for by a hash of the nodes' zones and capacities.
 //!
 //! A vote also remembers the decision for the previous ring, so that a scheme comes back with a lost node: four nodes
 //! use 2+2, one is lost and the scheme becomes 1+2, the node returns and 2+2 applies again.
@@ -21,8 +22,8 @@ use crate::stripe::Scheme;
 /// one node hardly changes the result.
 pub const VOTERS_LIMIT: usize = 32;
 
-/// A *founder* is a cluster's only node so far. Once this many sixteenths of its disk are in use, its member stores too
-/// much to keep space for three copies.
+/// A cluster's only node so far stops keeping space for three copies once this many sixteenths (19 %) of its disk are
+/// in use. Its member is then close to the share that this reserve leaves, which is a third of 80 %, or 27 %.
 const SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES: u8 = 3;
 
 /// Why a person may not choose a scheme for the cluster.
@@ -44,11 +45,12 @@ pub(crate) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 impl SchemeVote {
     /// Translates this vote to the ring with `ring_hash`, which has `vetted_count` vetted nodes.
     ///
-    /// | the scheme that is remembered for that ring | result |
-    /// |---|---|
-    /// | tolerates as many failures as the current one | it comes back |
-    /// | will do so once more nodes are vetted | the current scheme stays, and the other stays remembered |
-    /// | has less parity, or there is none | the current scheme stays |
+    /// If the vote remembers a decision for that ring, the first of these rules that applies decides:
+    ///
+    /// 1. If that decision tolerates as many failures on the vetted nodes as the current one, it comes back.
+    /// 2. If it has as much parity, it only needs more vetted nodes. It stays remembered, and the current one stays.
+    ///
+    /// Otherwise the current decision stays, and is also remembered for the old ring if the ring has changed.
     pub(crate) fn adjusted_to_ring(self, ring_hash: u64, vetted_count: usize) -> Self {
         let carried_over = RingDecision { ring_hash, ..self.current };
         let has_ring_changed = self.current.ring_hash != ring_hash;
@@ -149,8 +151,9 @@ impl CapacityModel {
         Some(votes[votes.len() / 2])
     }
 
-    /// Counts the voters that have restarted and still have no vote, as happens under a release that does not vote. The
-    /// votes must be at least as many, so that the first node to be upgraded does not decide alone.
+    /// Counts the voters that abstain: they have no vote, although they have started more than once and so are not new.
+    /// A node under a release that does not vote looks like that. The votes must be at least as many, so that the first
+    /// node to be upgraded does not decide alone.
     fn abstention_count(&self, table: &MemberTable) -> usize {
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.start_count > 1);
         self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count()
@@ -186,8 +189,9 @@ impl CapacityModel {
     }
 }
 
-/// Returns the reserve that a founder votes for, if this many sixteenths of its disk are in use. A founder that has no
-/// reserve, or that stored data before its first vote, keeps the whole disk.
+/// Returns the reserve that a cluster's only node so far votes for, if this many sixteenths of its disk are in use.
+/// `previous_vote` is that node's own last vote. A node that has no reserve, or that stored data before its first vote,
+/// keeps the whole disk.
 fn founder_reserve(
     current_reserve: CapacityReserve,
     previous_vote: Option<SchemeVote>,

@@ -19,10 +19,10 @@ use crate::wire::StatusReply;
 /// The bytes per second that a residential uplink is assumed to send, until a rate is measured: 20 Mbit/s.
 pub const ASSUMED_REPAIR_RATE: u64 = 2_500_000;
 
-/// The most nodes that are modelled. In a larger cluster, stripes share hardly any nodes.
+/// The most nodes that are modelled. With so many, stripes share hardly any nodes, so more would change little.
 pub(crate) const MAX_MODELLED_NODES: usize = 200;
 
-/// The assumed annual failure rate of a node, which is 2 % a month.
+/// The assumed annual failure rate of a node. It is -12 ln 0.98, so that 2 % of the nodes fail each month.
 const ANNUAL_FAILURE_RATE: f64 = 0.2424;
 
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
@@ -57,7 +57,7 @@ pub struct DurabilityEstimate {
     /// space.
     pub replacement_ms: u64,
     /// The longest time that a node needs to scrub all its shards, in milliseconds, if any has reported it. Damage on a
-    /// disk can stay unnoticed for that long.
+    /// disk can stay unnoticed for that long. This is only shown, and enters none of the estimates.
     pub scrub_ms: Option<u64>,
 }
 
@@ -72,8 +72,8 @@ struct Layout {
 }
 
 impl Layout {
-    /// Returns, for each number below k, the probability that this many of one stripe's holders among the small nodes
-    /// are up, if `small_up_count` small nodes are up in all.
+    /// Takes the case that `small_up_count` of all small nodes are up. Element i of the result is the probability that
+    /// exactly i of those hold a shard of a given stripe. The list ends before k, since k holders are always enough.
     fn small_holders_up_chances(&self, scheme: Scheme, small_up_count: usize) -> Vec<f64> {
         let small_holder_count = scheme.n() - self.large_node_uptimes.len();
         (0..scheme.k().min(small_holder_count + 1))
@@ -83,7 +83,8 @@ impl Layout {
 }
 
 impl SchemePlanner {
-    /// Estimates a scheme on these nodes, assuming that they hold so little that a rebuild takes one day.
+    /// Estimates a scheme's availability and durability, assuming that the nodes hold so little that a rebuild takes
+    /// one day of transfers.
     #[must_use]
     pub fn estimate(&self, scheme: Scheme) -> DurabilityEstimate {
         self.estimate_with_rebuild(scheme, MIN_TRANSFER_MS, 0)
@@ -132,8 +133,8 @@ impl SchemePlanner {
         transfer_ms: u64,
         total_bytes: u64,
     ) -> DurabilityEstimate {
-        // The rebuild can start at once only if some node has no shard of the stripe yet, and the data fits without the
-        // largest node.
+        // The rebuild can start at once only if some node that is not tiny has no shard of the stripe yet, and the
+        // data fits without the largest node.
         let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
         let has_spare_node =
             scheme.n() < self.node_count_without_tiny() && shards_fit(without_largest, scheme.n(), total_bytes);
@@ -171,6 +172,9 @@ impl SchemePlanner {
     ///
     /// The model has large nodes, which hold a shard of every stripe, and a pool of identical small nodes, from which
     /// each stripe draws its remaining holders at random. A stripe can be read while at least k of its holders are up.
+    ///
+    /// The result sums, over each number of large and of small nodes that may be up, the probability of that case times
+    /// the probability that a stripe can then be read, raised to the power of `stripe_count`.
     #[must_use]
     pub fn availability(&self, scheme: Scheme, stripe_count: u64) -> f64 {
         let Some(scheme) = self.narrowed_to_node_count(scheme) else { return 0.0 };
@@ -210,7 +214,8 @@ impl SchemePlanner {
             squared_size_sum += size * size;
             weighted_uptime_sum += size * node.uptime;
         }
-        // This is the effective number of nodes (Kish's formula), which a tiny disk hardly changes.
+        // The model needs identical small nodes, so replace the unequal ones by their effective number (Kish's
+        // formula). For example, disks of 4, 4 and 0.1 TB count as two, because the third holds hardly any shards.
         let effective_count = (size_sum * size_sum / squared_size_sum).round() as usize;
         Layout {
             large_node_uptimes: large_nodes.iter().map(|node| node.uptime).collect(),

@@ -168,6 +168,7 @@ pub(crate) fn shard_space(offered: u64) -> u64 {
 /// Returns the bytes of shards that a node can still take, by its record and by its report if there is one.
 #[must_use]
 pub fn free_shard_space(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
+    // The weight is the capacity that the node offers, cut to what its certificate allows.
     let by_record = shard_space(record.weight()).saturating_sub(record.used());
     match report {
         None => by_record,

@@ -7,6 +7,8 @@
 //! - `best_with_parity` and `recommended_scheme` are for a person, who may give up space. They go by availability
 //!   first. So if those five nodes are often off, 2+3 can come before 2+2.
 //!
+//! A large cluster does not vote, and takes the planner's `best_scoring_scheme` instead.
+//!
 //! Schemes are compared by their *zone-weighted* capacity, which counts for less if one failure domain would have to
 //! hold more than m shards of a stripe.
 
@@ -33,13 +35,14 @@ const VALUE_PER_PARITY_SHARD: f64 = 1.05;
 /// How good a scheme is; greater is better. The fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SchemeRank {
-    /// The parity, up to `SAFE_PARITY`. Tolerating two failures takes priority over capacity.
+    /// The parity, up to `SAFE_PARITY`, which is 2. Tolerating two failures takes priority over capacity.
     parity_up_to_safe: usize,
     /// The zone-weighted capacity, with a bonus for each parity shard.
     value: u128,
 }
 
-/// From this many nodes on, the cluster has more nodes than the widest scheme with equal data and parity has shards.
+/// From this many nodes on (15), even a stripe of 7+7 leaves some nodes out. A file's stripes then lie on different
+/// nodes, so the file is less available than each of its stripes.
 const LARGE_CLUSTER_NODES: usize = 2 * MAX_DATA_SHARDS + 1;
 
 impl SchemePlanner {
@@ -68,13 +71,15 @@ impl SchemePlanner {
         (1..=MAX_DATA_SHARDS).flat_map(schemes_with_k).filter(|scheme| scheme.n() <= self.nodes.len())
     }
 
-    /// Returns the scheme with the most capacity among those that are durable and available enough.
+    /// Returns the scheme with the most capacity among those that are durable and available enough, or a single copy if
+    /// none fits.
     #[must_use]
     pub fn recommended_scheme(&self) -> Scheme {
         self.best_with_parity(self.target_parity()).first().copied().unwrap_or(replication_scheme(1))
     }
 
-    /// Returns the fewest failures that data should tolerate on these nodes.
+    /// Returns the fewest failures that data should tolerate on these nodes. Nodes with less than a hundredth of the
+    /// second largest disk do not raise that number.
     pub(crate) fn target_parity(&self) -> usize {
         if self.node_count_without_tiny() >= MIN_NODES_FOR_THREE_PARITY {
             3
@@ -91,6 +96,8 @@ impl SchemePlanner {
     /// 1. in a large cluster, the scheme that balances capacity against availability;
     /// 2. among the most available schemes, those with the most capacity;
     /// 3. among all schemes, those with the most capacity.
+    ///
+    /// `recommended_scheme` takes the first, and `schemes_to_offer` shows a person all of them.
     pub(crate) fn best_with_parity(&self, min_parity: usize) -> Vec<Scheme> {
         let mut best = Vec::new();
         // In a large cluster, a file's stripes lie on different nodes. The file depends on all of those, and needs more

@@ -42,7 +42,8 @@ impl AccountUsage {
     /// Returns the stored bytes, without capping any node's report.
     ///
     /// For example, one node reports 500 GB and two others 10 GB each. `account.stored_bytes` caps the first at 20 GB,
-    /// so that a lying node cannot use up a share. But a check that the data fits must assume that all 520 GB are real.
+    /// twice the largest report outside the top third, so that a lying node cannot use up a share. But a check that the
+    /// data fits must assume that all 520 GB are real.
     pub(crate) fn stored_bytes_trusting_reports(&self) -> f64 {
         self.bytes_by_node.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.stored_bytes as f64)
     }
@@ -132,6 +133,7 @@ fn empty_account(table: &MemberTable, cert: &VaultCert) -> MemberAccount {
 /// Returns the usage of each vault, keyed by the prefix of its id.
 fn usage_by_vault(space: &UsableSpace, reports: &[(NodeId, &UsageReport)]) -> BTreeMap<u64, VaultUsage> {
     let mut by_vault: BTreeMap<u64, BTreeMap<NodeId, UsageOnNode>> = BTreeMap::new();
+    // A report's `taken` has an entry for each vault, with its bytes and their `daily` growth.
     for (node, report) in reports {
         for vault_entry in report.taken.iter().take(VAULTS_LIMIT) {
             let usage = UsageOnNode { bytes: vault_entry.bytes, daily_growth: vault_entry.daily };

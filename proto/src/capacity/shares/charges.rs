@@ -1,4 +1,5 @@
-//! Finds how many of each member's stored bytes are *charged*, that is, count against the member's share.
+//! Finds how many of each member's stored bytes are *charged*, that is, count against the member's share of the
+//! cluster's space. An *account* has the figures for all vaults of one member.
 //!
 //! A node holds only one shard of each stripe, so stripes can fill only a part of a disk that is far larger than the
 //! others. That part is its *usable* space. Bytes outside it take no space from anybody, and are not charged.
@@ -16,7 +17,7 @@ use crate::id::NodeId;
 /// data is spread unevenly.
 const TOTAL_SIZE_WEIGHT: f64 = 0.001;
 
-/// An account's demand on the usable space.
+/// What an account may store, and what counts against that.
 pub(super) struct Demand {
     /// The bytes that the member may store; `None` if no share applies.
     pub(super) share: Option<f64>,
@@ -27,8 +28,9 @@ pub(super) struct Demand {
 /// Returns the demand of each account. `node_totals` has the total bytes on each node that has reported.
 ///
 /// The reports do not say whose bytes lie outside the usable space. So those bytes are divided among the members by how
-/// unevenly each one's data is spread. A member with 5, 1 and 1 TB on three nodes gets nearly all of them, if the other
-/// member has 1 TB on each.
+/// unevenly each one's data is spread. For example, with three copies on disks of 10, 3 and 3 TB, one member stores 5,
+/// 1 and 1 TB, and another 1 TB on each. Then 4 TB lie outside, nearly all of which count as the first member's. So
+/// each member is charged about 3 TB.
 pub(super) fn compute_demands(
     space: &UsableSpace,
     usages: &[AccountUsage],
@@ -52,13 +54,17 @@ pub(super) fn compute_demands(
 /// Silent nodes cannot simply count as empty, since all data would then look unevenly spread, and nothing would be
 /// charged. So each is first assumed to be as full as the emptiest node that has reported. The assumed bytes are
 /// subtracted again at the end, because repair may already have rebuilt them on the other nodes.
+///
+/// For example, two of three equal nodes report 10 and 8 GB. The average guess makes that 27 GB, and the low guess
+/// 26 GB. The charge is computed for 26 GB, and the assumed 8 GB are subtracted, which leaves at most 18 GB.
 pub(super) fn charged_lower_bounds(
     space: &UsableSpace,
     usages: &[AccountUsage],
     node_totals: &BTreeMap<NodeId, u64>,
 ) -> Vec<f64> {
     if space.has_sampled_reports() {
-        // In so large a cluster, a node without a report was just not asked, and the average is a good guess.
+        // The cluster is so large that only a sample of its nodes is asked. A silent node need not be down, and the
+        // average is a good guess.
         return compute_demands(space, usages, node_totals).iter().map(|demand| demand.charged).collect();
     }
     let mut usages = usages.to_vec();

@@ -1,12 +1,13 @@
 //! Computes each member's limit: their *share*, which they may always store, plus the unused space that they can
 //! borrow.
 //!
-//! For example, three members provide 100 GB of usable space each, so each has a share of 80 GB. Shares and loans may
-//! take 90 % of the space, 270 GB, which leaves 30 GB to lend. So one member may store 110 GB, as long as all three
-//! together use less than half of the space.
+//! For example, three members provide 100 GB of usable space each. A share is 80 % of that, 80 GB. Shares and loans may
+//! take 90 % of all space, 270 GB, which leaves 30 GB to lend. So one member may store 80 + 30 = 110 GB, as long as all
+//! three together use less than half of the space.
 //!
-//! Only *charged* bytes count against a share or a loan. Those are the bytes in the part of the disks that stripes can
-//! fill, which is all of them unless one disk is far larger than the others.
+//! Only *charged* bytes count against a share or a loan. Normally all stored bytes are charged. But with two copies on
+//! disks of 10, 2 and 2 TB, stripes can fill only 4 TB of the first disk, and bytes in the rest of it are not charged.
+//! A `Demand` has one member's share and charged bytes.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +36,8 @@ struct LendingPool {
 impl LendingPool {
     fn new(space: &UsableSpace, demands: &[Demand]) -> Self {
         let usable_bytes = space.total() as f64;
-        // Two nodes keep a third of their space free for a third copy, and lend none of that. A lone node is the
-        // exception: it may be filled to the threshold, and its other half is for the next member.
+        // A reserve is not lent: two nodes keep a third of their space free for a third copy. A lone node's reserve is
+        // ignored here, so that it may be filled to the threshold. Its other half is for the next member.
         let lendable_bytes =
             if space.is_lone_node_with_reserve() { usable_bytes } else { space.fillable_fraction * usable_bytes };
         let claimed_bytes: f64 = demands.iter().map(|demand| demand.charged.max(demand.share.unwrap_or(0.0))).sum();
@@ -55,8 +56,8 @@ impl LendingPool {
     }
 }
 
-/// Computes the limits of these accounts, in their order. `node_totals` has the total bytes on each node that has
-/// reported.
+/// Computes the limits of these accounts, in their order, and the days until each is reached. An account without a
+/// share keeps its quota as its limit, or has none. `node_totals` has the total bytes on each node that has reported.
 pub(super) fn compute_limits(
     space: &UsableSpace,
     usages: &[AccountUsage],
@@ -73,6 +74,8 @@ pub(super) fn compute_limits(
         let contribution = usage.zone.as_deref().and_then(|zone| contributions.get(zone));
         account.offered_bytes = contribution.map_or(0, |contribution| contribution.offered_bytes);
         if let Some(share) = demand.share {
+            // The usage on nodes without a report is only a guess. The share is checked against the lower bound, so
+            // that a wrong guess stops no backup within it. A loan is checked against the guess.
             let left_in_share = share - certainly_charged;
             let left_by_borrowing = pool.headroom(share, demand.charged) + discount_for_missing_reports(space, usage);
             account.share_bytes = Some(share as u64);
@@ -88,8 +91,9 @@ pub(super) fn compute_limits(
     accounts
 }
 
-/// Returns the bytes that do not count against a member's loan because they are only guessed to be on nodes without a
-/// usage report. It is only half of the guess, since a loan must not cut into any share.
+/// Returns the bytes that do not count against a member's loan because `stored_bytes` only guesses them to be on nodes
+/// without a usage report. Counting all of the guess could stop a backup needlessly, and counting none could let a loan
+/// cut into a share. So half of it is discounted.
 fn discount_for_missing_reports(space: &UsableSpace, usage: &AccountUsage) -> f64 {
     if space.has_sampled_reports() {
         // In so large a cluster, a node without a report was just not asked, and the guess is good.

@@ -123,7 +123,7 @@ pub(super) struct CodingMatrix {
     rows: Vec<Vec<u8>>,
     /// For the vector loops: the rows in groups, each with its coefficients ordered by input.
     groups: Vec<Group>,
-    /// For the portable loop.
+    /// For the portable loop: for each output and each bit, the inputs whose coefficient has that bit.
     terms: Vec<Terms>,
 }
 

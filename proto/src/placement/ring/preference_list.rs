@@ -3,6 +3,9 @@
 //! The key is a position on the ring, such as a stripe's id, and the walk visits the nodes' virtual *points* from
 //! there. To spread a stripe over *zones* (failure domains), the walk makes three passes. The first takes at most
 //! `preferred_per_zone` nodes of each zone, the second at most `max_per_zone`, and the third all that remain.
+//!
+//! For example, with the limits 1 and 2 and the zones A and B, the walk A1 A2 A3 B1 B2 gives A1 B1, then A2 B2, then
+//! A3.
 
 use std::collections::VecDeque;
 
@@ -24,7 +27,7 @@ pub struct PreferenceList<'a> {
 /// A subset of a ring's nodes, such as those that are up.
 #[derive(Debug, Clone, Default)]
 pub struct PresentNodes {
-    /// Indexed by node number.
+    /// Whether each node is present, by its number, which is its index in the ring's list of nodes.
     flags: Vec<bool>,
     /// Present nodes per zone.
     zone_sizes: Vec<u32>,
@@ -68,8 +71,8 @@ impl<'a> PreferenceList<'a> {
         Self { ring, start, preferred_per_zone, max_per_zone, among: None }
     }
 
-    /// Restricts the list as if only the `present` nodes were on the ring. A fallback node moves up for each absent
-    /// home, and the zone rule still holds. `present` must belong to the same ring.
+    /// Restricts the list as if only the `present` nodes were on the ring. Later nodes move up for the absent ones, and
+    /// the limits per zone still hold. `present` must belong to the same ring.
     #[must_use]
     pub fn among(self, present: &'a PresentNodes) -> PreferenceList<'a> {
         Self { among: Some(present), ..self }
@@ -96,8 +99,8 @@ impl<'a> PreferenceList<'a> {
         self.iter().take(count).collect()
     }
 
-    /// Whether the first `count` nodes (or all, if there are fewer) exceed the cap in some zone. The cluster then has
-    /// too few zones, and the operator should be warned.
+    /// Whether the first `count` nodes (or all, if there are fewer) exceed `preferred_per_zone` in some zone. The
+    /// cluster then has too few zones, and the operator should be warned.
     #[must_use]
     pub(crate) fn zones_crowded(&self, count: usize) -> bool {
         let mut steps = self.iter();
@@ -119,9 +122,9 @@ impl<'a> IntoIterator for PreferenceList<'a> {
 /// How far the walk has loosened its rule on zones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    /// Up to the cap per zone.
+    /// Up to `preferred_per_zone` nodes of each zone.
     Spread,
-    /// Up to the limit per zone.
+    /// Up to `max_per_zone` nodes of each zone.
     Crowded,
     /// All remaining nodes.
     Rest,
@@ -141,7 +144,7 @@ pub struct PreferenceIter<'a> {
     /// Nodes taken per zone.
     taken: Vec<u32>,
     pass: Pass,
-    /// Untaken nodes whose zone is still below this pass's limit.
+    /// The number of untaken nodes whose zone is still below this pass's limit.
     eligible: usize,
     /// Nodes that an earlier pass has skipped and this one has not examined yet, in ring order.
     waiting: VecDeque<u32>,
@@ -190,7 +193,7 @@ impl<'a> PreferenceIter<'a> {
             if self.next_point >= points.len() {
                 self.next_point = 0;
             }
-            // A point has its node's index in its low bits.
+            // A point has its node's number in its low bits.
             let number = points[self.next_point] & ((1 << NODE_BITS) - 1);
             self.next_point += 1;
             self.points_left -= 1;

@@ -45,7 +45,7 @@ pub struct SchemeVote {
     /// The decision that applied before the ring last changed.
     pub(crate) previous: Option<RingDecision>,
     /// People can also choose a scheme by hand, and those choices are numbered. This is the newest number that the node
-    /// has seen, or 0.
+    /// has seen, or 0. A vote that was cast before the newest choice counts as a vote for that choice.
     pub(crate) choice_number: u64,
 }
 

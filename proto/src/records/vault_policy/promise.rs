@@ -1,7 +1,8 @@
 //! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's *rank* as the ballot.
 //!
-//! A policy's content is its `PolicyTerms`, and its *issuer* is the device on which the owner changes it. The rank has
-//! the *epoch* (the generation of the vault's encryption keys) in its upper half, and the policy's number in its lower.
+//! A policy's `PolicyTerms` set a vault's deletion grace period, and name the devices that get its keys. Its *issuer*
+//! is the device on which the owner changes it. The rank has the *epoch* (the generation of the vault's encryption
+//! keys) in its upper half, and the policy's number in its lower.
 //!
 //! The issuer first asks a quorum of the vault's head replicas to promise the new rank. A replica agrees if it has
 //! promised only lower ranks, and returns its own policy. If none of those policies is newer than the issuer's, the
@@ -32,7 +33,7 @@ impl PrepareRequest {
     /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
-    /// Decodes a promise and verifies its signature.
+    /// Decodes a prepare request and verifies its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
         decoder.version("promise", VAULT_POLICY_VERSION)?;

@@ -1,7 +1,8 @@
 //! Composes the text of the three main verdicts on the data's safety: No, Careful and Yes.
 //!
 //! `spare` is the number of further node failures that the weakest data tolerates. A node is *away* if it has not
-//! answered. Repair is *stuck* if it needs a person's help.
+//! answered, and an *entry point* if it is publicly reachable. Repair is *stuck* if it needs a person's help. `advise`
+//! takes two texts: the first is for the terminal, and the second for the web UI.
 
 use super::SentenceBuilder;
 use super::advice::SWITCH_ON;
@@ -12,7 +13,8 @@ use crate::verdict::shortfall::Reason;
 use crate::verdict::verdict_text::VerdictText;
 
 impl SentenceBuilder<'_> {
-    /// Returns the No for data that cannot be read.
+    /// Returns the No for data that cannot be read. It says how much that is and which nodes must return, whose data it
+    /// is, and whether too few nodes can be reached from here to see everything.
     pub(super) fn verdict_unreadable(&self, amount: &DataAmount) -> VerdictText {
         let findings = self.findings;
         // At least `needed` of the `awaited` nodes must return.
@@ -41,10 +43,12 @@ impl SentenceBuilder<'_> {
             self.describe_owners(amount),
             self.describe_limited_view()
         );
+        // Unreadable data tolerates 0 further failures.
         VerdictText::new(SafetyAnswer::No, reason, Some(advice), Some(0))
     }
 
-    /// Returns the Careful for data that tolerates only `spare` more failures, which is 0 or 1.
+    /// Returns the Careful for data that tolerates only `spare` more failures, which is 0 or 1. After the risk, it says
+    /// whose data that is, which nodes are away, whether backups may fail too, and whether few nodes can be reached.
     pub(super) fn verdict_at_risk(&self, spare: i64) -> VerdictText {
         let amount = self.describe_amount(&self.findings.weakest);
         // A node that is away may still have the other shards.
@@ -73,9 +77,11 @@ impl SentenceBuilder<'_> {
         VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
     }
 
-    /// Returns the Yes for data that tolerates `spare` more failures.
+    /// Returns the Yes for data that tolerates `spare` more failures. It also names any zone whose failure would make
+    /// data unreadable.
     pub(super) fn verdict_safe(&self, spare: i64) -> VerdictText {
-        // A clause about repair goes between the Yes and its reason.
+        // A clause about repair goes between the Yes and its reason, as in "Yes, but repair cannot go on." or "Yes, and
+        // repair puts back what is missing: 5 minutes left." The web UI omits the "and".
         let repair = match (self.cluster.stuck_reason, self.describe_repair()) {
             // Repair has no work: a node has left, and each remaining node already has a shard of the stripe.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,

@@ -87,6 +87,7 @@ impl SentenceBuilder<'_> {
 
     /// Returns a warning that few nodes can be reached from here, or an empty text if that does not limit the verdict.
     pub(super) fn describe_limited_view(&self) -> String {
+        // If silent nodes may be the sole holders of unlisted stripes, the amounts in the verdict may be too low.
         match (self.cluster.has_majority, self.findings.possible_sole_holders.is_empty()) {
             (true, true) => String::new(),
             (false, true) => format!(" From here, {}.", self.describe_reachable_count()),
@@ -128,7 +129,8 @@ impl SentenceBuilder<'_> {
         format!(" It belongs to {}.", join_names(owners.into_iter().collect()))
     }
 
-    /// Returns a sentence about the age of the last complete count, unless that is recent or there was none.
+    /// Returns a sentence about how long ago a replica last learned what all nodes that were up hold, unless that is
+    /// recent or never happened.
     pub(super) fn describe_last_count(&self) -> String {
         let age = self.cluster.last_full_count_age_ms.filter(|ms| *ms >= 60_000);
         age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()

@@ -1,7 +1,7 @@
 //! The executor's job queue, served by a bounded number of tokio's blocking threads.
 //!
-//! A thread goes straight from one job to the next. So a caller that is not being polled cannot block a thread, and a
-//! run of small jobs needs few thread switches.
+//! A thread goes straight from one job to the next, without waiting for the first job's caller to take its result. So a
+//! caller that is not being polled cannot block a thread, and a run of small jobs needs few thread switches.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +29,9 @@ pub(super) struct Threads {
 struct JobQueue {
     /// The queued jobs, by ticket number.
     waiting: BTreeMap<u64, BlockingJob>,
+    /// The number of the last ticket that was issued.
     tickets: u64,
+    /// The number of workers.
     threads: usize,
     is_closed: bool,
 }
@@ -98,6 +100,7 @@ impl Drop for Ticket {
 /// Runs jobs until the queue is empty. It counts against the thread limit until then.
 struct Worker {
     threads: Arc<Threads>,
+    /// Whether the worker has found the queue empty, and so no longer counts against the limit.
     has_ended: bool,
 }
 

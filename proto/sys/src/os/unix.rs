@@ -62,7 +62,8 @@ pub fn host_name() -> OsString {
 /// Whether this process is the foreground job of the terminal on its standard input.
 #[must_use]
 pub fn is_foreground() -> bool {
-    // Ask the terminal first: `getpgrp` aborts if the group's leader is outside a container, and `tcgetpgrp` fails.
+    // Ask the terminal first. If the group's leader is outside this container, `getpgrp` aborts, while `tcgetpgrp`
+    // merely fails.
     rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp())
 }
 
@@ -152,8 +153,8 @@ pub fn running_time() -> Instant {
     Instant::now()
 }
 
-/// Configures a socket for the transport's fallback mode, on systems that need it. Unix does not, so this returns
-/// `None`.
+/// Prepares a socket for plain sends and receives, on systems where the transport does not use quinn's batched ones.
+/// Unix does use those, so this returns `None`.
 pub fn prepare_plain_socket(_: &UdpSocket) -> Option<io::Result<()>> {
     None
 }

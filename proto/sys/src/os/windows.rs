@@ -181,6 +181,9 @@ pub fn retry_while_locked<T>(mut operation: impl FnMut() -> io::Result<T>) -> io
 
 /// Returns the time on a monotonic clock that stops while the machine is suspended. [`Instant::now`] keeps running
 /// then.
+///
+/// The first call starts a thread that reads the clock every second. Of a longer gap between two readings, all but
+/// three seconds count as sleep.
 #[must_use]
 pub fn running_time() -> Instant {
     static CLOCK: LazyLock<Mutex<Clock>> = LazyLock::new(|| {
@@ -217,9 +220,9 @@ impl Clock {
     }
 }
 
-/// Sets "don't fragment" on a UDP socket that the transport uses with ordinary sends and receives, instead of quinn's
-/// batched ones. Unix returns `None`, because it does not use sockets in that way. Windows always does, because that
-/// can be tested under Wine. An error means that packets may be fragmented.
+/// Prepares a UDP socket for plain sends and receives, by setting "don't fragment". `Some` tells the transport to use
+/// those instead of quinn's batched ones, and an error inside means that packets may be fragmented. Windows always
+/// returns `Some`, because plain calls can be tested under Wine. Unix returns `None`.
 pub fn prepare_plain_socket(socket: &UdpSocket) -> Option<io::Result<()>> {
     let for_ipv4 = calls::switch_on(socket, IPPROTO_IP, IP_DONTFRAGMENT);
     let is_ipv4 = socket.local_addr().is_ok_and(|address| address.is_ipv4());

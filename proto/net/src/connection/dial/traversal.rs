@@ -121,16 +121,20 @@ async fn connect_via_rendezvous(
     let route = RendezvousRoute { context, peer_key, rendezvous_key: rendezvous.key };
     // The peer repeats this random number in its knock, which matches the knock to this dial.
     let token = context.random_token();
+    // Start the dial here, if one is needed, so that `connect` only joins it. A dial that `connect` starts could
+    // go through further rendezvous nodes, and so recurse forever.
     preconnect_rendezvous_node(context, rendezvous);
     let deadline = Instant::now() + context.limits.dial_timeout;
     let link = connect(context, rendezvous, deadline).await.map_err(|error| route.error(&error.to_string()))?.link;
 
+    // Listen for the knock before asking for it, because it may arrive before the reply.
     let knock = context.demux.expect_knock(token);
     let introduction = route.request_introduction(&link, token).await?;
     let reported_address = parse_address(&introduction.address).ok_or_else(|| route.error("it names no address"))?;
 
     let mut punch_attempts = Vec::new();
-    // A rendezvous node on the Internet must not make this endpoint send packets into its LAN.
+    // The hop is where the link's packets go. A rendezvous node on the Internet must not make this endpoint send
+    // packets into its LAN.
     if may_redirect(link.hop().address, reported_address) {
         punch_attempts.push(attempt(context, Some(peer_key), reported_address).boxed());
     }

@@ -29,7 +29,8 @@ const FAST_LINK_QUEUE_BYTES: f64 = 16_384.0;
 const MIN_RATE: f64 = 1.25 * MIN_PEER_RATE as f64;
 const MIN_RATE_MAX_RTT_SECS: f64 = 1.0;
 
-/// Fraction of the window kept when a link is full without a queue. In slow start, half may have been too much.
+/// Fraction of the window that is kept after heavy loss, or a router's congestion notification. In slow start the
+/// window has just doubled, so only half is kept.
 const LOSS_FACTOR: f64 = 0.8;
 const SLOW_START_LOSS_FACTOR: f64 = 0.5;
 

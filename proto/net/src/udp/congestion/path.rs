@@ -1,4 +1,5 @@
-//! Estimates a path's minimum round-trip time (RTT), queueing delay and loss rate, for the delay-based window.
+//! Estimates a path's minimum round-trip time (RTT), queueing delay and loss rate. As in LEDBAT, `delay_window` grows
+//! the congestion window while the queueing delay is below a target, and shrinks it above that or after heavy loss.
 //!
 //! A *round* lasts about one RTT. Its lowest RTT, minus the path's minimum, is the queueing delay.
 //!
@@ -11,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use super::timestamps::ReturnDelay;
 
-/// The target queueing delay is the minimum RTT divided by this, within the bounds below. Less is noise, and more
-/// disturbs other users of the link.
+/// The target queueing delay is the minimum RTT divided by this, within the bounds below. A smaller delay cannot be
+/// told from noise, and a larger one disturbs other users of the link.
 const TARGET_DELAY_DIVISOR: u32 = 8;
 const MIN_TARGET_DELAY: Duration = Duration::from_millis(5);
 const MAX_TARGET_DELAY: Duration = Duration::from_millis(10);
@@ -33,8 +34,9 @@ const MIN_RTT_PERIOD: Duration = Duration::from_secs(60);
 /// A link that loses more than one byte in this many is full, even without a queue.
 const TOLERATED_LOSS_ONE_IN: u64 = 16;
 
-/// Most and fewest bytes over which loss is measured. Older bytes decay, and a few losses in fewer bytes are noise.
+/// Once the loss rate covers more bytes than this, both counts are halved, so that old losses fade.
 const MAX_LOSS_WINDOW: u64 = 1 << 20;
+/// The loss rate is taken over at least this many bytes, because a few losses in fewer bytes are noise.
 const MIN_LOSS_WINDOW: u64 = 256 << 10;
 
 /// One acknowledgement.
@@ -67,8 +69,9 @@ struct PeriodMin<T> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PathEstimator {
     period_start: Instant,
+    /// The lowest RTT of each period.
     rtt: PeriodMin<Duration>,
-    /// The one-way delay of the return path, in seconds.
+    /// The lowest one-way delay of the return path in each period, in seconds.
     return_delay: PeriodMin<f64>,
     /// The queueing delay on the return path.
     return_queue_delay: Duration,
@@ -102,7 +105,8 @@ impl PathEstimator {
         }
     }
 
-    /// Records an acknowledgement whose newest packet was sent at `sent_at`. Returns whether it ends a round.
+    /// Records an acknowledgement, and returns whether it ends a round. `sent_at` is its `newest_sent_at`, which the
+    /// caller has found to be set.
     pub(crate) fn on_ack(&mut self, now: Instant, sent_at: Instant, ack: Ack) -> bool {
         let measured_rtt = now.saturating_duration_since(sent_at);
         self.update_minimums(now, measured_rtt, ack.return_delay.minimum);

@@ -2,8 +2,8 @@
 //!
 //! A round trip includes the queues in both directions, but sending less shortens only the outgoing one. So the peer
 //! sends timestamps in datagrams, which wait in the same queues as its acknowledgements. This file turns them into a
-//! `ReturnDelay`. From that, `path` subtracts the lowest delay of the last two minutes to get the return path's
-//! queueing delay, which it then removes from the round-trip time.
+//! `ReturnDelay`. From that, the module `path` subtracts the lowest delay of the last two minutes to get the return
+//! path's queueing delay, which it then removes from the round-trip time.
 //!
 //! The clocks need not agree, because their offset cancels in that subtraction. Over those two minutes, a drift of
 //! 100 ppm causes an error of at most 12 ms.
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-/// A timestamp is this prefix, then microseconds as a little-endian u64. No gossip datagram is that short.
+/// A timestamp is this prefix, then microseconds as a little-endian u64. No gossip datagram is that short, so the two
+/// cannot be confused.
 const PREFIX: [u8; 8] = *b"potstamp";
 
 /// An older timestamp says nothing about the current queue.

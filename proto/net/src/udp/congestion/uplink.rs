@@ -1,5 +1,6 @@
-//! Coordinates the congestion controllers of one endpoint, whose connections all share one uplink. It counts the busy
-//! connections, among which `delay_window` divides the allowed queue, and makes all of them pause at the same time.
+//! Coordinates the congestion controllers of one endpoint, whose connections all share one uplink. It makes all of them
+//! pause at the same time. It also counts the busy connections, among which the module `delay_window` divides the bytes
+//! that may wait in the router's queue.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

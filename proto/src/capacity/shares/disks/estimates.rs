@@ -10,12 +10,13 @@ use crate::capacity::planner::max_column_bytes;
 use crate::id::NodeId;
 
 impl UsableSpace {
-    /// Returns how many of all `stored_bytes` lie outside the usable space, and so take no space from anybody. That is
-    /// the stored bytes, plus the bytes that still fit, minus the usable space. `node_totals` has the total bytes on
-    /// each node that has reported.
+    /// Returns how many of all `stored_bytes` lie outside the usable space. No other member's stripes could use that
+    /// space, so `charges` counts these bytes against no share. They are the stored bytes, plus the bytes that still
+    /// fit, minus the usable space. `node_totals` has the total bytes on each node that has reported.
     ///
-    /// For example, disks of 10, 2 and 2 TB have 8 TB of usable space for two copies. The first disk got 8 TB while it
-    /// was alone, and 6 TB still fit on the 2 TB that each has free. So 8 + 6 - 8 = 6 TB lie outside.
+    /// For example, disks of 10, 2 and 2 TB have 8 TB of usable space for two copies. The first disk got 9 TB while it
+    /// was alone, and the others are still empty. Stripes can fill all 5 TB that are free. So 9 + 5 - 8 = 6 TB lie
+    /// outside.
     pub(in crate::capacity::shares) fn bytes_outside_usable_space(
         &self,
         stored_bytes: f64,
@@ -59,9 +60,9 @@ impl UsableSpace {
         silent_nodes.into_iter().map(|(node, usable)| (*node, (lowest_fraction * *usable as f64) as u64)).collect()
     }
 
-    /// Estimates the bytes on all nodes from the `reports` of some.
+    /// Estimates the total of one figure on all nodes, such as a vault's bytes, from the `reports` of some.
     ///
-    /// Up to a third of the reports may exaggerate in order to use up a member's allowance, so each is capped. An
+    /// Up to a third of the reports may exaggerate in order to use up a member's share or quota, so each is capped. An
     /// honest node may hold much because it is large, or be very full because it is small. So there is one cap per
     /// usable byte and one per node, and the higher one applies.
     #[must_use]

@@ -7,7 +7,7 @@
 pub(super) const REDUCTION: u8 = 0x1d;
 
 /// For each coefficient the matrix over GF(2) that multiplies a byte with it, as `GF2P8AFFINEQB` takes one: its byte
-/// `7 - i` says which bits of the factor make bit i of the product. (`GF2P8MULB` knows only another polynomial.)
+/// `7 - i` says which bits of the input byte make bit i of the product. (`GF2P8MULB` knows only another polynomial.)
 #[cfg(any(target_arch = "x86_64", test))]
 pub(super) static MATRICES: [u64; 256] = {
     let mut matrices = [0; 256];

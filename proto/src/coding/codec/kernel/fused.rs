@@ -1,4 +1,5 @@
-//! The matrix multiplication loop that all SIMD kernels of the Reed-Solomon codec share.
+//! The matrix multiplication loop that all SIMD kernels of the Reed-Solomon codec share. It works in GF(2^8), where
+//! adding is XOR. It is *fused* in that one pass over the inputs computes several outputs.
 //!
 //! The work is divided at three levels. The shards are cut into *blocks*, which fit into the cache. For each block, the
 //! output shards are computed a *group* of up to six at a time. A group advances through the block in *steps* of a few
@@ -142,7 +143,8 @@ impl InputBlock<'_> {
     ) {
         let step_len = V::LEN * VECTORS_PER_STEP;
         let last_step_offset = self.inputs[0].len() - step_len;
-        // The group has one row of coefficients for each input, with one coefficient for each output.
+        // The group stores its part of the matrix transposed: it has one row for each input, with one coefficient for
+        // each output.
         let (all_rows, _) = group.coefficients.as_chunks::<OUTPUTS>();
         let mut next_offset = self.start;
         while next_offset < self.end {

@@ -15,7 +15,7 @@ pub(super) const OUTPUTS: usize = 4;
 /// 4 x 4 = 16 of the 32 registers. An input takes 8, and the rest are for tables and products.
 const VECTORS_PER_STEP: usize = 4;
 
-/// The shared loop allows shorter steps for more than four outputs at once, which this kernel never computes.
+/// The same in a pass with more than four outputs, which the shared loop calls wide. This kernel makes no such pass.
 const VECTORS_PER_WIDE_STEP: usize = VECTORS_PER_STEP;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.

@@ -18,7 +18,7 @@ pub(super) const OUTPUTS: usize = 4;
 /// 4 x 2 = 8 of the 16 registers. An input takes 4, and the rest are for products.
 const VECTORS_PER_STEP: usize = 2;
 
-/// The shared loop allows shorter steps for more than four outputs at once, which this kernel never computes.
+/// The same in a pass with more than four outputs, which the shared loop calls wide. This kernel makes no such pass.
 const VECTORS_PER_WIDE_STEP: usize = VECTORS_PER_STEP;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.

@@ -76,6 +76,7 @@ pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
         return Ok(());
     }
     let found = calls::security(&folder)?;
+    // The text begins with the owner, between `O:` and `D:`. `LA` is the built-in administrator account.
     let owns = |user: &&str| found.starts_with(&format!("O:{user}D:"));
     if folder.is_symlink() || !["SY", "BA", "LA", &maker].iter().chain(users).any(owns) {
         return Err(io::Error::other("it is a link or another user's folder: remove it first"));
@@ -85,6 +86,7 @@ pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
 
 /// Lets this user's unelevated processes set an event, even if an elevated process has created it.
 pub(super) fn lend_event(name: &str) -> io::Result<()> {
+    // `GA` grants all access.
     calls::set_access(name.as_ref(), SE_KERNEL_OBJECT, &format!("D:(A;;GA;;;SY)(A;;GA;;;BA)(A;;GA;;;{})", user()?))
 }
 

@@ -53,10 +53,12 @@ impl Local<u16> {
     }
 }
 
+/// Converts the error code that a Win32 call has returned to a result. 0 is success.
 fn status(code: u32) -> io::Result<()> {
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.cast_signed())) }
 }
 
+/// Takes ownership of the handle that a Win32 call has just returned. A null handle gives that call's error.
 fn owned(handle: HandleOrNull) -> io::Result<OwnedHandle> {
     handle.try_into().map_err(|_| io::Error::last_os_error())
 }
@@ -148,6 +150,7 @@ pub(super) fn time_awake() -> Duration {
     let mut ticks = 0;
     // SAFETY: it writes one number, and fails only for null.
     unsafe { QueryUnbiasedInterruptTime(&mut ticks) };
+    // A tick is 100 ns.
     Duration::from_micros(ticks / 10)
 }
 
@@ -175,6 +178,7 @@ pub(super) fn set_event(name: &str) -> io::Result<()> {
     }
 }
 
+/// Blocks until the event is set. Returns false if waiting fails.
 pub(super) fn wait(event: &OwnedHandle) -> bool {
     // SAFETY: the handle is open.
     unsafe { WaitForSingleObject(event.as_raw_handle(), INFINITE) == WAIT_OBJECT_0 }
