@@ -63,7 +63,8 @@ pub struct Erasure {
 #[derive(Clone, PartialEq, Eq)]
 enum EraseScope {
     /// The live files and this computer's backups lose the whole path. Other computers' backups lose only those files
-    /// whose contents this computer has also had at that path.
+    /// whose contents this computer has also had at that path. So if two laptops have different files at
+    /// `/data/user/notes.txt`, erasing it on one leaves the other's in its backups.
     WholeVault,
     /// The backups of the computer with this name.
     Host(String),
@@ -81,8 +82,8 @@ enum EraseExtent {
 
 /// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
 ///
-/// For the path and for each alias, it has the fingerprints of the erased files. The vault no longer has those, and
-/// `finish` needs them to verify that no other computer's backup has one of the files again.
+/// For the path and for each alias, it has the fingerprints (content hashes) of the erased files. The vault no longer
+/// has those, and `finish` needs them to verify that no other computer's backup has one of the files again.
 #[must_use]
 pub struct RewrittenErasure(Vec<ErasedContents>);
 
@@ -150,7 +151,8 @@ impl ErasePreview {
         self.in_live_files || self.is_staged || !self.conflict_copies.is_empty()
     }
 
-    /// Returns whether the vault has the path itself.
+    /// Returns whether the vault has the path itself. Its conflict copies do not count, as each gets a rewrite of its
+    /// own.
     fn changes_vault(&self) -> bool {
         !self.snapshots.is_empty() || self.in_live_files || !self.gifts.is_empty()
     }
@@ -225,8 +227,8 @@ fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) ->
 }
 
 impl Erasure {
-    /// Creates an erasure of `path_bytes`, in the form of a snapshot's paths. With a `host`, it affects only that
-    /// computer's backups.
+    /// Creates a request to erase `path`, which is given as a snapshot stores it: `/data/user/tax`, or `/C/data/tax`
+    /// for a path from Windows. With a `host`, it affects only that computer's backups.
     pub fn new(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
         Self::without_aliases(path, host.map_or(EraseScope::WholeVault, EraseScope::Host))
     }
@@ -343,6 +345,7 @@ impl Erasure {
         Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
         let options = PruneOptions { ends_grace_period, ..PruneOptions::default() };
         let prune = Box::pin(Prune::plan(session, &options, observer)).await?;
+        // These options accept no loss, so `drop_accepted_losses` fails if the cluster has lost any needed data.
         Box::pin(prune.drop_accepted_losses().await?.run(progress, observer)).await?;
 
         // Verify that the path is gone, and keep only the stripes that still have to be repacked in the local record.
@@ -439,8 +442,8 @@ impl Erasure {
         Ok(())
     }
 
-    /// Replaces each of the preview's snapshots with its rewritten version, and updates their ids in the agent's
-    /// `journal`.
+    /// Replaces each of the preview's snapshots with its rewritten version, and updates their ids in `journal`, the
+    /// agent's record of its runs.
     async fn rewrite_snapshots(
         &self,
         session: &Session,
@@ -467,7 +470,7 @@ impl Erasure {
         Ok(())
     }
 
-    /// Removes the path from the `live` files, with its journals if it is a database.
+    /// Removes the path from the `live` files, with its SQLite journals if it is a database.
     async fn remove_live(&self, writer: &mut Writer, live: &Reader) -> Result<(), TaskError> {
         if self.target.is_database_in(live).await? {
             for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(self.target.file_key(), suffix)) {

@@ -27,9 +27,9 @@ pub enum ExitCode {
     Damaged,
     /// Another process is writing to the vault.
     Busy,
-    /// The verdict is Careful.
+    /// The verdict of `potluck status` on the data's safety is Careful.
     Careful,
-    /// The verdict is No.
+    /// That verdict is No: some data cannot be read.
     Unreadable,
     /// Another process has this node's key.
     RunsElsewhere,
@@ -97,7 +97,8 @@ impl ExitCode {
         if files > 0 { Self::LeftOut } else { Self::Success }
     }
 
-    /// Returns the exit code for a verdict on the data's safety.
+    /// Returns the exit code for a verdict on the data's safety. An unknown verdict counts as success if the nodes are
+    /// merely still counting their stripes.
     #[must_use]
     pub fn of_verdict(verdict: &Verdict) -> Self {
         match verdict.answer {

@@ -82,6 +82,7 @@ impl FileGroup {
     /// Whether it is a `NAME.git` folder: a bare repository, or an ordinary folder that is named like one.
     pub(crate) fn is_bare(&self) -> bool {
         let Self::Repository(root) = self else { return false };
+        // The root's key ends in a slash, so its name is the second part from the end.
         !root.rsplit(|byte| *byte == b'/').nth(1).is_some_and(is_git_dir_name)
     }
 

@@ -3,6 +3,9 @@
 //!
 //! Backups, the setup, loss detection and recovery all use this one table. It looks only at names, and accesses no
 //! disk. A *key* is a path as a snapshot stores it: without the leading slash, and with a trailing one for a folder.
+//!
+//! The file also has the other lists that go by names: the agent's launchers, the folders of programs' settings, the
+//! folders of database servers, and the extensions of photos and documents.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -18,7 +21,8 @@ pub enum PathKind {
     Snapshots,
     /// A file that shows that a program is running. A restored one would prevent the program from starting.
     Lock,
-    /// Mounted cloud storage, or the decrypted view of an encrypted folder. `disks` recognises these.
+    /// Mounted cloud storage, or the decrypted view of an encrypted folder. This kind has no patterns, because
+    /// `MountedDisks` recognises such mounts.
     Mount,
     /// Data that a command can build or download again.
     Rebuildable,
@@ -76,6 +80,8 @@ pub(crate) enum RequiredLocation {
 }
 
 impl RequiredLocation {
+    /// Returns the required location for the last name of a path, or `None` if the name counts anywhere. For example,
+    /// `Caches` stands for the pattern `Library/Caches`.
     pub(crate) fn of(name: &[u8]) -> Option<Self> {
         match name {
             b"lost+found" => Some(Self::TopOfDisk),
@@ -95,6 +101,7 @@ pub(crate) fn is_in_program_folder(path: &[u8]) -> bool {
 
 /// Returns whether a key is a file that starts Potluck's agent or shows it in a menu. Each computer creates its own.
 pub(crate) fn is_agent_launcher(key: &[u8]) -> bool {
+    // `user` and `default.target.wants` are systemd's folders.
     const FOLDERS: [&str; 5] = ["applications", "autostart", "user", "default.target.wants", "LaunchAgents"];
     let mut names = key.rsplit(|byte| *byte == b'/');
     let is_ours = names.next().is_some_and(|name| name.starts_with(b"potluck-agent"));
@@ -105,7 +112,8 @@ pub(crate) fn is_agent_launcher(key: &[u8]) -> bool {
         && is_in_program_folder(key)
 }
 
-/// A folder of this name holds file system snapshots, but only if it is a subvolume or a mount. Test tools use it too.
+/// A folder of this name holds file system snapshots, but only if it is a subvolume or a mount. Test tools give the
+/// same name to ordinary folders.
 pub(crate) const SNAPPER_FOLDER: &str = ".snapshots";
 
 /// The folders below a home folder in which each program has a subfolder for its settings.
@@ -123,7 +131,8 @@ pub(crate) const PROGRAM_PARENT_FOLDERS: [&str; 11] = [
     "Library/Containers",
 ];
 
-/// The folders in a home folder whose contents can start programs, besides the hidden ones.
+/// The folders in a home folder whose contents can start programs, besides the hidden ones. If a thief may have made a
+/// backup, a recovery restores them into a separate folder.
 pub(crate) const STARTUP_FOLDERS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 
 /// The extensions of *precious* files: photos, videos and documents, which are rarely edited and cannot be recreated.

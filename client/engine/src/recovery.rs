@@ -7,12 +7,14 @@
 //! A typical recovery goes like this:
 //!
 //! 1. `computers` finds the lost computer, and `plan` chooses its snapshots.
-//! 2. Each night, `attempt` restores more files. No backup runs meanwhile.
+//! 2. Each night, `Recovery::resume` restores more files (see `attempt`). No backup runs meanwhile.
 //! 3. The recovery *ends*, and backups run again. Files that are still missing are gaps, which later runs try to fill.
 //!
 //! The plan is *provisional* while a newer backup of the lost computer may still appear. That is so if nodes were
-//! offline during the planning, or if that computer still works and has been asked for a final backup (a *handover*).
-//! When such a backup appears, `catch_up` switches to a plan for it, even after the end, and step 2 begins again.
+//! offline during the planning, or if that computer still works and has been asked for a last backup (a *handover*).
+//! When such a backup appears, `catch_up` switches to a plan for it, even after the end, and step 2 begins again. The
+//! parts of the replaced plan are then *superseded*. A plan is *final* if it must never switch, because the user has
+//! chosen its backup, or because the computer was stolen.
 
 mod absent_disks;
 mod attempt;
@@ -171,7 +173,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Returns whether there are files left to restore. Those in an accepted gap do not count.
+    /// Returns whether there are files left to restore. Those whose gap the user has accepted do not count.
     #[must_use]
     pub fn has_missing_files(&self, vault: &VaultFolder) -> bool {
         self.ended_ms.is_none() || UserChoices::of(vault).mark_accepted_gaps(&self.gaps).open().next().is_some()
@@ -334,14 +336,15 @@ impl Recovery {
         }
         self.switch_plan(newer_plan);
         if keeps_older_files {
-            // Without the superseded parts, the older files count as the user's own, and are not replaced.
+            // The superseded parts identify the restored files that newer versions may replace. Without them, the
+            // older files count as the user's own, and stay.
             self.plan.superseded.clear();
         }
         self.new_folders.extend(added_paths.into_iter().map(|path| self.plan.locations.local_path(path)));
     }
 
-    /// Revokes the `old` computer's access if it has made its final backup, or if that backup is no longer expected.
-    /// Its backups stay trusted.
+    /// Retires the `old` computer's devices if it has made its last backup, or if that backup is no longer expected.
+    /// They lose access, but their backups stay trusted.
     async fn end_handover(&mut self, session: &Session, old: Option<&BackedUpComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
         let has_made_final_backup = old.is_some_and(BackedUpComputer::has_made_final_backup);
@@ -354,8 +357,8 @@ impl Recovery {
         let name = human::name(self.plan.host.as_bytes());
         let are_all_retired = handover.retire(session).await?;
         if !are_all_retired {
-            // The old computer can be retired only once its last changes to the vault have been merged. A key that may
-            // prune can merge them, and so tries again at the next run. Any other key asks the user to revoke it.
+            // The old computer can be retired only once its last changes to the vault have been merged. A device that
+            // may prune can merge them, and so tries again at the next run. Any other asks the user to revoke it.
             let can_retry_later = session.require_prune_right().is_ok() && !is_overdue;
             if can_retry_later {
                 return Ok(());
@@ -375,6 +378,8 @@ impl Recovery {
     }
 
     /// Restores what is still missing, and saves the progress. After the recovery's end, this tries to fill its gaps.
+    ///
+    /// `home` is Potluck's own folder, and not the user's home folder.
     ///
     /// If files need offline nodes, it succeeds without ending the recovery. If they need an absent disk, it fails.
     pub async fn resume(
@@ -403,7 +408,8 @@ impl Recovery {
         self.write(vault).map_err(|error| to_restore_error(FileError::Write(recovery::recovery_file(vault), error)))
     }
 
-    /// Records the disks that the plan restores to, and recreates the folders that were erased from the backup.
+    /// Records the disks that the plan restores to, and recreates the folders that were erased from the backup. The
+    /// nightly backup still names those, and would otherwise report them as missing.
     fn prepare_targets(&mut self) {
         for (_, local_path) in self.plan.path_mappings() {
             self.progress.disks.record(&local_path);

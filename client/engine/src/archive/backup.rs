@@ -5,6 +5,9 @@
 //! and the snapshot records it as a gap, which is *open* until the user accepts it. A stopped backup commits an
 //! incomplete snapshot, from which the next one resumes.
 //!
+//! A *pass* is one walk over the source that fills the draft. A backup makes a second pass only if the cluster has lost
+//! a part of the parent. Files that contain one of the vault's *secrets*, such as its recovery phrase, are not stored.
+//!
 //! Instead of files, the source may be a single stream, such as standard input.
 
 pub(crate) mod hosts;
@@ -155,7 +158,8 @@ impl<'a> Backup<'a> {
         Self { session, source, options, setup_record: None, progress: Arc::default(), stop: Arc::default() }
     }
 
-    /// Stores a record of this computer's setup in the snapshot, which marks this as a scheduled backup.
+    /// Stores a record of this computer's setup in the snapshot, which marks this as a scheduled backup. The record
+    /// also gets an id of this backup's paths and tags.
     #[must_use]
     pub fn with_setup_record(self, record: Option<Bytes>) -> Self {
         let setup_record =
@@ -190,7 +194,7 @@ impl<'a> Backup<'a> {
             Some(_) => None,
         };
         self.session.connection().retry_outages_for(OUTAGE_TIMEOUT);
-        // Note since when files have been searched for secrets, so that later backups need not search unchanged ones.
+        // Record since when files have been searched for secrets, so that later backups need not search unchanged ones.
         screened::record_secret_search_start(self.session, self.source);
         Ok(StartedBackup { _lock: lock, started_at: Instant::now(), header: self.new_header() })
     }
@@ -205,7 +209,8 @@ impl<'a> Backup<'a> {
         self.store_boxed(started, writer, reporter).await
     }
 
-    /// Boxes the future, so that the backup's loop is compiled in this crate. The caller's crate may be optimised less.
+    /// Runs `store`, and reports the first time that it waits for nodes. The future is boxed, so that the backup's loop
+    /// is compiled in this crate. The caller's crate may be optimised less.
     fn store_boxed<'s>(
         &'s self,
         started: &'s StartedBackup,
@@ -240,6 +245,7 @@ impl<'a> Backup<'a> {
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
         self.load_history(&mut pass, &mut writer, &snapshots, &header, &parent).await;
 
+        // From here on, the stop flag takes effect, so the front end may use it to handle an interrupt.
         reporter.report(Event::Stoppable);
         let draft = SnapshotDraft::based_on(Some(&parent));
         let mut in_progress =
@@ -293,7 +299,8 @@ impl<'a> Backup<'a> {
         })
     }
 
-    /// Sets the compression level, and loads the index of the vault's chunks for deduplication.
+    /// Sets the compression level, and loads the index of the vault's chunks for deduplication. With the option
+    /// `reread`, the nodes must also prove that they hold those chunks.
     async fn prepare_writer(&self, writer: &mut Writer, reporter: &dyn Reporter) -> Result<(), SessionError> {
         writer.set_compression_level(self.options.compression);
         // Do not ask the nodes about each chunk that is reused. Instead, `load_history` checks once for lost stripes.
@@ -340,7 +347,7 @@ impl<'a> Backup<'a> {
     }
 
     /// Gives the pass what it needs from earlier snapshots: the parent's gaps, and the other snapshots that may have
-    /// some of the files.
+    /// some of the files. It also keeps the `writer` from reusing data of these snapshots that the cluster has lost.
     async fn load_history(
         &self,
         pass: &mut BackupPass<'_>,
@@ -365,7 +372,8 @@ impl<'a> Backup<'a> {
     }
 
     /// Reads the source into the draft. If a part of the parent turns out to be lost, a new pass retries once on top of
-    /// the readable part, so that only the lost files are read again.
+    /// the readable part, so that only the lost files are read again. That pass gets the setup record, but not what
+    /// `load_history` gave the first one.
     async fn read_source<'p>(
         &'p self,
         pass: &mut BackupPass<'p>,
@@ -407,6 +415,7 @@ impl<'a> Backup<'a> {
         // No upload of a large file is left to be resumed.
         pass.resume_log.clear();
         // The user's acceptance of a damaged file or of another disk applies only once, and this backup has used it.
+        // Remove those acceptances, and record which disk now holds each backed-up folder.
         if self.is_scheduled()
             && let Err(error) = pass.recorder.expire_acceptances().and_then(|()| pass.record_known_disks())
         {

@@ -1,7 +1,7 @@
 //! Recognises databases that may be in use: SQLite files with their journals, and the folders of database servers.
 //!
-//! SQLite applies a journal or write-ahead log ("log" below) when it opens a database. So the files are valid only
-//! together, as they were at one moment. See sqlite.org/fileformat.html.
+//! SQLite applies a *journal*, which is a rollback journal or a write-ahead log, when it opens a database. So the files
+//! are valid only together, as they were at one moment. See sqlite.org/fileformat.html.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,8 @@ const IDLE_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 /// The first bytes of an unencrypted SQLite database.
 pub(crate) const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
 
-/// Returns whether a file of this size may be a database. An encrypted one can be recognised only by size and logs.
+/// Returns whether a file of this size may be a database. An encrypted one can be recognised only by its size and its
+/// journals.
 pub(crate) fn may_be_database(size: u64) -> bool {
     size > 0 && size.is_multiple_of(SMALLEST_PAGE)
 }
@@ -32,22 +33,23 @@ pub(super) fn has_sqlite_header(path: &Path) -> bool {
 
 /// Returns whether a file begins like a write-ahead log, or like a rollback journal that SQLite would apply.
 pub(super) fn is_journal(path: &Path) -> bool {
+    // These are the magic numbers of a write-ahead log and of a rollback journal.
     file_starts_with(path, b"\x37\x7f\x06") || file_starts_with(path, b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7")
 }
 
-/// Returns whether there is a valid log beside this database.
+/// Returns whether there is a valid journal beside this database.
 pub(crate) fn has_journal(database: &Path) -> bool {
     JOURNAL_SUFFIXES.iter().any(|suffix| is_journal(&path_with_suffix(database, suffix)))
 }
 
-/// Appends the suffix of a log to a path.
+/// Appends the suffix of a journal to a path.
 pub(super) fn path_with_suffix(database: &Path, suffix: &str) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push(suffix);
     path.into()
 }
 
-/// Appends the suffix of a log to a database's path in a snapshot.
+/// Appends the suffix of a journal to a database's path in a snapshot.
 pub(crate) fn key_with_suffix(database: &[u8], suffix: &str) -> Bytes {
     [database, suffix.as_bytes()].concat().into()
 }

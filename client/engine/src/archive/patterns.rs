@@ -1,11 +1,14 @@
 //! Include and exclude patterns in the style of .gitignore, for local paths and for paths in the vault.
 //!
 //! Users also paste literal file names, in which `[old]` is not a character class. So a pattern can have several
-//! *readings* (interpretations), ordered from the most literal one. Before a job starts, a trial run matches them
-//! against all paths, and the first reading that matches anything becomes the pattern's meaning.
+//! *readings* (interpretations), ordered from the most literal one. For example, `[old] x` may be that very name, or
+//! one of `o x`, `l x` and `d x`. The second reading is *unlikely*, because it treats a word in brackets as a character
+//! class. A job chooses among the readings before it starts:
 //!
-//! A reading is *unlikely* if it treats a word in brackets as a character class. It is inactive during the trial run,
-//! but `resolve` may choose it. A backup then disables it again with `drop_unlikely`, so that it excludes nothing.
+//! 1. `Patterns::new` compiles all readings. The unlikely ones are inactive: they decide nothing.
+//! 2. A trial run matches all paths, which records the readings that match.
+//! 3. `resolve` activates only the first reading of each pattern that has matched, even if that is an unlikely one.
+//! 4. A backup then calls `drop_unlikely`, so that no unlikely reading excludes a file.
 //!
 //! Patterns are matched against *keys*: paths without the leading slash, where a folder's ends in a slash. Each match
 //! is recorded, for `resolve` and `warnings`.
@@ -89,7 +92,7 @@ impl Patterns {
     /// Compiles the patterns. `folders` are the backed-up folders, and `any_case` ignores case.
     ///
     /// `./tmp` is relative to the working folder. If that leads outside the `folders`, it also means `tmp` in each of
-    /// them.
+    /// them. So in a backup of `/data/user` that is started in `/srv`, it matches `/data/user/tmp` too.
     pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
         let mut rules = Vec::new();
         let mut globs = GlobSetBuilder::new();
@@ -152,7 +155,8 @@ impl Patterns {
     }
 
     /// Disables the unlikely readings, even if they were chosen. Otherwise, once the last file with `[draft]` in its
-    /// name is deleted, `*[draft]*` would exclude every name with an `a` from the backup.
+    /// name is deleted, `*[draft]*` would exclude every name with an `a` from the backup. A `!` exception stays active,
+    /// because it can only add files to the backup.
     pub(super) fn drop_unlikely(&mut self) {
         for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_unlikely && !rule.reading.is_exception) {
             rule.is_active = false;
@@ -232,7 +236,8 @@ fn is_default_exclusion(pattern: &Pattern) -> bool {
 pub struct PatternWarnings<'a> {
     /// These have a word in brackets that matched only as a character class, and was used as one.
     pub brackets_as_class: Vec<&'a Pattern>,
-    /// These would have matched in that way, but were taken literally and matched nothing.
+    /// These have a word in brackets that would have matched as a character class, but was taken literally and matched
+    /// nothing.
     pub brackets_as_name: Vec<&'a Pattern>,
     /// The other patterns that matched nothing.
     pub unmatched: Vec<&'a Pattern>,

@@ -98,7 +98,9 @@ impl Put<'_> {
 
     /// Does the work of `run`.
     async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, CommitResult), StoreError> {
-        // Chunks that an interrupted put has sent are not sent again.
+        // Load the index of the vault's chunks, so that those that an interrupted put has sent are not sent again.
+        // Chunks that the cluster has lost must not be reused. With `reread`, the nodes must prove that they hold each
+        // stripe. Otherwise only the live files are checked for lost data.
         if self.reread {
             writer.audit_known_chunks().await?;
         } else {

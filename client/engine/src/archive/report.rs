@@ -86,7 +86,7 @@ pub enum Event<'a> {
     /// The backup skipped the file at `path` because it contains a `secret`. `was_stored` means that the parent
     /// snapshot's version of the file contains one too.
     Secret { path: &'a Path, secret: SecretKind, was_stored: bool },
-    /// The backup has tried its patterns on all paths, with this result.
+    /// The backup has tried its exclude patterns on all paths, with this result.
     Patterns(PatternWarnings<'a>),
     /// A restore starts a pass over all files, and its progress returns to zero.
     PassStarted,

@@ -59,7 +59,7 @@ pub struct Restore<'a> {
     pub session: &'a Session,
     /// Reads the snapshot or state that has the files.
     pub reader: &'a Reader,
-    /// The folder of this computer's vaults. The secret keys in it are not overwritten.
+    /// Potluck's folder on this computer, which has its vaults. The secret keys in it are not overwritten.
     pub home: &'a Home,
     /// Settings.
     pub options: RestoreOptions,
@@ -138,6 +138,7 @@ impl ReceivedGift {
     ) -> Result<RestoreStats, RestoreError> {
         session.connection().retry_total_outages_for(GIFT_TIMEOUT);
         let options = RestoreOptions { keep: true, wait: GIFT_TIMEOUT, ..RestoreOptions::default() };
+        // The empty key is the root of the gift's tree.
         Restore { session, reader: &self.reader, home, options, reporter }
             .restore_entry(Bytes::new(), Entry::dir(), target)
             .await
@@ -277,8 +278,11 @@ impl Selection {
         Ok(total)
     }
 
-    /// Returns the local paths of the selected files and folders, if the key `base_key` maps to `target`. For a
-    /// selected folder that is only an ancestor of backed-up paths, it returns those backed-up paths.
+    /// Returns the local paths of the selected files and folders, if the key `base_key` maps to `target`. They
+    /// determine where the dated folder for displaced files goes.
+    ///
+    /// A selected folder that is only an ancestor of backed-up paths is replaced by those paths. So a restore of all of
+    /// a backup of `/data/user` puts the dated folder into `TARGET/data/user`, and not into `TARGET`.
     fn restored_paths(&self, base_key: &[u8], target: &Path) -> Vec<PathBuf> {
         let mut keys = Vec::new();
         for (root, entry) in &self.roots {
@@ -312,7 +316,7 @@ impl Selection {
     }
 }
 
-/// Returns whether this folder is only an ancestor of the backed-up paths, as `home/` is in a backup of
+/// Returns whether this folder is only an ancestor of the backed-up paths, as `data/` is in a backup of
 /// `/data/user/docs`.
 fn is_only_ancestor(key: &[u8], entry: &Entry, backed_up_paths: &[Bytes]) -> bool {
     if entry.kind != EntryKind::Dir {

@@ -72,8 +72,8 @@ pub async fn back_up(session: &Session, paths: &[impl AsRef<Path>]) -> Result<Ba
 /// Restores a whole snapshot below `target`, like `potluck restore SNAPSHOT --target TARGET`.
 ///
 /// `snapshot` is `"latest"`, or at least four leading digits of an id. Files keep their full paths, so
-/// `/srv/ann/photos` is restored as `TARGET/srv/ann/photos`. Owners, permissions and extended attributes are restored
-/// where possible.
+/// `/data/user/photos` is restored as `TARGET/data/user/photos`. Owners, permissions and extended attributes are
+/// restored where possible.
 ///
 /// No local data is lost. An existing file is overwritten only if the vault has its contents, and is otherwise moved
 /// into a dated folder (see [`RestoreStats::displaced`]). The keys of this computer's vaults are never overwritten. The
@@ -118,7 +118,8 @@ pub async fn restore(
     let gaps = session.snapshot_list().gaps(&state, &chosen.snapshot).await;
 
     let CollectedEvents { mut left_out, has_unreadable_snapshots } = std::mem::take(&mut *collector.0.lock());
-    // The statistics also count the files that had no event, such as those in an unreadable part of the tree.
+    // The statistics also count the files that had no event, such as those in an unreadable part of the tree. Subtract
+    // the named paths that they count, which leaves the unnamed ones.
     let is_counted = |named: &&LeftOutPath| match &named.reason {
         LeftOutReason::Failed(error) => !matches!(error, FileError::InUse(_)),
         _ => false,
@@ -209,8 +210,8 @@ impl LeftOut {
         }
     }
 
-    /// Adds the gaps whose paths are not named yet. Some causes, such as a link that leads out of the backup, have no
-    /// event.
+    /// Adds the snapshot's gaps (its record of the files that it lacks) whose paths are not named yet. Some causes,
+    /// such as a link that leads out of the backup, have no event.
     fn add_gaps(&mut self, gaps: &Gaps) {
         let named: HashSet<PathBuf> = self.paths.iter().map(|named| named.path.clone()).collect();
         // An altered file is stored completely. Its gap only warns that the change may be damage.

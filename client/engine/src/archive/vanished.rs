@@ -13,8 +13,8 @@ use crate::os::FileIdentity;
 use crate::os::files::is_gone;
 use crate::os::metadata::stat;
 
-/// How often one folder is listed again, only to find the name still there. A share may list thousands of names that it
-/// cannot open.
+/// The maximum number of times that one folder is listed again, only to find the name still there. After that, the
+/// cached listing is believed, because a share may list thousands of names that it cannot open.
 const RELIST_LIMIT: u32 = 16;
 
 /// Where a walk found a name. A path that the user named has no origin.
@@ -37,7 +37,9 @@ impl ListingOrigin {
 /// Checks whether files were deleted. It caches the last listing, because files are often deleted by the thousand.
 #[derive(Debug, Default)]
 pub(super) struct DeletionCheck {
+    /// The folder that was listed last.
     folder: PathBuf,
+    /// The names in that listing.
     names: HashSet<OsString>,
     /// The number of listings of this folder that still contained the name in question.
     futile_relists: u32,
@@ -50,8 +52,10 @@ impl DeletionCheck {
         // Its folder may be deleted too. Find the nearest one that exists, up to the folder that the user named.
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
+        // If that folder is now on another device, the file's disk was removed.
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
-        // A cached listing that has the name may be out of date.
+        // List the folder unless it is cached. A cached listing that has the name may be out of date, so it is
+        // renewed too, up to the limit.
         if self.folder != folder || (self.names.contains(name) && self.futile_relists < RELIST_LIMIT) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };

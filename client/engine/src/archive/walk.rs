@@ -215,8 +215,8 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks whether cloud storage or the decrypted view of an encrypted folder was mounted at `folder` during the
-    /// backup. Such mounts are backed up only if named. Returns true if the folder is therefore omitted, and records
-    /// that.
+    /// backup. Such mounts are backed up only if named. The filter has already excluded those that existed at the
+    /// start, so this reads the mount table again. Returns true if the folder is therefore omitted, and records that.
     fn omit_if_late_mount(&mut self, folder: &PendingPath) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return false };
         let is_omitted = filter.excluded_kinds.contains(&PathKind::Mount)
@@ -228,7 +228,8 @@ impl<'a> Walk<'a> {
         is_omitted
     }
 
-    /// Returns whether to descend into a folder. A mounted vault is never backed up.
+    /// Returns whether to descend into a folder that is on the file system `device`. A mounted vault is never backed
+    /// up. A new mount that is skipped is also added to `omitted`.
     fn decide_to_enter(&mut self, folder: &PendingPath, device: u64) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return true };
         if !folder.descends {
@@ -301,8 +302,8 @@ impl<'a> Walk<'a> {
         {
             return Ok(None);
         }
-        // Track when the files of the latest database server were last written, which shows whether it is running. The
-        // server ignores files outside its folder.
+        // Track when the files of the latest database server were last written, which shows whether it is running.
+        // `record_file` ignores a file outside the server's folder.
         if metadata.is_file()
             && let Some(server) = self.database_servers.last_mut()
         {

@@ -1,4 +1,4 @@
-//! Decides which files `--erase`, which removes a path from all backups, removes from the snapshots of other computers.
+//! `--erase` removes a path from all backups. This file decides which files the snapshots of other computers lose.
 //!
 //! Another computer may have different files at the same path, and its backups may be their only copy. So a file is
 //! removed there only if the erasing computer has had the same contents at that path. A file group, such as a database

@@ -57,7 +57,8 @@ fn trees_to_diff(state: &State, live_files: Option<&State>, mut snapshots: Vec<L
     trees
 }
 
-/// Searches for the contents that the `targets` have in the trees of the `preview`.
+/// Searches all trees for the contents that the `targets` have in the live files, and in those snapshots of the
+/// `preview` that lose the whole path.
 pub(super) async fn find(
     targets: &[&EraseTarget],
     preview: &ErasePreview,

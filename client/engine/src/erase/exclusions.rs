@@ -151,6 +151,8 @@ pub fn end_exclusions_of_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Resul
     let ended = end_exclusions(vault, |erased| is_certainly_deleted(erased, &folders, gaps))?;
     let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.added_exclusions.iter().cloned()));
     if !paths.is_empty() {
+        // Removing an exclusion normally selects more files for the backup. These paths no longer exist, so record
+        // that it selects nothing new.
         SelectionLog::note_deleted(vault, &paths)?;
     }
     Ok(ended.into_iter().map(|erased| erased.path).collect())

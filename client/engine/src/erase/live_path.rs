@@ -1,7 +1,8 @@
 //! Determines which of a vault's live files belong to a path that `--erase` removes: the path itself, and its conflict
 //! copies.
 //!
-//! A *conflict copy* is the file that a merge creates when two devices have changed the same path concurrently.
+//! A *conflict copy* is the file that a merge creates when two devices have changed the same path concurrently, such as
+//! `a (conflict laptop 2027-01-05).txt` beside `a.txt`.
 
 use std::collections::BTreeSet;
 

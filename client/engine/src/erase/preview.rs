@@ -5,6 +5,9 @@
 //! `/data/user/tax`, the desktop's backups lose their duplicate of the laptop's `tax/2024.pdf`, but keep a
 //! `tax/2025.pdf` that only the desktop has had.
 //!
+//! That describes the scope `WholeVault`. With `Host`, only the named computer's snapshots change, and with
+//! `LiveFiles` only the live files and their snapshots. These then lose the entire path.
+//!
 //! A *conflict copy* is the second version of a live file that a merge has kept under another name. A *gift* is a file
 //! or folder that is shared with another member.
 
@@ -39,10 +42,11 @@ struct PreviewBuilder<'a> {
     link_count: usize,
 }
 
-/// Builds the preview for the erasure's path, without its aliases. It fails unless all snapshots can be read.
+/// Builds the preview for the erasure's path, without its aliases (the other paths that lead to it through links). It
+/// fails unless all snapshots can be read.
 ///
-/// `already_erased` are the contents that an earlier rewrite has removed from this computer's snapshots. They still
-/// count as contents that this computer has had.
+/// `already_erased` are the content hashes of the files that this erasure has already removed from this computer's
+/// snapshots, when it verifies its result. They still count as contents that this computer has had.
 pub(super) async fn preview_path(
     erasure: &Erasure,
     session: &Session,
@@ -50,6 +54,7 @@ pub(super) async fn preview_path(
     already_erased: ErasedContents,
 ) -> Result<ErasePreview, TaskError> {
     let (snapshots, unlisted) = session.snapshot_list().readable(state).await?;
+    // If the head of one of the owner's devices could not be merged, its snapshots are missing from the list.
     if state.has_unmerged_owner || unlisted.lost_entries > 0 || !unlisted.undecodable_keys.is_empty() {
         return refuse("some backups cannot be read now, and may have that path. Try again when more machines are on");
     }
@@ -65,6 +70,7 @@ pub(super) async fn preview_path(
         builder.collect_erased_contents(&live_files, &candidates).await?;
     }
     builder.add_snapshots(candidates).await?;
+    // Erasing a mere link would leave the data that it leads to in the backups.
     let is_always_link = builder.link_count > 0 && builder.link_count == builder.preview.ids.len();
     if erasure.scope != EraseScope::LiveFiles && is_always_link {
         return refuse("that is only a link. Name the file or folder that it leads to");
@@ -167,13 +173,14 @@ impl PreviewBuilder<'_> {
             }
 
             // The snapshot is another computer's. It loses the path, with its folders, only if none of its files stay.
-            // If it has no files there at all, the erasing computer must have had the path too.
+            // If it has only empty folders there, they are removed only if the erasing computer has had the path too.
             let files = self.preview.contents.partition(self.session, &self.erasure.target, &tree).await?;
             let has_erased_files = !files.erased.is_empty();
             if files.kept_count == 0 && (has_erased_files || has_had_path_here) {
                 self.add_snapshot(listed, &tree, EraseExtent::All, bytes).await?;
                 continue;
             }
+            // A computer's snapshots mostly have the same files, so take the largest count and not the sum.
             let most_kept = self.preview.kept_files.entry(listed.snapshot.host.clone()).or_default();
             *most_kept = files.kept_count.max(*most_kept);
             if has_erased_files {

@@ -4,9 +4,9 @@
 //! snapshots by that list.
 //!
 //! The entry of a snapshot's *first folder*, in key order, carries two *records*: the computer's settings, and the
-//! snapshot's gaps. If that folder is erased, the records move to the first folder that remains. Another computer's
-//! snapshot also gets a new gap at the parent of the path, so that `status` on that computer does not report a complete
-//! backup.
+//! snapshot's *gaps*, which are the paths that it should have but lacks. If that folder is erased, the records move to
+//! the first folder that remains. Another computer's snapshot also gets a new gap at the parent of the path, so that
+//! `status` on that computer does not report a complete backup.
 
 use bytes::Bytes;
 
@@ -35,7 +35,8 @@ pub(super) struct EraseTarget {
 /// What is removed from one snapshot.
 pub(super) enum Removal {
     WholePath,
-    /// Only the files with these keys. They lie at or below the path.
+    /// Only the files with these keys. They lie at or below the path. This is for another computer's snapshot that also
+    /// has different files there, which must stay.
     Files(Vec<Bytes>),
 }
 
@@ -235,6 +236,8 @@ impl<'a> SnapshotRewrite<'a> {
         let time_ms = self.header.time_ms;
         let recorded_gaps = Gaps::read_from(old_first, time_ms);
         let added_gap = self.gap_for_other_computer();
+        // Even without a record for this snapshot, the folder may still carry that of an earlier one. It must be
+        // overwritten if it names the erased path.
         let needs_update = added_gap.is_some() || recorded_gaps.is_some() || Gaps::mentions(new_first, erased_path);
         if !needs_update {
             return;

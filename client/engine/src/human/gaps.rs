@@ -65,7 +65,8 @@ impl Gap {
 }
 
 impl Gaps {
-    /// Summarizes the unaccepted gaps of the `wanted` kinds in a clause without file names; `None` if there are none.
+    /// Summarizes the gaps of the `wanted` kinds that the user has not accepted, in a clause without file names.
+    /// Returns `None` if there are none.
     pub fn text(&self, wanted: impl Fn(GapKind) -> bool) -> Option<String> {
         let totals = self.totals().into_iter().filter(|(kind, _)| wanted(*kind));
         totals.map(|(kind, (count, bytes))| kind.text(count, bytes)).reduce(|all, text| format!("{all}, and {text}"))

@@ -111,7 +111,8 @@ fn create_target<'s>(source: &'s PartSource<'_>) -> Result<Option<&'s Destinatio
     let is_occupied = match error.kind() {
         // A file or a dead link is in the way.
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => true,
-        // Inside the home folder, the user's own folder is in the way. Outside it, a disk is usually not mounted.
+        // Inside the home folder, an existing folder that may not be written is in the way. Outside it, this error
+        // usually means that a disk is not mounted.
         ErrorKind::PermissionDenied => folder.starts_with(&source.locations.home) && source.locations.home.is_dir(),
         _ => false,
     };
@@ -161,6 +162,8 @@ impl RecoveryAttempt<'_> {
         obstacles.nodes_offline |= waits_for_backup;
         let is_about_to_end = self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles);
         if is_about_to_end {
+            // Run a second round before the backups may begin. Before the first end, it also checks the files that
+            // the ledger lists as restored, so that the first backup does not lack any that have vanished since.
             // `waits_for_backup` no longer matters: it is false, or the recovery has waited long enough.
             obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::BeforeEnd).await?;
         }
@@ -250,7 +253,7 @@ impl RecoveryAttempt<'_> {
     /// Records why a part cannot be read. Returns whether any of its files is missing.
     fn record_unreadable_part(&mut self, index: usize, local_path: &Path, cause: &dyn std::error::Error) -> bool {
         let result = self.recovery.progress.parts.entry(index).or_insert_with(|| {
-            // The part was never compared, so the number of its files is unknown. Count it as one missing file.
+            // The part was never compared, so its files are unknown. Count it as one missing file of 0 bytes.
             let mut result = PartResult::default();
             result.add_missing(missing_files_gap(local_path, 1, 0));
             result

@@ -4,9 +4,11 @@
 //! Each file is looked for in the *ledger* (the saved results of earlier comparisons), at its own path, and among the
 //! files that were *put aside*: restored into a separate folder, because their paths were occupied. A missing file is
 //! marked as due in one of four *waves* of downloads, so that small and recent files are restored first.
+//! A comparison also updates the ledger, and deletes obsolete files that are in the way (see `occupant`).
 //!
-//! A recovery *ends* when it lets the backups run again. It reopens if it then switches to a newer backup, so it may
-//! end more than once. After the first end, the user may have reorganised the files, and restored ones are left alone.
+//! A recovery *ends* when it lets the backups run again. It may end more than once: if it ends on Monday, and the old
+//! computer makes a newer backup on Tuesday, it reopens to restore that one. After the first end, the user may have
+//! reorganised the files, so restored ones are left alone.
 //!
 //! A `key` is a path in the snapshot. `members` are a file and its SQLite journals, which are only restored together.
 
@@ -307,7 +309,7 @@ impl PartComparison<'_> {
         true
     }
 
-    /// Examines the path of a folder. `needs_no_restore` means that the ledger lists the folder.
+    /// Examines the path of a folder. `was_restored` means that the ledger lists the folder.
     fn folder_state(&self, local_path: &Path, was_restored: bool) -> FolderState {
         if was_restored && self.has_ended_once {
             return FolderState::LeftToUser;

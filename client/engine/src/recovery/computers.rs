@@ -1,10 +1,10 @@
 //! Lists the other computers that have backed up into a vault, as the candidates for a recovery.
 //!
-//! A computer usually has two devices: its own key, and a guest key for nightly backups. A backup that a guest has
-//! signed is therefore either a nightly backup or a friend's. The vault's `ComputerNotes` say which devices belong
-//! together. Without those, as with version 0.4.0, the *setup records* decide: the copies of a computer's settings in
-//! its scheduled backups. These can be forged, which is acceptable only because the user sees the list before acting on
-//! it. This file also builds this computer's own setup record, for a later recovery.
+//! A computer usually has two devices: its own key, and a guest key for nightly backups. A friend who backs up into the
+//! vault has a guest key too, so a guest's backup may be either. The vault's `ComputerNotes` say which devices belong
+//! to one computer. Without those, as with version 0.4.0, the *setup records* say it: the copies of a computer's
+//! settings in its scheduled backups. These can be forged, which is acceptable only because the user sees the list
+//! before acting on it. This file also builds this computer's own setup record, for a later recovery.
 //!
 //! A *path set* is the list of paths of one backup. A *twin* is a clone of a computer that uses the same device keys.
 
@@ -78,8 +78,8 @@ fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
 #[derive(Debug, Clone)]
 pub(super) struct PathSetBackup {
     pub(super) listed: ListedSnapshot,
-    /// Some complete snapshot has these paths. Even if `listed` is incomplete, it then has all files, because it began
-    /// as a copy of that snapshot.
+    /// Whether any backup of these paths has run to its end. If so, `listed` has that backup's files even if it was
+    /// interrupted, because each backup starts as a copy of the one before.
     pub(super) was_completed: bool,
 }
 
@@ -157,7 +157,8 @@ impl BackedUpComputer {
         let table = session.cluster().members().table();
         let is_revoked = |device| table.vault_states().has_revoked(session.vault_id(), device);
         // With `--erase`, a thief can rewrite other computers' backups, which are then signed by the stolen device.
-        // They must not count as the stolen computer's backups.
+        // They must not count as the stolen computer's backups. The vault `distrusts` a device that it has revoked,
+        // and not merely retired.
         let is_rewritten_by_thief = |backup: &ListedSnapshot| {
             let (Some(signer), Some(original_device)) = (backup.guest, backup.snapshot.device) else { return false };
             signer != original_device && table.vault_states().distrusts(session.vault_id(), signer)
@@ -270,7 +271,8 @@ impl BackedUpComputer {
         devices
     }
 
-    /// Returns whether these are the own key and the nightly key of one computer. Any setup record must name both.
+    /// Returns whether these are the own key and the nightly key of one computer. If either has a setup record, that
+    /// must name the other's device.
     fn is_same_computer(&self, other: &Self) -> bool {
         let is_consistent = |computer: &Self, partner: &Self| {
             computer.setup.is_none() || partner.devices.is_subset(&computer.devices_in_setup())

@@ -1,6 +1,9 @@
 //! Finds the paths that a lost computer had recently excluded from its nightly backup.
 //!
 //! A recovery does not restore them, but tells the user which older backup still has them.
+//!
+//! A path that disappears from one backup to the next was either deleted or excluded. If the newest backup *covers* it,
+//! that is, would have stored it if it existed, then it was deleted.
 
 use bytes::Bytes;
 
@@ -42,6 +45,8 @@ pub(super) async fn recent_exclusions<'a>(
         while let Some(difference) = differences.next().await? {
             let key = difference.key;
             let is_inside_found_path = found.iter().any(|outer| path::is_within(&key, &outer.key));
+            // Skip a path that the newer backup still has, that lies in one already found, that is a cache or the
+            // like, or that was deleted.
             if difference.right.is_some()
                 || is_inside_found_path
                 || is_expendable(&key, b"")

@@ -20,7 +20,8 @@ const FILE: &str = "recovery.ledger";
 /// The time between two saves during a long comparison.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Identifies a file where its full path would take too much memory.
+/// Identifies a file where its full path would take too much memory. In the ledger, it is the hash of a file's key and
+/// version, of a folder's local path, or of a Git repository's version.
 pub(super) type ShortHash = [u8; 8];
 
 pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {

@@ -40,7 +40,8 @@ const MAX_NEW_FILES: usize = 500_000;
 /// The folder for leftovers, inside the folder for files that are put aside.
 pub(super) const DELETED_FOLDER: &str = "Deleted there";
 
-/// Counts the leftovers that were put aside, and those that could not be removed.
+/// Counts the leftovers that were put aside, and those that could not be removed. If a whole part is skipped, that
+/// counts as one that could not be removed.
 #[derive(Debug, Default)]
 pub(super) struct LeftoverTally {
     pub(super) put_aside: u64,
@@ -213,7 +214,8 @@ impl LeftoverCleaner<'_> {
         Ok(())
     }
 
-    /// Returns the destination to which this part restores a key.
+    /// Returns the destination to which this part restores a key. Some files go into the separate folder even if their
+    /// own paths are free, such as the settings of a program that is already used here.
     fn destination(&self, key: &[u8]) -> &Destination {
         match &self.newer_part.aside {
             Some(aside) if self.newer_part.is_always_put_aside(key) => aside,
@@ -261,7 +263,7 @@ impl LeftoverCleaner<'_> {
     }
 
     /// Removes a repository as a whole if the old computer has deleted or moved it, and it is unchanged here. Returns
-    /// whether the caller must still delete single obsolete files in it.
+    /// whether the caller must still delete the single files in it that the newer backup lacks.
     async fn remove_repository_if_deleted(
         &self,
         group: &FileGroup,

@@ -64,6 +64,7 @@ fn is_settings_folder(parent: &str, name: &str) -> bool {
     match parent {
         "" => name.starts_with('.'),
         "Pictures" => name.ends_with(".photoslibrary"),
+        // Any other parent is one of the `PROGRAM_PARENT_FOLDERS`, in which every subfolder belongs to a program.
         _ => true,
     }
 }

@@ -37,7 +37,8 @@ pub(super) enum Occupant {
     Free,
     /// The file from the backup.
     Expected,
-    /// A different file, which must be kept.
+    /// A different file, which must be kept. This includes a database that lacks one of its journals, and obsolete
+    /// files that cannot be deleted.
     DifferentFile,
 }
 
@@ -67,7 +68,8 @@ impl LocalGroup<'_> {
     /// replace in one step.
     fn sole_older_version(&self, main_path: &Path, entry: Option<&Entry>) -> Option<&LocalFile<'_>> {
         let [(path, local)] = &self.files[..] else { return None };
-        // A remnant has the entry's time. It must be deleted, or a later comparison might take it for the correct file.
+        // An obsolete file with the entry's time is taken for a remnant, without reading it again. It must be deleted,
+        // or a later comparison might take it for the correct file.
         let is_remnant = local.has_time_of(entry?);
         if *path == main_path && !is_remnant { Some(local) } else { None }
     }
@@ -99,6 +101,7 @@ impl PartSource<'_> {
         } else if local_group.files.is_empty() {
             Ok(Occupant::Free)
         } else if local_group.lacks_member {
+            // The files here match the backup, but a journal is missing, so the database as a whole differs.
             Ok(Occupant::DifferentFile)
         } else {
             Ok(Occupant::Expected)

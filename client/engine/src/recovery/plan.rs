@@ -1,13 +1,15 @@
 //! Plans a recovery: chooses the snapshots that restore a computer, and explains to the user what they lack.
 //!
 //! A plan consists of *parts*, each one backed-up path from one snapshot. The computer's *main backup* is its nightly
-//! one, or its largest if it had no schedule. Of its other backups, the newest of each list of paths counts.
+//! one, or its largest if it had no schedule. Of its other backups, the newest of each *path set*, that is, of each
+//! list of backed-up paths, counts.
 //!
 //! For example, the main backup has `/data/user`, and manual backups have `/data/user/Photos` and `/srv`. `/srv`
 //! becomes a part of its own. If the backup of `Photos` is newer than the main one, it becomes a part too, and its
 //! versions win. If it is older, the main backup *hides* it, so that deleted photos stay deleted.
 //!
-//! A *note* is a sentence for the user, and a *large loss* is a mass deletion or rewrite between two backups.
+//! A *note* is a sentence for the user. A *large loss* is a mass deletion or rewrite between two backups, and its
+//! *baseline* is the backup before it.
 
 use std::path::Path;
 
@@ -43,10 +45,12 @@ pub(super) struct PlanPart {
     #[serde(rename = "lineage")]
     pub(super) stable_backup_id: String,
     pub(super) path: Vec<u8>,
-    /// Paths below it that only other parts restore.
+    /// Paths below it that only other parts restore. In an older backup of `/data`, that is `/data/user` if the newer
+    /// main backup has it.
     #[serde(rename = "without")]
     pub(super) subpaths_of_other_parts: Vec<Vec<u8>>,
-    /// The paths of overlapping newer parts. If one of them has a file too, only that version is restored.
+    /// The paths of overlapping newer parts. If one of them has a file too, only that version is restored. For the main
+    /// backup of `/data/user`, that is `/data/user/Photos` if a newer backup has it.
     #[serde(rename = "newer")]
     pub(super) overriding_paths: Vec<Vec<u8>>,
 }
@@ -241,7 +245,7 @@ fn skipped_backup_note(newest: &str) -> Message {
     Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short_id(newest)))
 }
 
-/// Chooses the parts of a plan, by visiting the newest backup of each list of paths, the newest first.
+/// Chooses the parts of a plan, by visiting the newest backup of each path set, the newest first.
 struct PartChooser<'a> {
     session: &'a Session,
     state: &'a State,

@@ -86,6 +86,8 @@ impl RepositoryPlan {
         if ledger.get(version) == Some(FileLocation::Aside) {
             source.put_repository_aside(&git_folder);
         }
+        // The decision is already made if an earlier run made it, or if the repository lies in a folder whose
+        // files are always put aside.
         let action = if source.is_always_put_aside(&git_folder) {
             RepositoryAction::Aside
         } else {
@@ -98,6 +100,8 @@ impl RepositoryPlan {
             }
             action
         };
+        // Nothing is left to restore if all members are aside. If all are in place, that is enough unless the
+        // repository must now be put aside.
         let needs_no_restore = was_restored_aside || (was_restored_in_place && action != RepositoryAction::Aside);
         Ok(Self { group, action, needs_no_restore, version })
     }
@@ -182,7 +186,8 @@ impl PartSource<'_> {
         Ok(local.is_incomplete)
     }
 
-    /// Returns whether a local file is the stored version, an obsolete one that this recovery has written, or gone.
+    /// Returns whether a local file has nothing that the backups lack: it is the stored version, an earlier or partly
+    /// written one that this recovery has restored, or no longer exists.
     async fn is_from_backup(&self, key: &Bytes, local_path: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
         let Some(local) = LocalFile::at(local_path) else { return Ok(true) };
         let entry = self.reader.get(key).await?;

@@ -1,5 +1,8 @@
-//! Opens one *part* of a recovery's plan (one backed-up path from one snapshot) for reading: which files it restores,
-//! and where each one goes.
+//! Opens one *part* of the plan for a lost computer's recovery (one backed-up path from one snapshot) for reading:
+//! which files it restores, and where each one goes.
+//!
+//! Parts can overlap, such as `/data/user` from Monday and `/data/user/Photos` from Tuesday. A file that both have is
+//! restored only from the newer one.
 //!
 //! A file goes to the part's *target*, its normal location. If that is occupied, it is put *aside* in a separate
 //! folder. Files are named by their *keys*, which are their paths in the snapshot. A *wave* is one batch of downloads.
@@ -79,17 +82,18 @@ pub(super) struct PartSource<'a> {
     /// The key and the entry of the backed-up path.
     pub(super) root: (Bytes, Entry),
     pub(super) target: Destination,
-    /// `None` if the target lies in the folder for files that are put aside.
+    /// Where files are put aside. `None` if the target itself is already inside that separate folder.
     pub(super) aside: Option<Destination>,
-    /// The snapshots that this recovery was restoring before it switched to later ones.
+    /// The snapshots that this recovery was restoring before it switched to another plan, as when the old computer has
+    /// made a newer backup.
     pub(super) superseded_backups: Vec<Reader>,
     /// The local files from those snapshots, which a wave may replace with their newer versions.
     pub(super) replaceable_files: ReplaceableFiles,
-    /// The keys of the repositories that are put aside, because this computer has another state of them.
+    /// The keys of the Git repositories that are put aside, because the local repository at that path differs.
     repositories_put_aside: Mutex<HashSet<Bytes>>,
-    /// The snapshots of the newer parts that overlap this one.
+    /// The snapshots of the newer parts that overlap this one. A file is left to them only if they have it.
     newer_part_readers: Vec<Reader>,
-    /// Keys that only other parts restore, with everything below them.
+    /// Keys that only other parts restore, with everything below them, even the files that those parts lack.
     keys_of_other_parts: Vec<Bytes>,
     /// The folder of this computer's vaults, without links and in lower case.
     potluck_folder: PathBuf,
@@ -124,7 +128,7 @@ impl<'a> PartSource<'a> {
             .locations
             .fallback_if_occupied(&part.path)
             .map(|mapping| Destination::new(mapping.snapshot_key, mapping.local_folder));
-        // The plan lists the parts of newer snapshots first.
+        // The plan lists the parts of newer snapshots first, so a part that is earlier in the list is a newer one.
         let overrides_part =
             |earlier: &&PlanPart| earlier.snapshot != part.snapshot && part.overriding_paths.contains(&earlier.path);
         let newer_parts = plan.parts[..index].iter().filter(overrides_part);

@@ -97,7 +97,8 @@ impl RecoveryPlan {
         self.surviving_paths.clone_from(&earlier.surviving_paths);
     }
 
-    /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
+    /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's record of which
+    /// disk holds each backed-up folder.
     pub fn save_known_disks(&self, vault: &VaultFolder, lost: &BackedUpComputer) -> io::Result<()> {
         let mut recorded_disks = Vec::new();
         if !self.locations.is_untrusted

@@ -1,9 +1,9 @@
 //! Checks, before each scheduled backup, whether this computer has been cloned or replaced.
 //!
 //! A *twin* is a clone of this computer that backs up with the same device key. To detect one, each scheduled backup
-//! stores the times of its computer's recent backups. If this computer has backed up at 1, 2 and 4 o'clock, but a
-//! snapshot under its key lists 1, 2, 3 and 5, then a twin has made that snapshot. The times are part of the *setup
-//! record*, the encoded `ComputerSetup` with the computer's settings.
+//! stores its *trail*: the times of its computer's recent backups. If this computer has backed up at 1, 2 and 4
+//! o'clock, but a snapshot under its key lists 1, 2, 3 and 5, then a twin has made that snapshot. The trail is the
+//! field `backup_times` of the *setup record*, the encoded `ComputerSetup` with the computer's settings.
 //!
 //! A *successor* is a new computer that has replaced this one. This one then makes a last backup and *retires*, that
 //! is, stops its scheduled backups. A failed check never stops the backup.
@@ -88,8 +88,9 @@ async fn detect_twin(
 ) {
     // These backups were signed with this computer's keys, but list other backup times than it has recorded.
     let diverged = diverged_backups(session, state, snapshots, &own_devices(session), &lineage.own_backup_times).await;
-    // A computer that was restored from a disk image diverges from its former self too. So a twin must also have
-    // backed up since the times diverged.
+    // A computer that was restored from a disk image diverges from its former self too. For example, it lists 1, 2 and
+    // 5, and its former self 1, 2, 3 and 4. But only a twin still backs up after this computer's trail has branched
+    // off.
     let Some(twin_backup) = diverged.iter().find(|backup| lineage.own_backup_times.is_active_clone(&backup.trail))
     else {
         return;
@@ -107,8 +108,9 @@ async fn detect_twin(
 }
 
 impl IdentityCheck {
-    /// Runs the check, and adds `time_ms`, the time of this backup, to those in the `setup_record`. A twin's
-    /// backups are removed from `snapshots`, so that the new snapshot is not based on one of them.
+    /// Runs the check, and adds `time_ms`, the time of this backup, to the trail on this computer and in the
+    /// `setup_record`. A twin's backups are removed from `snapshots`, so that the new snapshot is not based on one of
+    /// them.
     pub(super) async fn run(
         session: &Session,
         state: &State,

@@ -58,9 +58,10 @@ impl Drop for BackupLock {
     }
 }
 
-/// Locks the file. Returns `None` if another process holds it.
+/// Locks the file, and creates it if necessary. Returns `None` if another process holds it, or has just removed it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
-    // Read access is enough to lock, so a lock file that root has created does not block other users.
+    // Read access is enough to lock. `share` makes a new file readable by all, so that a lock file that root has
+    // created does not block other users.
     let created = File::create_new(path).inspect(share);
     let file = match created {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

@@ -1,4 +1,8 @@
-//! Chooses a backup's *parent*, the earlier snapshot that the new one starts from.
+//! Chooses a backup's *parent*, the earlier snapshot that the new one starts from. Files that are unchanged since the
+//! parent are not read again.
+//!
+//! Only a *trusted* snapshot can be a parent. The owner's devices trust each other's snapshots, and a guest trusts only
+//! its own.
 
 use std::collections::BTreeMap;
 

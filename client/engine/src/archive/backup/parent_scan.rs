@@ -132,6 +132,7 @@ pub(super) struct ParentScan<'r> {
     pub(super) absent_paths: PathSet,
     /// The mount points of disks that may be outdated clones. The entries that such a disk lacks are kept.
     pub(super) possible_clones: PathSet,
+    /// The backup's input, which has the exclusions and the disks that the user has declared gone for good.
     source: &'r Source<'r>,
     /// The mount points of newly found absent disks. The caller drains and reports them.
     pub(super) new_absent_disks: Vec<PathBuf>,
@@ -236,9 +237,9 @@ impl<'r> ParentScan<'r> {
         }
     }
 
-    /// Marks a disk as absent if the walk did not find its mount point, and that is because the mount point no longer
-    /// exists. Desktops remove it when its disk is unplugged. Nothing is marked if a pattern excludes the mount point,
-    /// or a folder above it in `deleted_keys`.
+    /// Handles a former mount point that the walk has not found. If it no longer exists, its disk is marked as absent,
+    /// because desktops remove a mount point when its disk is unplugged. Nothing is marked if a pattern excludes the
+    /// mount point, or a folder above it in `deleted_keys`.
     fn check_removed_mount_point(&mut self, key: &Bytes, deleted_keys: &[Bytes]) {
         let local_path = local_path_of(key);
         let mut folders =

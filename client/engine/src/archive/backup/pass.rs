@@ -6,8 +6,9 @@
 //! them). For each path, `decision` chooses what to do and queues the change. `uploads` applies the queue to the draft.
 //! The other submodules handle special cases.
 //!
-//! A *stand-in* is the earlier version that the snapshot keeps for a file that cannot be read now. A *root* is an
-//! outermost backed-up path.
+//! A *gap* is a path that the snapshot should have but lacks. A *stand-in* is the earlier version that the snapshot
+//! keeps for a file that cannot be read now. A *root* is an outermost backed-up path. A disk is *absent* if it was
+//! backed up before, but is not mounted now.
 
 mod decision;
 mod disks;
@@ -153,7 +154,8 @@ pub(super) struct BackupPass<'a> {
     withheld: Vec<WithheldFile>,
     /// The keys of the SQLite journals that were handled with their database, and that the walk must therefore skip.
     handled_journals: BTreeMap<Bytes, JournalEntry>,
-    /// The time spent on copying files that never stopped changing.
+    /// The time spent on making local copies of files that never stopped changing. `in_use` limits this time, so that
+    /// such files cannot hold up the backup.
     failed_copy_time: Duration,
 
     // Free space.
@@ -249,8 +251,8 @@ impl<'a> BackupPass<'a> {
         Ok(self.store_folders(writer, snapshot, parent_reader).await?)
     }
 
-    /// Returns whether the parent's entry can be kept as it is. An entry that lacks extended attributes is always
-    /// rebuilt, so that every run warns about it.
+    /// Returns whether the parent's entry can be kept as it is. An entry whose extended attributes could not all be
+    /// stored is always rebuilt, so that every run warns about it.
     fn is_entry_current(&self, old_entry: &Entry, local: &WalkEntry) -> bool {
         if self.backup.options.reread {
             return false;
@@ -261,7 +263,8 @@ impl<'a> BackupPass<'a> {
         has_same_role && !attributes.lacks_xattrs
     }
 
-    /// Returns an entry of the parent or of a related snapshot that already has the file's content.
+    /// Returns an entry of the parent or of a related snapshot that already has the file's content, judging by its
+    /// metadata. Unlike with `is_entry_current`, the entry's attributes may still need rebuilding.
     async fn find_stored_content(&mut self, old_entry: Option<&Entry>, local: &WalkEntry) -> Option<Entry> {
         match old_entry {
             _ if self.backup.options.reread => None,
@@ -375,6 +378,7 @@ impl<'a> BackupPass<'a> {
             self.report_absent_disks(&mut parent_scan);
             // Apply queued changes until no more files are being read than are allowed at once.
             self.apply_queue_down_to(writer, snapshot, self.backup.options.read_concurrency).await?;
+            // Let the snapshot keep earlier versions of the paths that could not be stored, and record their gaps.
             self.resolve_stand_ins(writer, snapshot, parent_reader).await?;
             self.checkpoint_if_due(writer, snapshot).await?;
         }
@@ -385,7 +389,8 @@ impl<'a> BackupPass<'a> {
             self.remove_deleted(parent_scan.advance_to(end_of_parent).await?.deleted_keys);
             self.report_absent_disks(&mut parent_scan);
             self.report_walk(&walk);
-            // Record what the exclusions have left out, as the user may not intend all of it.
+            // Save which folders the default exclusions have left out, and record a gap for each new file at a path
+            // that `--erase` has excluded. The user may not intend these exclusions.
             self.save_omissions(&walk);
             self.record_recreated_erased_paths();
         }
@@ -394,7 +399,7 @@ impl<'a> BackupPass<'a> {
         self.resolve_stand_ins(writer, snapshot, parent_reader).await
     }
 
-    /// Queues the removal of deleted paths from the draft.
+    /// Counts deleted paths, and queues their removal from the draft.
     fn remove_deleted(&mut self, mut keys: Vec<Bytes>) {
         // Keep the database journals whose entries were written or kept together with their database.
         keys.retain(|key| self.handled_journals.get(key) != Some(&JournalEntry::Keep));

@@ -10,7 +10,8 @@
 //!
 //! A comparison hashes the local chunks, and downloads only a chunk that differs. A *suspect* is a file that has
 //! differed before. `old_entry` is a file's stored version, usually from the *parent*, the last snapshot of the same
-//! paths. A file's `key` is its path as a snapshot stores it.
+//! paths. A file's `key` is its path as a snapshot stores it. A damaged file is recorded as a gap, which is *open*
+//! until the user accepts it.
 
 mod compare;
 mod damage;
@@ -61,7 +62,7 @@ const MAX_SUSPECTS: usize = 10_000;
 /// does after about 30 seconds.
 const SETTLE_TIME_MS: u64 = 120_000;
 
-/// The maximum number of consecutive interrupted or manual backups whose unsettled files are remembered.
+/// The maximum number of periods in `unsettled_ms`. Each backup adds one, and a complete scheduled backup clears them.
 const MAX_UNSETTLED_PERIODS: usize = 64;
 
 /// A sparse file with more bytes of holes than this is too costly to compare in one go.
@@ -70,7 +71,8 @@ const HOLES_LIMIT: u64 = 1 << 30;
 /// The result of comparing a file with its stored version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecheckResult {
-    /// No comparison was made, or it found no reason to replace the stored entry. The metadata decides, as usual.
+    /// No comparison was made, or it found no reason to replace the stored entry, as when an unchanged file matches.
+    /// The metadata decides, as usual.
     Inconclusive,
     /// The content is the same, and only the metadata has changed.
     Same,
@@ -221,6 +223,7 @@ impl<'a> Rechecker<'a> {
     /// Ends the slice and saves the state. `gaps` are those of the new snapshot. A failure is only logged.
     pub(super) fn save(&mut self, has_walk_finished: bool, gaps: &Gaps) {
         if has_walk_finished && self.backup.is_scheduled() {
+            // This backup has compared the unsettled files on its way, so their periods are no longer needed.
             self.record.unsettled_ms.clear();
             // A damaged file within these folders that no longer has a gap was deleted.
             let folders = Vec::from_iter(self.backup.source.recorded_paths.iter().flat_map(path::dir));
@@ -343,9 +346,9 @@ impl<'a> Rechecker<'a> {
         }
     }
 
-    /// Compares a file that is about to be stored again because the cluster has lost its stored version. A copy of
-    /// the vault may still have that version, so a difference is reported as `Altered`, which makes retention keep
-    /// both.
+    /// Compares a file that is about to be stored again because the cluster has lost its stored version. The vault's
+    /// copy in a local folder may still have that version, so a difference is reported as `Altered`, which makes
+    /// retention keep both.
     pub(super) async fn recheck_lost(&self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
         if Attributes::changed_while_read(old_entry).is_some() || self.is_costly_to_compare(file) {
             return RecheckResult::Inconclusive;

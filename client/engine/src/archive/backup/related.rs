@@ -4,8 +4,9 @@
 //! backup starts from its *parent*, the last snapshot of `/data`. But it need not read the photos that the afternoon's
 //! snapshot already has. And if it cannot read a photo, it keeps that snapshot's version, which is the newer one.
 //!
-//! This file also finds the former entries of moved files, and the folders that were mount points. After a recovery,
-//! the snapshots of the replaced computer count as related too. A *key* is a path as a snapshot's tree stores it.
+//! This file also finds the former entries of moved files. And it finds the folders that were mount points, so that the
+//! backup can detect a disk that is not mounted now. After a recovery, the snapshots of the replaced computer count as
+//! related too. A *key* is a path as a snapshot's tree stores it.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +42,7 @@ pub(super) struct RelatedSnapshots {
 struct RelatedSnapshot {
     tree: Root,
     reader: Reader,
-    /// It is complete, and newer than the parent. A parent that is an interrupted run may be the newer of the two.
+    /// It is complete and newer than the parent, so its version of a file is preferred to the parent's.
     outranks_parent: bool,
     /// Set for a snapshot of the computer that this one has replaced. It is used only for the folder with this key.
     inherited_for_folder: Option<Vec<u8>>,
@@ -164,7 +165,8 @@ impl RelatedSnapshots {
         self.last_own_backup.as_ref()
     }
 
-    /// Returns the entry that a moved file probably had, judging by its metadata, and the reader of that snapshot.
+    /// Returns the entry that a moved file probably had at its old path, judging by its metadata, and the reader of
+    /// that snapshot.
     pub(super) async fn find_moved(&mut self, file: &WalkEntry, now_ms: u64) -> Option<(Reader, Entry)> {
         for source in &mut self.move_sources {
             if let Some(entry) = source.find_former_entry(file, now_ms).await {

@@ -1,8 +1,8 @@
-//! Remembers since when this device's backups have been *screened*, that is, searched for the vault's secrets, such as
-//! its recovery phrase. Files with a secret are not backed up.
+//! Remembers since when this device's backups have been searched for the vault's secrets, such as its recovery phrase.
+//! Files with a secret are not backed up.
 //!
 //! A backup does not open unchanged files, so a secret that an earlier version of Potluck stored would stay in every
-//! new snapshot. If the previous snapshot was not screened, a backup therefore searches the unchanged files too. Losing
+//! new snapshot. If the previous snapshot was not searched, a backup therefore searches the unchanged files too. Losing
 //! the record only costs one more such search.
 
 use potluck_sys::durable;
@@ -14,7 +14,8 @@ use crate::vault::snapshot::Snapshot;
 /// The file contains `SEARCH_VERSION` and a time in milliseconds since 1970 as text, or is empty.
 const FILE: &str = "screened";
 
-/// Change this when the search finds more secrets than before, so that all files are searched again.
+/// Change this when the search finds more secrets than before, so that all files are searched again. The blank
+/// separates the version from the time.
 const SEARCH_VERSION: &str = "2 ";
 
 /// Returns the recorded time, unless it is from another `SEARCH_VERSION` or lies in the future.
@@ -28,10 +29,11 @@ fn since_ms(session: &Session) -> Option<u64> {
         .filter(|since_ms| *since_ms <= session.now_ms())
 }
 
-/// Records the current time, unless an earlier one is recorded.
+/// Updates the record at the start of a backup. Normally this saves the current time, unless an earlier one is saved.
 ///
-/// A file that the user names explicitly is not searched. If it lies inside a backed-up folder, the next backup of that
-/// folder may not name it and must then search it. So such a backup clears the record.
+/// A file that the user names explicitly is not searched. So a backup of `/data/user` and `/data/user/words.txt` stores
+/// that file unsearched, and a later backup of only `/data/user` must search it although it is unchanged. Therefore a
+/// backup that names a file inside one of its folders clears the record.
 pub(super) fn record_secret_search_start(session: &Session, source: &Source<'_>) {
     let contents = if source.filter.nested_named_paths.iter().any(|path| path.is_file()) {
         String::new()

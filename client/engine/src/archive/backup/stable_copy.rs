@@ -84,6 +84,7 @@ impl FileCopy {
             Err(_) => tempfile::tempfile_in(scratch)?,
         };
         let length = file.metadata()?.len();
+        // A reflink has the original's length, so an empty file means that there is no reflink.
         let needs_full_copy = length == 0;
         // A full copy may take at most half of the free space.
         if needs_full_copy && potluck_sys::os::disk_space(scratch)?.free / 2 < size {

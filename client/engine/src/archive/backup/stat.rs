@@ -11,7 +11,8 @@ use crate::os::{FileIdentity, FileMetadata, simulated};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
-/// Returns whether nothing has written to the file since its metadata was `before`.
+/// Returns whether nothing has written to the file since its metadata was `before`. A file that was deleted or replaced
+/// meanwhile counts as unmodified.
 pub(super) fn is_unmodified(path: &Path, before: &Stat) -> bool {
     // If the file was deleted or replaced meanwhile, the open handle has still read the old one completely.
     let Ok(now) = lstat(path) else { return true };

@@ -112,13 +112,15 @@ fn in_both_cases(glob: &str) -> String {
             _ if letter.is_uppercase() => both += &format!("{{{letter},{}}}", letter.to_lowercase()),
             _ => both.push(letter),
         }
+        // Track whether the next character is inside brackets, and whether a backslash escapes it.
         in_brackets = if in_brackets { letter != ']' } else { letter == '[' && !is_escaped };
         is_escaped = letter == '\\' && !is_escaped && !in_brackets;
     }
     both
 }
 
-/// Converts a pattern to the path syntax of snapshots. On Windows it may begin with a drive, and backslashes separate.
+/// Converts a pattern to the syntax in which snapshots store paths, and keeps a leading `!`. This changes it only on
+/// Windows, where it may begin with a drive and have backslashes as separators, as in `C:\data`.
 fn to_snapshot_syntax(pattern: &str) -> String {
     let (negation, path) = pattern.split_at(pattern.starts_with('!').into());
     format!("{negation}{}", paths::as_stored(path.as_ref()).display())
@@ -164,7 +166,8 @@ pub(super) fn literal(text: &str) -> String {
     escaped(text, "*?[]{}\\")
 }
 
-/// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
+/// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`). A word is
+/// a single letter or digit, or has at least three of them that are neither ends of ranges nor one alphabetical run.
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
     // Consecutive characters, such as `abc` or `123`.
@@ -195,7 +198,7 @@ fn has_word_in_brackets(pattern: &str) -> bool {
 /// |---|---|
 /// | `*.tmp` | `**/*.tmp` |
 /// | `/srv/*.tmp` | `srv/*.tmp`, and also `mnt/data/*.tmp` if `/srv` is a link to `/mnt/data` |
-/// | `~/tmp/**` | `home/ann/tmp/**/*` |
+/// | `~/tmp/**` | `data/user/tmp/**/*`, if the home folder is `/data/user` |
 fn expand_to_globs(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let mut parts: Vec<&str> = pattern.split('/').collect();
     let is_at_home = matches!(parts[0], "~" | "$HOME" | "${HOME}" | r"$\{HOME\}");

@@ -7,6 +7,8 @@
 //!
 //! Where the file system has hard links, a file is first linked into the folder. That link is synced before the old
 //! name is removed. On other file systems the file is renamed.
+//!
+//! A SQLite database moves together with the files beside it, which are given by their *suffixes*, such as `-wal`.
 
 mod record;
 
@@ -152,7 +154,8 @@ impl Displacer {
         Ok(())
     }
 
-    /// Returns the candidate parents of the dated folder for `local_path`, the best one first.
+    /// Returns the candidate parents of the dated folder for `local_path`, the outermost first. They are its own
+    /// folder, and the folders above that are on the same file system and not above the restored folder.
     fn candidate_parents<'p>(&self, local_path: &'p Path) -> Vec<&'p Path> {
         let Some(parent) = local_path.parent() else { return Vec::new() };
         let device = |folder: &Path| stat(folder).map(|metadata| metadata.dev()).ok();
@@ -254,8 +257,8 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Links or renames all members to names that are free, or none of them. `existing_suffixes` are suffixes of both
-/// paths.
+/// Links or renames a file and those beside it to names that are free, or none of them. Each of the `existing_suffixes`
+/// is added to both paths. Returns the file's new path, which has a number if `destination` is taken.
 fn link_or_rename_all(local_path: &Path, destination: &Path, existing_suffixes: &[&str]) -> io::Result<PathBuf> {
     let is_free = |name: &PathBuf| {
         existing_suffixes.iter().all(|suffix| path_with_suffix(name, suffix).symlink_metadata().is_err())
@@ -268,7 +271,7 @@ fn link_or_rename_all(local_path: &Path, destination: &Path, existing_suffixes: 
     );
     for (done, (from, to)) in pairs.iter().enumerate() {
         let Err(error) = link_or_rename(from, to) else { continue };
-        // Undo the members that were already linked or renamed.
+        // Undo the links and renames that were already made.
         for (from, to) in &pairs[..done] {
             if is_same_file(from, to) {
                 fs::remove_file(to)?;

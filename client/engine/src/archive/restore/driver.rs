@@ -5,8 +5,8 @@
 //! ones, the symbolic links, and the metadata of folders.
 //!
 //! A *key* is a path as the snapshot's tree stores it. A local file whose contents the vault lacks is *displaced*: it
-//! is moved into a dated folder instead of being overwritten. A SQLite database's *companions* are its `-wal`, `-shm`
-//! and `-journal` files.
+//! is moved into a dated folder instead of being overwritten. A SQLite journal is a file beside a database, and is
+//! unrelated to the `RestoreJournal`, which records the restore's progress.
 
 mod creation;
 mod databases;
@@ -237,7 +237,7 @@ impl<'a> RestoreDriver<'a> {
         }
     }
 
-    /// Returns the statistics, and discards the journal if every file was restored.
+    /// Returns the statistics, and discards the `RestoreJournal` if every file was restored.
     fn into_stats(mut self) -> RestoreStats {
         self.displaced_guard.must_report = false;
         self.file_restorer.stats.displaced = self.displaced_guard.displacer.displaced();
@@ -334,7 +334,9 @@ impl<'a> RestoreDriver<'a> {
         Ok(())
     }
 
-    /// Looks up the folders above a named key, so that any that must be created get their original permissions.
+    /// Looks up the folders above a named key, so that any that must be created get their original permissions. This is
+    /// done only with the option `preserve_all`. A named folder is itself recorded as an ancestor, until the scan finds
+    /// it selected.
     async fn record_ancestors(&mut self, key: &Bytes, entry: &Entry) -> Result<(), FileError> {
         let ancestors = (0..key.len() - 1)
             .filter(|index| self.options.preserve_all && key[*index] == b'/')
@@ -406,6 +408,7 @@ impl<'a> RestoreDriver<'a> {
         {
             return self.leave_out(&item.key, error);
         }
+        // If a Git repository is being replaced, start from a copy of the local file, to save downloads.
         self.prefill_from_local(&item);
         self.create_or_queue(item).await
     }
@@ -432,7 +435,13 @@ impl<'a> RestoreDriver<'a> {
         Ok(())
     }
 
-    /// Records that an entry was not restored. Returns the error if it must end the whole restore.
+    /// Records that an entry was not restored. Returns the error if it must end the whole restore. Otherwise the first
+    /// of these applies:
+    ///
+    /// - An occupied path goes into `occupied_keys`, if the caller collects those.
+    /// - The first named key to fail becomes the restore's `failure`.
+    /// - A path that has this computer's secret keys is reported as protected, and is not counted.
+    /// - Any other entry is counted and reported as left out.
     fn leave_out(&mut self, key: &Bytes, error: FileError) -> Result<(), FileError> {
         if error.is_fatal() {
             return Err(error);
@@ -468,7 +477,8 @@ impl<'a> RestoreDriver<'a> {
     ) -> Result<ResolvedPath, FileError> {
         let FileInTheWay { key: folder_key, local_path: file } = blocking_file;
         let existing = file.symlink_metadata().map_err(write_error(&file))?;
-        // The file is moved aside unless the vault has its contents.
+        // The file is moved aside unless the vault has its contents. The check records its result in the replace
+        // policy, where `displace_if_needed` finds it.
         let file_key = folder_key.slice(..folder_key.len() - 1);
         self.file_restorer.check_may_overwrite(&file_key, &file, &existing).await;
         let moved_to = self.file_restorer.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;

@@ -8,8 +8,9 @@
 //!    syncs and renames files in batches.
 //! 3. `collect_finished` counts the files that the `Renamer` has finished.
 //!
-//! The `ReplacePolicy` decides what happens to a different local file. By default it is overwritten if the vault has
-//! its contents, and is otherwise *moved aside* into a dated folder.
+//! The `ReplacePolicy` decides what happens to a different local file. By default (`Safely`) it is overwritten if the
+//! vault has its contents, and is otherwise *moved aside* into a dated folder. `All` overwrites any file, and `Only`
+//! replaces just the files that a recovery lists, or none with the option `keep`.
 //!
 //! A *gift* is a file or folder that another member has shared. A *placeholder* is a local file whose content is only
 //! in a cloud service.
@@ -45,7 +46,7 @@ use crate::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 /// Files up to this many bytes are always downloaded whole. Larger ones reuse chunks of a local or partial version.
 pub(super) const SMALL_FILE_LIMIT: u64 = 16 << 20;
 
-/// The result of preparing an entry.
+/// The result of `create_unless_download_needed`, and of the functions that build on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PrepareOutcome {
     /// The entry exists now, and needs nothing more.
@@ -159,7 +160,8 @@ impl<'a> FileRestorer<'a> {
         is_stored
     }
 
-    /// Counts and reports a replaced local file.
+    /// Counts and reports a replaced local file, and removes it from the policy's list of files that may be
+    /// overwritten.
     pub(super) fn count_replaced(&mut self, path: &Path, moved_to: Option<&Path>) {
         if let ReplacePolicy::Safely { stored, .. } = self.replace_policy() {
             stored.remove(path);
@@ -348,8 +350,8 @@ impl<'a> FileRestorer<'a> {
         (first_entry.identity() == entry.identity()).then_some(link_path)
     }
 
-    /// Creates an entry, as a hard link if another of its names exists. For a regular file that must be downloaded, it
-    /// only returns `NeedsContent`.
+    /// Creates an entry, as a hard link if another of its names exists. If its `content` is already there, this only
+    /// finishes it. For a regular file that must be downloaded, it only returns `NeedsContent`.
     async fn link_or_create(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,

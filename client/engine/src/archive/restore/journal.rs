@@ -62,7 +62,8 @@ impl RestoreJournal {
     /// Returns the journal key for a partially written temporary file.
     fn partial_file_key(&self, entry: &Entry, temporary: &Path) -> Option<i64> {
         let file = lstat(temporary).ok().filter(|file| file.is_file())?;
-        // A later file may reuse the inode, but is unlikely to have the same process id and creation time too.
+        // A later file may reuse the inode, but is unlikely to have the same creation time and name too. The name
+        // contains the process id.
         let created = std::fs::symlink_metadata(temporary).and_then(|file| file.created()).ok();
         let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_nanos();
         let name = temporary.file_name()?.as_bytes();

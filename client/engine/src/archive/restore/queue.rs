@@ -3,6 +3,8 @@
 //! After many backups, neighbouring files in a folder lie in different stripes. Reading a whole stripe at once is much
 //! faster than reading its files separately, because only then can the client choose the fastest nodes.
 //!
+//! The *stream* delivers the bytes of many files one after another, and reads ahead across them.
+//!
 //! Stripes are *numbered* in the order in which they are first seen. A stripe's *rank* is its position in the download
 //! order.
 
@@ -128,11 +130,12 @@ async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer
     }
 }
 
-/// Orders stripes by their first use, except that a stripe is followed by the one in which its last file continues.
+/// Orders stripes by their first use, except that a stripe is followed by the one in which a file that begins in it
+/// ends. For example, if the stripes are first used as A, B, C, and a file runs from A into C, the order is A, C, B.
 #[derive(Default)]
 struct StripeChains {
     numbers: HashMap<StripeId, usize>,
-    /// For each stripe number, the stripe in which its last file continues.
+    /// For each stripe number, the other stripe in which a file that begins there ends. The last such file counts.
     successors: Vec<Option<usize>>,
 }
 
@@ -190,7 +193,8 @@ impl OrderedFiles {
     pub(super) async fn next_file(&mut self) -> Option<RestoreItem> {
         self.skip_rest_of_file().await;
         self.stripe = self.items.front()?.position.map(|position| position.stripe_rank);
-        // The other files of a failed stripe are fetched alone, so each gets its own error.
+        // Start an empty stream if there is none. The other files of a stripe at which the stream has failed get no
+        // stream. The caller then fetches them separately, so that each gets its own error.
         if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed_stripe {
             self.stream = Some(self.reader.stream_all([]));
             self.streamed_count = 0;

@@ -72,7 +72,8 @@ impl SparseWriter {
         self.position
     }
 
-    /// Returns the bytes written so far, as an open file whose name is removed.
+    /// Returns the bytes written so far, as an open file. This drops the `TempFile`, which removes the file's name
+    /// unless it is to be kept for resuming.
     pub(super) fn into_file(self) -> io::Result<File> {
         self.temporary.file.try_clone()
     }

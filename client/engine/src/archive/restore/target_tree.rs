@@ -35,7 +35,8 @@ const OWNER_ALL: u32 = 0o700;
 /// The maximum length of a name in bytes on most Linux file systems. Windows counts characters instead.
 const NAME_LIMIT: usize = 255;
 
-/// The files that identify the folder of a vault's device. A restore creates the second one last.
+/// The files that identify the folder of a vault's device. A restore goes in key order, so it creates the second one
+/// last.
 const VAULT_MARKERS: [&str; 2] = ["device.key", "vault.cert"];
 
 /// The same for a node: one pair for a node that has joined a cluster, and one for a node that has run.
@@ -66,8 +67,8 @@ pub(super) struct TargetTree {
     branch: Vec<BranchFolder>,
     /// The folders whose metadata is set at the end, by their keys.
     folders: BTreeMap<Bytes, PendingFolder>,
-    /// Vault and node folders below this folder are in use. Restoring old secret keys or counters would lock this
-    /// computer out.
+    /// The vault and node folders below this folder count as *in use*, and are never overwritten. Restoring old secret
+    /// keys or counters would lock this computer out.
     protected_area: Option<PathBuf>,
     /// The folder most recently checked to have no link in its path.
     last_checked: PathBuf,
@@ -95,7 +96,7 @@ pub(super) struct FileInTheWay {
 struct BranchFolder {
     key: Bytes,
     local_path: PathBuf,
-    /// The names assigned in it. Names that a file system may treat as equal are grouped under their `case_fold` form.
+    /// The names assigned in it. Names that a file system may treat as equal are grouped under their `folded` form.
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
     last_assigned: Option<(Bytes, PathBuf)>,
@@ -124,8 +125,8 @@ impl BranchFolder {
 }
 
 impl TargetTree {
-    /// Creates a tree in which the folder with the key `root_key` becomes `target`. This computer's vaults are in
-    /// `home`.
+    /// Creates a tree in which the folder with the key `root_key` becomes `target`. `home` is Potluck's folder, which
+    /// has this computer's vaults.
     pub(super) fn new(root_key: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
         // A restore to the root of the file system protects every vault and node. Any other protects only those in
         // `home`.
@@ -181,6 +182,8 @@ impl TargetTree {
         loop {
             let current = self.branch.last().unwrap_or(&self.root);
             let resolved_len = current.key.len();
+            // Find the key's next component. It is a folder if a slash follows. Otherwise the key is that of the
+            // current folder, or of a file in it.
             let subfolder_key = match key[resolved_len..].iter().position(|byte| *byte == b'/') {
                 Some(slash) => key.slice(..=resolved_len + slash),
                 None if resolved_len == key.len() => return Ok(current.local_path.clone()),
@@ -209,7 +212,8 @@ impl TargetTree {
         Some(folder.map(PathBuf::from).unwrap_or_default())
     }
 
-    /// Assigns a key a unique name in the current folder. A name that is too long or collides is changed.
+    /// Assigns a key a unique name in the current folder. A name that is too long or collides is changed, and the key
+    /// is then added to `renamed`. Fails for one of a local node's own files.
     fn assign_name(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let folder = self.branch.last_mut().unwrap_or(&mut self.root);
         if let Some((_, local_path)) = folder.last_assigned.as_ref().filter(|(assigned_key, _)| assigned_key == key) {
@@ -317,6 +321,8 @@ impl TargetTree {
         }
     }
 
+    /// Checks that `folder` and its ancestors are folders, and not links. Those that the last check covered are
+    /// skipped.
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
         for ancestor in folder.ancestors().take_while(|ancestor| !self.last_checked.starts_with(ancestor)) {
             if !ancestor.symlink_metadata().map_err(write_error(ancestor))?.is_dir() {
@@ -341,7 +347,7 @@ impl TargetTree {
             folder.restore_mode(&local_path);
             match &folder.entry {
                 Some(entry) if folder.role == Some(FolderRole::Selected) => {
-                    // Errors are reported under the second path, which differs only for a temporary file.
+                    // The path is passed twice: as the one to change, and as the one to name in errors.
                     metadata_errors.set_metadata(&local_path, &local_path, entry, self.options.preserve_all)
                 }
                 _ => folder.set_metadata_if_created(&local_path, self.options.preserve_all),
@@ -436,7 +442,7 @@ fn folded(name: &OsStr) -> String {
     if name.is_ascii() { name.to_ascii_lowercase() } else { text::case_fold(name) }
 }
 
-/// Shortens a long name to its beginning, its hash and its end.
+/// Shortens a long name to its first 200 bytes, its hash and its last 20 bytes, which keep the extension.
 fn shortened(name: &OsStr) -> OsString {
     let text = name.to_string_lossy();
     let hash = blake3::hash(name.as_bytes()).to_hex();

@@ -1,7 +1,7 @@
 //! Decides whether the vault has a local file's contents, so that a restore may overwrite the file.
 //!
 //! It compares the file with the versions of its path in the live files and in all snapshots. Any error or uncertainty
-//! counts as "no": the file is then moved aside, which costs only disk space.
+//! counts as "no": the file is then moved aside, which costs only disk space. A *key* is a path in a vault's tree.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
@@ -80,6 +80,7 @@ impl<'a> StoredVersions<'a> {
         let Ok(device) = stat(local_path).map(|file| file.dev()) else { return false };
         *self.vault_mounts.entry(device).or_insert_with(|| {
             let Ok(real) = local_path.canonicalize() else { return false };
+            // The mount point is the outermost ancestor that is still on the file's device.
             let is_on_device = |folder: &&Path| stat(folder).is_ok_and(|it| it.dev() == device);
             real.ancestors().take_while(is_on_device).last().and_then(mount_table::at).is_some_and(|it| it.is_vault)
         })
@@ -89,10 +90,13 @@ impl<'a> StoredVersions<'a> {
 impl VaultTrees {
     /// Returns `None` if the vault's current state is unknown: an older one may list snapshots that are gone by now.
     async fn load(session: &Session) -> Option<Self> {
+        // A session that reads only a local copy of the vault cannot ask the nodes what they hold. And the nodes
+        // delete the data of a vault that the cluster's operator has ended.
         if session.copies().has_only_folders() || session.ended().is_some() {
             return None;
         }
         let state = session.state().await.ok()?;
+        // A rollback means that the cluster hides or has lost a newer state.
         if state.freshness != Freshness::Current || state.rollback.is_some() {
             return None;
         }
@@ -110,8 +114,9 @@ fn backup_key(local_path: &Path) -> Option<Bytes> {
     path::file(names::stored(&local_path.canonicalize().ok()?)).ok()
 }
 
-/// Returns the stripes that are needed to read a file: those of its chunks, its chunk lists and the tree nodes above
-/// it. The local catalog may cache lists and nodes that the cluster has lost, so a successful read proves nothing.
+/// Returns the stripes that are needed to read a file: those of its chunks, of the lists that name a large file's
+/// chunks, and of the tree nodes above it. The local catalog may cache lists and nodes that the cluster has lost, so a
+/// successful read proves nothing.
 async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId>, VaultError> {
     let store = RecordingStore { reader, stripes: Mutex::default() };
     if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {

@@ -131,6 +131,6 @@ async fn put_aside(
     )
     .replacing_only(wave.replaceable);
     let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
-    // `kept` counts the local files that were in the way.
+    // `stats.kept` counts the local files that were in the way.
     Ok(WaveOutcome { needs_offline_nodes: stats.needing_offline_nodes > 0, lacks_free_paths: stats.kept > 0 })
 }

@@ -83,7 +83,7 @@ impl Walk<'_> {
         marker: Option<OsString>,
     ) -> FolderExclusions {
         let excludes_extension = |extension: &[u8]| match self.mode {
-            // Test a made-up name, which only a pattern for the whole extension can match.
+            // Test a made-up name of one control character, which only a pattern for the whole extension can match.
             WalkMode::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
             WalkMode::Put(_) => false,
         };
@@ -114,6 +114,7 @@ impl Walk<'_> {
         if matches_pattern && !leads_to_nested(&child.path) {
             return None;
         }
+        // A walk with `only_folders` skips all files, though only after the patterns have seen their names.
         if !matches_pattern && !is_dir && (self.only_folders || filter.is_too_large(read_path, name)) {
             return None;
         }
@@ -150,7 +151,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Removes the operating system's and Potluck's own files from a backup's listing.
+    /// Removes the operating system's and Potluck's own files from a backup's listing. A node's store and a vault's
+    /// copy are also added to `skipped_stores`. Those two are not removed if the folder is an outermost named path.
     fn remove_internal_files(&mut self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) {
         names.retain(|(name, _)| !files::is_system_file(&folder.path, name));
         if folder.was_listed() && has_store(&folder.path, names) {

@@ -1,8 +1,9 @@
 //! Separates *twins*: computers that back up with the same device key, because one was cloned from the other. The user
 //! can then choose which of them to recover.
 //!
-//! Each scheduled backup records the times of its computer's recent backups. If one backup lists the times 1, 2 and 3,
-//! and another 1, 2 and 4, they have *diverged*, and come from twins. A list with 1, 2, 4 and 5 *continues* the second.
+//! Each scheduled backup records a *trail*: the times of its computer's recent backups. If one trail has the times 1, 2
+//! and 3, and another 1, 2 and 4, they have *diverged*, and come from twins. A trail with 1, 2, 4 and 5 *continues* the
+//! second. A computer's `recent_backup_times` is its newest trail.
 
 use super::BackedUpComputer;
 use crate::computers::facts::{DivergedBackup, diverged_backups};
@@ -11,7 +12,8 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 /// The maximum number of computers with one key.
 const MAX_TWINS: usize = 4;
 
-/// Returns the last backup of each twin within a `combined` computer, which has all backups under one set of keys.
+/// Returns the last backup of each twin. `combined` is the computer as it was first listed, with the backups of all
+/// twins, because they share their keys.
 async fn last_backup_of_each_twin<'c>(
     session: &Session,
     state: &State,
@@ -31,6 +33,7 @@ async fn last_backup_of_each_twin<'c>(
 
 /// Returns whether the `twin` has made a `backup`. Each twin is given by its last backup.
 fn is_made_by(backup: &ListedSnapshot, twin: &DivergedBackup<'_>, all_twins: &[DivergedBackup<'_>]) -> bool {
+    // A trail has only the recent times. A backup from before its first one may therefore be any twin's.
     let may_list_backup = |twin: &DivergedBackup<'_>| !twin.trail.lacks(backup.snapshot.time_ms);
     // No twin lists a manual backup, so only its host name can assign it.
     let is_manual = !all_twins.iter().any(may_list_backup);
@@ -75,7 +78,7 @@ pub(super) async fn separate_twins(
 }
 
 /// Removes each twin that has since got its own key, and gives its backups to the computer that is listed under that
-/// key. A friend's computer cannot be that computer, whatever times it lists.
+/// key. The list also has friends who back up as guests. Their trails could be forged, so they get no backups here.
 fn merge_rekeyed_twins(computers: &mut Vec<BackedUpComputer>) {
     // Go backwards, so that a removal does not shift the indexes that are still to come.
     for twin_index in (0..computers.len()).rev() {

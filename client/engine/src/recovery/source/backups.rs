@@ -23,7 +23,9 @@ pub(in crate::recovery) struct AvailableBackups<'a> {
 }
 
 impl<'a> AvailableBackups<'a> {
-    /// Lists the snapshots. If one that the plan needs was forgotten, this searches the vault's history for it.
+    /// Lists the snapshots. If one that the plan needs was forgotten, this searches the vault's history for it. The
+    /// `superseded` parts, those of earlier plans, need theirs too, to recognise the files that were restored from
+    /// them.
     pub(in crate::recovery) async fn list(session: &'a Session, plan: &RecoveryPlan) -> Result<Self, SessionError> {
         let state = session.state().await?;
         let (mut all, unreadable) = session.snapshot_list().readable(&state).await?;
@@ -60,11 +62,12 @@ impl<'a> AvailableBackups<'a> {
         Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.reader))
     }
 
-    /// Returns the gaps of the `newer` part's snapshot, which are the files that it should have but lacks. Any other
-    /// file that only the `older` part's snapshot has was deleted.
+    /// Checks whether the two parts' snapshots show which files were deleted between them. If so, this returns the gaps
+    /// of the `newer` one. A file that only the `older` snapshot has was deleted, unless it is in one of those gaps.
     ///
-    /// That conclusion needs a complete nightly backup with the same exclusion settings, so this returns `None` for any
-    /// other. The file may then just have been excluded, which backups from before version 0.7 do not record.
+    /// That conclusion needs the newer snapshot to be a complete nightly backup with the same exclusion settings, and
+    /// the result is `None` otherwise. A missing file may then just have been excluded, which backups from before
+    /// version 0.7 do not record.
     pub(in crate::recovery) async fn gaps_if_comparable(
         &self,
         older: &PlanPart,
@@ -77,10 +80,12 @@ impl<'a> AvailableBackups<'a> {
             return Ok(None);
         }
         let recorded = self.session.snapshot_list().recorded_gaps(&self.state, &newer.snapshot).await?;
+        // A snapshot without a record of its gaps only states how many paths it has left out.
         Ok(Some(recorded.unwrap_or_else(|| Gaps::from_count(newer.snapshot.left_out))))
     }
 
-    /// Returns the exclusion settings in a backup's profile, or `None` if they do not determine what was excluded.
+    /// Returns the exclusion settings with which a nightly backup was made, or `None` if they do not determine what was
+    /// excluded. The snapshot has them in its copy of the computer's profile.
     async fn exclusions_of(&self, listed: &ListedSnapshot) -> Result<Option<Vec<(String, toml::Value)>>, SessionError> {
         let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile_toml);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };

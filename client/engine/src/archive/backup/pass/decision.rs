@@ -3,7 +3,8 @@
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. So a path
 //! that is skipped keeps its `old_entry`, which is its entry in the parent. A *related* snapshot is one of other,
 //! overlapping paths. A *key* is a path as a snapshot's tree stores it. An entry's *provenance* says which disk it came
-//! from, and whether the file may be damaged.
+//! from, and whether the file may be damaged. A path that cannot be stored is recorded as a *gap*, and is reported
+//! unless the user has accepted that gap.
 
 use std::io;
 
@@ -152,8 +153,11 @@ async fn screen_location(
     Ok(Screening::Proceed)
 }
 
-/// Decides whether a file is skipped, and records what is needed. The backup skips an outdated file on a cloned disk,
-/// the placeholder of a file that is only in a cloud service, and a journal that was handled with its database.
+/// Decides whether a file is skipped, and records what is needed. The backup skips these files:
+///
+/// - one that is older than its stored version, on a disk that may be an outdated clone of the backed-up one
+/// - the placeholder of a file that is only in a cloud service
+/// - a SQLite journal that was handled with its database
 fn screen_file(pass: &mut BackupPass<'_>, parent: &ParentScan<'_>, path: &mut PathToStore) -> Screening {
     let local = &mut path.local;
     let old_entry = path.old_entry.as_ref();
@@ -171,7 +175,8 @@ fn screen_file(pass: &mut BackupPass<'_>, parent: &ParentScan<'_>, path: &mut Pa
     }
     if local.metadata.is_file() && pass.handled_journals.contains_key(&path.key) {
         if old_entry.is_some() {
-            // Remove the journal's old entry. `remove_deleted` does nothing if the stored database needs that entry.
+            // Treat the journal's old entry as deleted. `remove_deleted` makes an exception for a journal that is
+            // marked `JournalEntry::Keep`, because it belongs to the stored state of its database.
             pass.remove_deleted(vec![path.key.clone()]);
         }
         return Screening::Skip;
@@ -187,7 +192,8 @@ async fn plan_entry(
     parent_reader: &Reader,
     path: &mut PathToStore,
 ) -> Option<PathPlan> {
-    // This may compare the file with its stored version. The result of a comparison overrides the metadata.
+    // This may compare the file with its stored version. The result of a comparison overrides the metadata, except
+    // that a confirmed content needs no new entry if the old one can stay.
     let content_source =
         pass.choose_content_source(writer, parent_reader, &mut path.local, path.old_entry.as_ref()).await;
     let has_same_metadata = path.old_entry.as_ref().is_some_and(|entry| pass.is_entry_current(entry, &path.local));

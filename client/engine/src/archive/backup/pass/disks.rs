@@ -1,7 +1,8 @@
 //! Checks that the disk at a mount point is the same one that the last scheduled backup found there.
 //!
 //! The disk's identity (such as its UUID) decides. If none was recorded, the disk's files are compared with the
-//! backup's. A different disk causes one of two kinds of gap, until the user confirms the disk by accepting the gap:
+//! backup's. A different disk causes one of two kinds of gap (a record of what the snapshot lacks), until the user
+//! confirms the disk by accepting the gap:
 //!
 //! - `DiskReplaced`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
 //! - `Cloned`: it has most of them, so it may be an outdated clone. It is read, and the files that it lacks are kept.
@@ -33,7 +34,7 @@ use crate::vault::path;
 /// This many files with their old names and sizes prove that a disk without an identity is the same.
 const MATCHES_FOR_PROOF: u64 = 32;
 
-/// A disk without a recorded identity is a different one if it has fewer than the stored files divided by this.
+/// A disk without a recorded identity is a different one if it has less than a quarter of the stored files.
 const MIN_MATCH_DIVISOR: u64 = 4;
 
 /// What the backup does with the disk at a mount point.
@@ -88,6 +89,7 @@ impl FileCensus {
     }
 
     /// Returns the gap for a disk that lacks the recorded identity, or `None` if it is a complete and current clone.
+    /// The disk is known to be another one, so its files only decide whether it is a clone.
     fn gap_for_other_identity(&self) -> Option<GapKind> {
         let has_half_of_files = 2 * self.with_same_size >= self.stored;
         if !has_half_of_files {
@@ -98,6 +100,8 @@ impl FileCensus {
     }
 
     /// Returns the gap for a disk if no identity was recorded, or `None` if its files suggest that it is the same one.
+    /// Here the files are the only evidence, so far more of them must be missing. A disk with very few stored files
+    /// is never judged different: it may hold a dump that has a new name each day.
     fn gap_without_identity(&self) -> Option<GapKind> {
         let is_proven_same = self.with_same_size >= MATCHES_FOR_PROOF;
         let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_DIVISOR * self.with_same_name < self.stored;
@@ -184,8 +188,9 @@ pub(super) async fn check_disk_identity(
     };
     let Some(gap_kind) = gap_kind else { return Ok(DiskAction::Read) };
 
-    // A clone is read only if the parent has this folder, because only the parent's files can be kept beside it.
-    // Otherwise this backup copies the old disk's entries from the other snapshot, and the next one reads the clone.
+    // The files that a clone lacks can be kept only if the draft already has them, that is, if the parent has this
+    // folder. Otherwise this backup skips the clone, and copies the old disk's entries from the related snapshot. The
+    // next backup then finds them in its parent, and reads the clone.
     let action = if gap_kind == GapKind::Cloned && old_entry.is_some() {
         // Keep the old identity, so that the next backup detects the clone again.
         folder.provenance.disk = old_identity;

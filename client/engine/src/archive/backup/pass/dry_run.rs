@@ -29,7 +29,8 @@ pub(in crate::archive::backup) async fn count_changes(
                 // A dry run does not distinguish the paths that the user has named.
                 let is_named_by_user = false;
                 pass.recorder.record_unlistable(&unreadable.path, unreadable.error, is_named_by_user);
-                // That has also queued a gap, for which a real pass would look up an earlier version. Drop it.
+                // `record_unlistable` has also queued a gap, so that a real pass would look up the path's earlier
+                // version. A dry run looks nothing up, so it drops that gap.
                 pass.recorder.pending_gaps.clear();
             }
         }

@@ -54,7 +54,8 @@ pub(super) fn build_entry(pass: &mut BackupPass<'_>, local: &WalkEntry) -> io::R
     Ok(entry)
 }
 
-/// Collects the attributes of a path. If extended attributes are missing, this records a gap.
+/// Collects the attributes of a path. If some extended attributes cannot be stored, this records that as a gap of the
+/// snapshot, and reports it unless the user has accepted the gap.
 fn read_attributes(pass: &mut BackupPass<'_>, local: &WalkEntry) -> io::Result<Attributes> {
     let metadata = &local.metadata;
     // A restore recognises hard links to one file by their file system's number and their inode.

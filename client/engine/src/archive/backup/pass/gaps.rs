@@ -1,7 +1,7 @@
 //! Records the paths that a backup cannot store as *gaps* of the snapshot, and keeps the backup's statistics.
 //!
-//! A gap is *open*, and reported to the user, until the user accepts it. A *remark* is a gap that needs no decision:
-//! the backup stores it as accepted, and the user sees it once.
+//! A gap is *open* (unaccepted), and reported to the user, until the user accepts it. A *remark* is a gap that needs no
+//! decision: the backup stores it as accepted, and the user sees it once.
 //!
 //! The snapshot keeps the last stored version of such a path, its *stand-in*. That version is usually in the *parent*,
 //! the last snapshot of the same paths. `stand_ins` looks it up.
@@ -29,8 +29,8 @@ use crate::vault::entry::Entry;
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 use crate::vault::path;
 
-/// The gaps for a damaged or possibly damaged file, and for a different or cloned disk. Accepting one applies only to
-/// the current state of the file or disk, not to a later incident.
+/// The kinds of gap whose acceptance expires after one complete scheduled backup. The user has accepted the current
+/// state of a damaged file or of a different disk, and not a later incident at the same path.
 const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::DiskReplaced, GapKind::Cloned];
 
 /// The gap of a path that was not read, and whose stand-in has not been looked up yet.
@@ -80,7 +80,7 @@ pub(super) fn is_scratch(key: &[u8]) -> bool {
     has_ending || matches!(&name[..], b"lock" | b"lockfile") || name.starts_with(b"~$") || name.starts_with(b".~lock.")
 }
 
-/// Collects the gaps and the statistics of one pass, and reports the paths that are left out.
+/// Collects the gaps and the statistics of one walk over the backed-up paths, and reports the paths that are left out.
 pub(in crate::archive::backup) struct GapRecorder<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
@@ -88,7 +88,8 @@ pub(in crate::archive::backup) struct GapRecorder<'a> {
     pub(super) choices: UserChoices,
     /// The parent's gaps.
     pub(in crate::archive::backup) parent_gaps: Gaps,
-    /// Counts the locked files and cloud placeholders. Repeated ones are reported only as a number.
+    /// Counts the locked files and cloud placeholders. The placeholders, and the files that were locked in the last
+    /// backup too, are reported only as numbers.
     pub(in crate::archive::backup) skipped: SkippedFiles,
     /// Paths that were not read, and still need a stand-in.
     pub(super) pending_gaps: Vec<PendingGap>,
@@ -190,8 +191,9 @@ impl<'a> GapRecorder<'a> {
         for server in walk.database_servers.iter().filter(|server| server.has_run(now_ms)) {
             self.record_path_gap(GapKind::Database, &server.path);
         }
-        // `--erase` on another computer has removed files from the parent, and has recorded that as gaps. They need no
-        // decision any more, but the user may not have seen them yet. So keep them as remarks.
+        // `--erase` on another computer has removed files from the parent, and has recorded that as gaps. The user
+        // has asked for that removal, so there is nothing to accept, but may not have seen the gaps on this computer
+        // yet. So keep them as remarks.
         for erased in self.parent_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
@@ -265,7 +267,8 @@ impl<'a> GapRecorder<'a> {
         }
     }
 
-    /// Records and reports a gap for a file that looks damaged, unless the user has accepted the file as it is.
+    /// Records and reports a gap for a file that looks damaged, and returns `Open`. If the user has accepted the file
+    /// as it is, this records nothing and returns `Accepted`.
     pub(super) fn record_damaged(&mut self, file: &WalkEntry) -> GapStatus {
         if self.is_accepted(GapKind::Damaged, &file.path) {
             return GapStatus::Accepted;

@@ -2,7 +2,8 @@
 //!
 //! Both are uploaded from a consistent local copy. A database and its *journals* (the `-wal` and `-journal` files) are
 //! valid only together, so they are stored as a *group*: either all of them get new entries, or none. Any other file is
-//! a group of one. The *parent* is the last snapshot of the same paths.
+//! a group of one. A group's files are its *members*. The new snapshot is a *draft* that starts as a copy of the
+//! *parent*, the last snapshot of the same paths. A file that cannot be stored consistently is recorded as a gap.
 
 use std::io;
 use std::time::Duration;
@@ -98,8 +99,9 @@ fn bare_entry(WalkEntry { metadata, .. }: &WalkEntry) -> Entry {
     }
 }
 
-/// Stores a file together with its journals, if it is a database that has changed. `is_content_new` means that the
-/// vault lacks the file's current content.
+/// Stores a file together with its journals, if it is a database that has changed. A file counts as a database if it
+/// has SQLite's header, or has a file with a journal's name beside it on the disk or in the parent. `is_content_new`
+/// means that the vault lacks the file's current content.
 pub(super) async fn store_database(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
@@ -132,8 +134,8 @@ pub(super) async fn store_database(
     Ok(DatabaseOutcome::Handled)
 }
 
-/// Makes the walk skip the group's journals. If the group will be stored, or a journal's stored version is still
-/// current, this also keeps the journal from counting as deleted.
+/// Makes the walk skip the group's journals, and keeps those that belong to the new snapshot from counting as deleted.
+/// If the group will not be stored, it is unchanged, so each journal that the parent has is still current.
 fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_store_group: bool) {
     for journal in group.journals() {
         let is_in_snapshot = will_store_group || journal.old_entry.is_some();
@@ -146,8 +148,8 @@ fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_
 }
 
 /// Looks up the journals of a possible `database`, on the disk and in the parent. Returns `None` if the user has
-/// excluded a file that has a journal's name but is no journal. A real journal is never excluded, because its database
-/// would be invalid without it.
+/// excluded a file that has a journal's name but is no journal. The caller then treats `database` as an ordinary file,
+/// so that the exclusion applies. A real journal is never excluded, because its database would be invalid without it.
 async fn find_journals(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,

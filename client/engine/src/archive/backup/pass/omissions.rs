@@ -1,9 +1,10 @@
 //! Detects exclusions that the user may not have intended, and records what the default exclusions have left out.
 //!
-//! Two cases become gaps: a folder that is *tagged* as a cache (by a `CACHEDIR.TAG` file) but contains the user's own
-//! files, and a new file at a path that is excluded because an earlier file there was erased with `--erase`. Weaker
-//! evidence causes only a *remark*: a gap that is accepted automatically, and shown once. The *parent* is the last
-//! snapshot of the same paths.
+//! A *gap* is a path that the snapshot should have but lacks. It is reported until the user *accepts* it. Two cases
+//! become gaps here: a folder that is *tagged* as a cache (by a `CACHEDIR.TAG` file) but contains the user's own files,
+//! and a new file at a path that is excluded because an earlier file there was erased with `--erase`. Weaker evidence
+//! causes only a *remark*: a gap that is accepted automatically, and shown once. The *parent* is the last snapshot of
+//! the same paths.
 
 use std::path::Path;
 
@@ -52,7 +53,8 @@ const ENVIRONMENT_NAMES: [&str; 16] = [
     "share",
 ];
 
-/// Returns whether a tagged folder has a project marker, and also files that a plain virtual environment lacks.
+/// Returns whether a tagged folder has a project marker, and also other files. In a virtual environment without
+/// `.git`, the environment's own files do not count.
 fn looks_like_project(folder: &Path) -> bool {
     let has = |name: &str| lstat(&folder.join(name)).is_ok();
     if !PROJECT_MARKERS.into_iter().any(has) {
@@ -81,7 +83,7 @@ fn stored_path(path: &Path) -> String {
     String::from_utf8_lossy(&names::stored(path)).into()
 }
 
-/// What the new snapshot has of a tagged folder. The backup never reads one.
+/// What the new snapshot has of a tagged folder. A backup that excludes caches never reads one.
 #[derive(PartialEq, Eq)]
 pub(super) enum TaggedFolder {
     /// The snapshot keeps the version from before the folder got its tag, until the user accepts the gap.
@@ -98,8 +100,8 @@ struct EarlierGaps {
     had_stored_version: bool,
 }
 
-/// The last scheduled backup, if a manual backup has been made since. The manual one may have stored tagged folders,
-/// so the parent alone does not show what is usually excluded.
+/// The last scheduled backup, if a manual backup has been made since. The manual one may have run without excluding
+/// caches, and so have stored tagged folders. The parent alone then does not show what is usually excluded.
 pub(in crate::archive::backup) struct LastScheduledBackup {
     reader: Reader,
     gaps: Gaps,
@@ -193,13 +195,13 @@ impl BackupPass<'_> {
         Ok(false)
     }
 
-    /// Records a gap for each path that is excluded because it was erased, but was created after the erasure. It may be
-    /// a new file, or the erased one as saved again by an editor. Only the user can know which.
+    /// Records a gap for each path that is excluded because it was erased, but was created after it was erased. It may
+    /// be a new file, or the erased one as saved again by an editor. Only the user can know which.
     pub(super) fn record_recreated_erased_paths(&mut self) {
         let source = self.backup.source;
         for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
-            // `excluded` has the local paths that `--erase` has excluded from future backups.
+            // `added_exclusions` has the local paths that `--erase` has excluded from future backups.
             for path in
                 erased.added_exclusions.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root)))
             {

@@ -21,8 +21,8 @@ use crate::local::catalog::journal::JobJournal;
 use crate::session::write::size_estimate;
 use crate::session::{Reader, Session, SessionError, SizeEstimate, Writer};
 
-/// Checking that the backup fits needs a second walk, so it is put off until the new bytes exceed a threshold. That
-/// threshold is normally at least this many bytes.
+/// Checking that the backup fits needs a second walk, so it is put off until the new bytes exceed a threshold:
+/// `min(max(MIN_UNCHECKED_BYTES, files * UNCHECKED_BYTES_PER_FILE), free space / UNCHECKED_SPACE_DIVISOR)`.
 const MIN_UNCHECKED_BYTES: u64 = 8 << 20;
 
 /// The threshold is at most the free space divided by this.
@@ -57,10 +57,11 @@ pub(super) struct FreeSpace {
 
 /// How a backup that does not fit divides the free space among its files.
 ///
-/// For example, 40 MiB are free, of which 8 MiB are the reserve. The backup has 2 MiB of small files, ten files of
-/// 5 MiB, and one of 50 MiB. The small files fit for sure, which leaves 38 MiB. The class of 5 MiB is the first that
-/// does not fit entirely, so its files share the 30 MiB outside the reserve. The file of 50 MiB must leave that space
-/// to them, and is stored only if it adds at most `SMALL_FILE_LIMIT`.
+/// For example, 40 MiB are free, of which 8 MiB are the `reserve`. The backup has 2 MiB of small files, ten files of
+/// 5 MiB, and one of 50 MiB. The small files fit for sure, which leaves 38 MiB as `free_bytes`. The
+/// `first_unfitting_class` is that of 5 MiB, and its ten files make 50 MiB of `held_back_bytes`. They share the
+/// 38 - 8 = 30 MiB outside the reserve. The file of 50 MiB must leave that space to them, and is stored only if it adds
+/// at most `SMALL_FILE_LIMIT`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SpaceBudget {
     /// All files up to this size fit, even without compression.
@@ -93,8 +94,10 @@ struct SavedEstimate {
 }
 
 impl SavedEstimate {
-    /// Returns whether this estimate can replace a new one. It may omit shared chunks. So it can prove that the file
-    /// exceeds `limit`, or be part of a sum, but cannot prove that the file fits on its own.
+    /// Returns whether this estimate can replace a new one. It may omit shared chunks: of two equal files, the second
+    /// may be saved as 0 bytes. That is right for a sum, but too low if only the second file is uploaded. So a saved
+    /// estimate can prove that the file exceeds `limit`, or be part of a sum, but cannot prove that the file fits
+    /// alone.
     fn is_reusable(self, limit: u64, shared_chunks: SharedChunks) -> bool {
         self.bytes > limit || (self.is_whole_file && shared_chunks == SharedChunks::CountOnce)
     }
@@ -335,8 +338,8 @@ impl BackupPass<'_> {
         // The backup itself reports the files that cannot be read.
         let Ok(handle) = open(file.read_path()) else { return Ok(0) };
         let source = writer.prepare_sparse(StoppableReader { file: handle, stop: self.backup.stop.clone() });
-        // Skip the chunks that the cache lists as counted. That is wrong for a file that was estimated before, because
-        // all its own chunks are listed.
+        // For a sum, skip the chunks that the cache lists as counted for other files. But if this file was estimated
+        // before, that list has its own chunks too, and skipping them would make the estimate too low.
         let skips_counted_chunks = shared_chunks == SharedChunks::CountOnce && saved.is_none();
         let counted_chunks = if skips_counted_chunks { Some(cache) } else { None };
         let mut estimate = SizeEstimate::new(counted_chunks);

@@ -3,7 +3,7 @@
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. So it
 //! already has the parent's version. If a *related* snapshot, which is one of other, overlapping paths, has a newer
 //! version, or has a path that the parent lacks, then that version is copied into the draft. A *key* is a path as a
-//! snapshot's tree stores it.
+//! snapshot's tree stores it. Each unread path is also recorded as a *gap*, which is reported until it is accepted.
 
 use std::path::Path;
 
@@ -29,8 +29,9 @@ struct FolderStandIn {
 }
 
 impl BackupPass<'_> {
-    /// Looks up the stand-ins for the paths that the pass has not stored since the last call, and records their gaps.
-    /// These are the files that contain a secret, and the paths that could not be read.
+    /// Looks up the stand-ins for the paths that the backup has not stored since the last call, and records their gaps.
+    /// These are the files that were withheld because they contain one of the vault's secrets, such as its recovery
+    /// phrase, and the paths that could not be read.
     pub(super) async fn resolve_stand_ins(
         &mut self,
         writer: &mut Writer,
@@ -72,7 +73,8 @@ fn journal_suffixes_of(entry: &Entry) -> &'static [&'static str] {
     if databases::may_be_database(entry.size) { &JOURNAL_SUFFIXES } else { &[] }
 }
 
-/// Puts the newest version of a file into the draft, with its SQLite journals. Returns whether the draft has a version.
+/// Puts the newest version of the file at `path` into the draft, with its SQLite journals. Returns whether the draft
+/// has a version. A stored folder at that path does not count.
 async fn keep_file(
     pass: &BackupPass<'_>,
     writer: &mut Writer,
@@ -86,7 +88,8 @@ async fn keep_file(
     let Some((related, entry)) = pass.related.preferred_version(&key, is_in_parent).await else {
         return Ok(is_in_parent);
     };
-    // If this path is a SQLite journal, it is copied only together with its database.
+    // `handled_journals` lists the journals of the SQLite databases that the backup has just processed. Such a journal
+    // is never copied alone, because it must match its database.
     if pass.handled_journals.contains_key(&key) {
         return Ok(is_in_parent);
     }

@@ -129,6 +129,9 @@ impl BackupPass<'_> {
     }
 
     /// Uploads a file's chunks with periodic checkpoints. It resumes at the last checkpoint of an earlier run.
+    ///
+    /// The uploaded part is recorded twice. The draft's entry in `partial_uploads` keeps a prune from deleting its
+    /// chunks, and the local `resume_log` lets the next run skip reading them.
     async fn upload(
         &mut self,
         writer: &mut Writer,

@@ -25,7 +25,8 @@ use crate::vault::gaps::GapKind;
 
 /// Where the new snapshot gets a file's bytes from.
 pub(super) enum ContentSource {
-    /// The file is read only if its metadata differs from that of its stored versions.
+    /// No comparison has decided. The file is read only if its metadata differs from that of its stored versions, or
+    /// with `--reread`. Anything but a regular file gets this too.
     ByMetadata,
     /// This stored entry has the same content.
     Stored(Entry),
@@ -107,8 +108,9 @@ fn update_altered_mark(
         RecheckResult::Altered => Some(file.metadata.mtime_ns()),
         _ => Provenance::of(last_version).altered_ns.or_else(|| Provenance::of(old_entry?).altered_ns),
     };
-    // `decision` has already marked an outdated database on a cloned disk. Remove that mark first, because it too is
-    // set only if the user has not accepted the file.
+    // `decision::screen_file` may have set the mark already, for a database on a cloned disk that is older than its
+    // stored version. That function does not check whether the user has accepted the file. So take the mark off, and
+    // let `set_altered_mark` decide.
     let preset_ns = file.provenance.altered_ns.take();
     if let Some(altered_ns) = preset_ns.or(altered_ns) {
         set_altered_mark(pass, file, altered_ns);

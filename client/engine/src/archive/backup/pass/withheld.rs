@@ -2,8 +2,8 @@
 //! as its recovery phrase.
 //!
 //! A printed recovery sheet or a key file is left out with a warning. A file that also contains other text becomes a
-//! gap, and the snapshot keeps its *stand-in*: the last stored version without the secret. The *parent* is the last
-//! snapshot of the same paths.
+//! gap, which is reported until the user accepts it, because that text is not backed up. The snapshot then keeps the
+//! file's *stand-in*: the last stored version without the secret. The *parent* is the last snapshot of the same paths.
 
 use std::io::Read;
 
@@ -38,8 +38,8 @@ pub(super) struct WithheldFile {
 /// The beginning of every sheet that Potluck prints.
 const SHEET_HEADING: &str = "# Potluck ";
 
-/// Returns whether a word is one of a sheet's other fields: the number of a recovery word, a node's `key@address`, or a
-/// device token. A word of only punctuation arrives here empty, and counts too.
+/// Returns whether a word is something that a sheet has besides the recovery words: the number of such a word, a node's
+/// `key@address`, or a device token. A word of only punctuation arrives here empty, and counts too.
 fn is_sheet_field(word: &str) -> bool {
     let is_number = word.is_empty() || word.parse().is_ok_and(|number: usize| word.len() <= 2 && number <= WORD_COUNT);
     let key = word.split('@').next().unwrap_or_default();
@@ -76,7 +76,7 @@ fn classify_word(word: &str) -> WordKind {
 ///
 /// For example, `My words: abandon ability …` has nothing else, but a further line `wifi: summer` does.
 fn has_other_text(bytes: &[u8]) -> bool {
-    // Potluck writes these formats itself, and users do not add notes to them.
+    // Potluck itself writes raw keys, key files and the PDF of a recovery sheet, and users do not add notes to them.
     let is_raw_key = bytes.len() == KEY_LEN;
     if is_raw_key || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
         return false;
@@ -126,7 +126,8 @@ impl WithheldFile {
 
 impl BackupPass<'_> {
     /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly. A
-    /// version that cannot be read now may be the only copy of the other text, so it counts as clean for this backup.
+    /// version that cannot be read now may be the only copy of the other text. It counts as having no secret, so that
+    /// it is kept as the stand-in.
     async fn stored_version_has_secret(&self, reader: &Reader, entry: &Entry) -> bool {
         if !SEARCHED_FILE_SIZES.contains(&entry.size) {
             return false;

@@ -2,8 +2,9 @@
 //! file differs from its *intact* stored version although no program wrote to it, or has a bad sector.
 //!
 //! Without this, any change of metadata would let the damaged content replace the intact version in new snapshots.
-//! Files are identified by their *keys*, which are their paths in the snapshot. The `Rechecker` has two lists of known
-//! damage: `loaded_record` from before this backup, and `record`, which this backup updates and saves.
+//! Files are identified by their *keys*, which are their paths in the snapshot. The `Rechecker`, which makes a backup's
+//! comparisons, has two lists of known damage: `loaded_record` from before this backup, and `record`, which this backup
+//! updates and saves.
 
 use potluck_proto::id::Digest;
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,7 @@ impl KnownDamage {
 impl Rechecker<'_> {
     /// Remembers the damage that a comparison has found, unless the list of damaged files is full.
     pub(super) fn record_damage(&mut self, file: &WalkEntry, intact: &Entry, comparison: &ChunkComparison) {
-        // The list has the same limit as that of the files which merely differed.
+        // `MAX_SUSPECTS` limits each list of files that have differed from their stored versions.
         if self.record.damaged.len() < MAX_SUSPECTS
             && let Some(damage) = KnownDamage::of(intact, comparison)
         {
@@ -48,7 +49,7 @@ impl Rechecker<'_> {
         }
     }
 
-    /// Returns the offset at which to start comparing the file at `key`, if it is known to differ from this version.
+    /// Returns the offset at which to start comparing the file at `key`, if it is known to differ from `intact`.
     pub(super) fn damaged_offset(&self, key: &str, intact: &Entry) -> Option<u64> {
         if let Some(damage) = self.record.damaged.get(key)
             && damage.size == intact.size
@@ -62,9 +63,12 @@ impl Rechecker<'_> {
         self.damaged_in_parent.contains(key).then_some(start_of_file)
     }
 
-    /// Compares a file that is known to be damaged at `offset`. Only a return to the intact content clears the damage.
-    /// An edited file is `Altered`: it is stored, but the intact version is kept too, because the edit may still
-    /// contain the damage.
+    /// Compares a file that is known to be damaged at `offset`. The result is one of these:
+    ///
+    /// - `Same`: the file has the intact content again. Only this clears the damage.
+    /// - `Altered`: it has a new size or time, and so may be edited. It is stored, but the intact version is kept too,
+    ///   because the edit may still contain the damage.
+    /// - `Damaged`: otherwise. The snapshot keeps the intact version.
     pub(super) async fn recheck_damaged(
         &mut self,
         reader: &Reader,

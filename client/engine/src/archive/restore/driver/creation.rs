@@ -4,6 +4,9 @@
 //! and renames files in batches. Symbolic links are created last, so that nothing is written through them. A further
 //! hard link to a file waits until that file exists. A SQLite database is created together with its *companions*, the
 //! `-wal`, `-shm` and `-journal` files.
+//!
+//! `create_or_queue` chooses among these ways. `create_or_queue_file` handles a file without companions, and
+//! `create_sequentially` one with them. `create_deferred` handles the links that had to wait.
 
 use super::{RestoreDriver, is_disk_full};
 use crate::archive::error::FileError;
@@ -25,8 +28,9 @@ enum LinkRole {
 impl RestoreDriver<'_> {
     /// Creates an entry now, or queues it.
     pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        // A restore refuses to write into a folder that has the files of a vault or a node. If this file completes that
-        // set, finish all earlier files first. After a crash, they could no longer be restored.
+        // A restore refuses to write into a folder that has the files of a vault or a node. So when it restores a
+        // backup of such a folder, one file makes the folder look like that. Finish all earlier files before that one,
+        // because after a crash the next restore would refuse to write them.
         if makes_folder_look_in_use(&item.local_path) {
             self.flush_queue().await?;
         }
@@ -34,7 +38,8 @@ impl RestoreDriver<'_> {
         // the look-up and reports the error.
         let companions = self.find_companions(&item).await;
         let has_no_companions = companions.as_ref().is_ok_and(Vec::is_empty);
-        // The companions are restored with their database, so the scan must skip them.
+        // The companions are restored with their database, so the scan must skip them. The list also has those that
+        // the snapshot lacks, which have no entry.
         let stored_companions = companions.unwrap_or_default().into_iter().filter(|member| member.entry.is_some());
         self.keys_restored_with_database.extend(stored_companions.map(|member| member.key));
 
@@ -71,7 +76,8 @@ impl RestoreDriver<'_> {
             self.record_outcome(item, outcome)?;
             return self.record_finished_files(WaitFor::SpaceInBatch).await;
         }
-        // Inline content is in the entry itself, and local chunks need not be downloaded.
+        // Neither of these gains from the queue's shared stream. Inline content is in the entry itself, and a large
+        // file with a local version needs only the chunks that differ.
         if matches!(item.entry.content, Content::Inline(_)) || self.file_restorer.has_local_chunks(&item) {
             return self.download(item, None).await;
         }
@@ -97,8 +103,9 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Downloads a file, from the stream that the download queue shares among its files, or else alone. On a full disk,
-    /// it tries to free space and then retries.
+    /// Downloads a file, from the stream that the download queue shares among its files, or else alone, and hands it to
+    /// the renaming thread. On a full disk, it tries to free space and then retries. With the option `overwrite`, that
+    /// may delete the local version of the file.
     async fn download(&mut self, item: RestoreItem, shared_stream: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let mut result = self.file_restorer.download_and_queue(&item, shared_stream).await;
         // A replaced file frees its space only when the new one is renamed over it.

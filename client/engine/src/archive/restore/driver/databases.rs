@@ -106,7 +106,8 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed.
+    /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed, because
+    /// this collects the renaming thread's results and would take that file's failure for its own.
     pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
         let mut members = self.find_companions(item).await?;
         if members.is_empty() {
@@ -208,6 +209,7 @@ impl RestoreDriver<'_> {
                 return Ok(PrepareOutcome::LocalFileKept);
             }
         }
+        // The list has only the files that failed, or whose local file was kept.
         match self.file_restorer.collect_finished(WaitFor::AllFiles).await?.pop() {
             Some((_, failed_or_kept)) => failed_or_kept,
             None => Ok(PrepareOutcome::Done),
@@ -220,8 +222,9 @@ impl RestoreDriver<'_> {
         members: &[DatabaseMember],
         comparison: &DatabaseComparison<'_>,
     ) -> Result<(), FileError> {
-        // Local members are overwritten only if the vault has them all. The replace policy remembers each one that it
-        // has, for `remove_database`. One that it lacks is enough to move all of them into a dated folder.
+        // Local members are overwritten only if the vault has the contents of them all. Each check records its result
+        // in the replace policy, where `remove_database` finds it. If the vault lacks one member, all are moved into a
+        // dated folder, so the rest need no check.
         for (member, existing) in &comparison.present {
             let may_overwrite = self.file_restorer.check_may_overwrite(&member.key, &member.local_path, existing).await;
             if !may_overwrite {

@@ -81,8 +81,8 @@ impl RestoreDriver<'_> {
             return Ok(EntryHandling::RestoreNormally);
         }
 
-        // Nothing is written for this entry now, and it only has to be counted. A replacement includes even the entries
-        // that are not selected.
+        // Nothing is written for this entry now. It is counted according to the plan, or is refused if it would mix
+        // two states. A replacement includes even the entries that are not selected.
         let is_counted =
             entry.kind != EntryKind::Dir && (wanted != Wanted::No || plan == RepositoryRestorePlan::Replace);
         if !is_counted {
@@ -95,6 +95,7 @@ impl RestoreDriver<'_> {
             }
             // The entry is counted when it is written.
             RepositoryRestorePlan::Create | RepositoryRestorePlan::Replace => {}
+            // Only a reader trace gets here with this plan.
             RepositoryRestorePlan::AddMissing => self.file_restorer.count_already_in_place(entry),
             RepositoryRestorePlan::Keep => self.file_restorer.count_kept(entry),
             RepositoryRestorePlan::Refuse => {
@@ -126,8 +127,9 @@ whole: name its whole folder, or restore to another place";
         local.paths.contains_key(key) && group.is_significant(key, entry.size)
     }
 
-    /// Returns the outermost repository that contains a key. A `NAME.git` folder counts only if the snapshot has a
-    /// `HEAD` in it: replacing an ordinary folder as a whole would remove the local files that the snapshot lacks.
+    /// Returns the outermost repository that contains a key. A bare one, which is a folder `NAME.git`, counts only if
+    /// the snapshot has a `HEAD` in it: replacing an ordinary folder as a whole would remove the local files that the
+    /// snapshot lacks. Such ordinary folders are remembered in `ordinary_folders`, to save the look-up for later keys.
     async fn repository_around(&mut self, key: &Bytes) -> Option<FileGroup> {
         self.ordinary_folders.retain(|folder| key.starts_with(folder));
         for group in FileGroup::repositories_around(key) {
@@ -259,7 +261,8 @@ whole: name its whole folder, or restore to another place";
         self.target.check_ancestors(local_path)?;
         let group = FileGroup::Repository(key.clone());
         let local = LocalRepository::list(&group, local_path);
-        // Record which local files the vault has. One that it lacks is enough to move the whole repository aside.
+        // Each check records in the replace policy whether the vault has that local file. If the vault lacks one, the
+        // whole repository is moved aside, so the rest need no check.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
             let may_overwrite = self.file_restorer.check_may_overwrite(key, member, &existing).await;

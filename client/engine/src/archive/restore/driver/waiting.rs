@@ -1,8 +1,9 @@
 //! Retries the files of a restore that need offline nodes, and reports those that stay missing.
 //!
-//! Such files are *waiting*, and are listed in the driver's `deferred` work. That list is limited. If it overflows, or
-//! a part of the tree could not be read, a retry scans the whole selection again. `named` are the files and folders
-//! that the caller asked for, and `wanted` selects entries within them.
+//! Such files are *waiting*, and are *remembered* in a list in the driver's `deferred` work. That list is limited. If
+//! it overflows, or a part of the tree could not be read, some waiting files are known only by their number. A retry
+//! then scans and restores the whole selection again. `named` are the files and folders that the caller asked for, and
+//! `wanted` selects entries within them.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl RestoreDriver<'_> {
                 last_progress_at = Instant::now();
             }
             let time_left = self.options.wait.saturating_sub(last_progress_at.elapsed());
-            // If all nodes are online, one may have come back during the last attempt. That is worth one more attempt,
-            // but no further one unless it has helped.
+            // If all nodes are online now, one may have come back during the last attempt. So retry after the first
+            // attempt, and after any attempt that has restored a file. Otherwise a retry would fail in the same way.
             let is_retry_pointless = offline_nodes.is_empty() && !has_progressed;
             if time_left.is_zero() || self.options.dry_run || is_retry_pointless {
                 break;
@@ -52,7 +53,8 @@ impl RestoreDriver<'_> {
                 self.report_waiting(waiting_count, &offline_nodes);
             }
             self.wait_for_any_node(&offline_nodes, time_left.min(RETRY_INTERVAL)).await;
-            // A retry takes many seconds while nodes are offline. So skip the last one if they all still are.
+            // A retry takes many seconds while nodes are offline. So once the time is up, make a final retry only if
+            // one of them has come back.
             let is_last_retry = last_progress_at.elapsed() >= self.options.wait;
             if is_last_retry && self.are_all_still_offline(&offline_nodes) {
                 break;
