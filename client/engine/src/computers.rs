@@ -2,12 +2,15 @@
 //! snapshot.
 //!
 //! A computer has a main device (that is, a key), and may have a *nightly device*: a guest that only makes its
-//! scheduled backups. A backup belongs to the device that signed it, whatever host name it gives.
+//! scheduled backups. A guest can only read or add snapshots, and every other device is an *owner's* device. A backup
+//! belongs to the device that signed it, whatever host name it gives.
 //!
 //! A computer's settings come from two sources (layout: FORMAT.md, "Computers"):
 //!
 //! - Each scheduled backup carries them as `BackupFacts`. A thief with a guest's key can forge those.
 //! - An agent that may prune writes them into a *note*, a small record in the vault that no guest can write.
+//!
+//! The note takes priority, except that a backup can withdraw the right to prune.
 //!
 //! One setting is the *retention preference*: whether the user consents to the automatic deletion of old backups, and
 //! how many daily, weekly, monthly and yearly ones are kept.
@@ -66,7 +69,7 @@ pub(crate) enum ComputerStatus {
         /// The successor's device.
         by: DeviceId,
     },
-    /// Its key has expired, or its owner has taken it out of service. Unlike with `Distrusted`, its backups are still
+    /// Its key has expired, or the user has taken it out of service. Unlike with `Distrusted`, its backups are still
     /// trusted.
     Retired,
     /// Its key was revoked because a thief may have had it, so its backups are not trusted.
@@ -195,10 +198,11 @@ impl ComputerRecord {
         self.trusted_retention = find_trusted_retention(backup, facts, noted_settings);
         self.retention = self.trusted_retention.unwrap_or(facts.retention);
 
-        // A preference is trusted only if a device that may prune has written it, so the computer has such a device.
+        // A trusted preference comes from a note or from a backup by an owner's device. Writing either takes a device
+        // that may prune, so the computer has one.
         let has_pruning_device = self.trusted_retention.is_some();
-        // When the user protects that device with a passphrase, the agent can neither prune nor remove its old note. So
-        // a backup that denies the right to prune overrides the note.
+        // If the user later protects that device with a passphrase, the agent can no longer prune, and cannot remove
+        // its outdated note either. So a backup that denies the right to prune overrides the note.
         let backup_denies_pruning = facts.may_prune == Some(false);
         self.may_prune = has_pruning_device && !backup_denies_pruning;
     }
@@ -215,7 +219,7 @@ impl ComputerRecord {
                 self.is_scheduled = true;
             }
         }
-        // The owner chose a guest's device name, whereas the guest itself can claim any host name. The name of a
+        // The user chose a guest's device name, whereas the guest itself can claim any host name. The name of a
         // nightly device is generated, and does not identify its computer.
         let is_named_by_owner = device.cert.guest_number().is_some() && !device.is_nightly();
         if self.name.is_empty() || is_named_by_owner {
@@ -310,6 +314,7 @@ pub(crate) async fn list_with_notes(
     let mut computers = Vec::new();
     for devices in group_devices_by_computer(session, &admitted_devices, snapshots, notes) {
         let Some(first_device) = devices.first().copied() else { continue };
+        // The first group of devices is this computer's.
         let mut computer =
             ComputerRecord { devices, is_this_computer: computers.is_empty(), ..ComputerRecord::default() };
         computer.fill_from_backups(session, state, snapshots, notes).await?;

@@ -21,7 +21,7 @@ const MAX_EXTRA_BASELINES: usize = 8;
 /// The maximum number of folders with changed exclusions that are traced back through earlier backups.
 const MAX_TRACED_FOLDERS: usize = 1000;
 
-/// Returns whether a snapshot's paths include the whole of this folder.
+/// Returns whether a snapshot's paths include the whole of this folder. Only absolute paths count.
 pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
     listed.snapshot.paths.iter().any(|path| path.starts_with(b"/") && is_within(folder, path))
 }
@@ -76,6 +76,7 @@ pub(super) async fn reopened_folders(
     while reopened.len() < MAX_TRACED_FOLDERS
         && let Some(difference) = differences.next().await?
     {
+        // A folder's entry records the names that the backup excluded in that folder.
         let excluded_before = difference.left.as_ref().map(Provenance::of).unwrap_or_default().excluded;
         let excluded_now = difference.right.as_ref().map(Provenance::of).unwrap_or_default().excluded;
         let has_lost_exclusion = !excluded_before.is_subset(&excluded_now);

@@ -9,8 +9,8 @@
 //! These changes are no loss:
 //!
 //! - A file has moved: its content appears under another path.
-//! - A file is in regular use: both `older` and `newer` have changed it.
-//! - Only the metadata (EXIF tags) of a picture was edited.
+//! - A file is in regular use: its content differs in all three backups.
+//! - Only the metadata (EXIF tags) of a picture was edited. A *sample* of a few pictures is downloaded to check that.
 //! - A file that nobody would miss has changed, such as one in the desktop's trash (`is_ignored`, `is_expendable`).
 //!
 //! A *key* is a path as a snapshot's tree stores it. A *precious* file is a photo, a video or a document.
@@ -99,6 +99,7 @@ impl BackupPair {
         if !old.modified_ns().is_some_and(is_long_ago) {
             return Ok(false);
         }
+        // A program cannot set the ctime back, so an old ctime confirms the old modification time.
         if Attributes::of(old).is_ok_and(|attributes| attributes.ctime_ns != 0 && is_long_ago(attributes.ctime_ns)) {
             return Ok(true);
         }
@@ -162,8 +163,8 @@ struct LostFile {
     folder_index: usize,
     /// It is a photo, a video or a document.
     is_precious: bool,
-    /// The file was not in active use: the two backups before the loss had the same version. Losing most of a folder's
-    /// files is a large loss even in a small folder, if they were settled.
+    /// `before_older` and `older` have the same version, so the user was not working on the file. Losing most of a
+    /// folder's files is a large loss even in a small folder, if they were settled.
     is_settled: bool,
     is_deleted: bool,
     /// It is a picture of about its old size, so perhaps only its metadata has changed.
@@ -232,9 +233,9 @@ struct LossSearch<'a> {
     new_content_counts: HashMap<u64, u64>,
     /// For each folder, a sample of its rewritten pictures.
     picture_samples: Vec<RewrittenPictures>,
-    /// The pictures that both backups of the pair have rewritten.
+    /// The pictures whose content differs in all three backups.
     twice_rewritten_pictures: Vec<LostFile>,
-    /// A sample of the older backup's changes to those pictures.
+    /// A sample of the changes to those pictures between `before_older` and `older`.
     first_rewrite_sample: RewrittenPictures,
 }
 
@@ -248,6 +249,7 @@ impl LossSearch<'_> {
                 break;
             }
             let Difference { key, left: old, right: new } = &difference;
+            // `left` is the entry in the older backup, and `right` the one in the newer.
             let folder_index = self.folder_keys.iter().position(|folder_key| key.starts_with(folder_key));
             if is_ignored(&difference, folder_index.map_or(&[], |index| &self.folder_keys[index])) {
                 continue;
@@ -255,6 +257,8 @@ impl LossSearch<'_> {
             self.record_new_content(&difference);
             let (Some(old), Some(folder_index)) = (old, folder_index) else { continue };
 
+            // A file that is in regular use is expected to change. One that the newer backup does not cover is
+            // expected to be missing.
             let is_expected_change = match new {
                 Some(new) => self.outdated_versions.has_changed_again(key, new),
                 None => !scope.coverage.covers(key).await?,
@@ -294,8 +298,8 @@ impl LossSearch<'_> {
         let is_settled =
             previous_version.as_ref().is_some_and(|version| self.session.snapshot_list().same_content(version, old));
 
-        // A file that both backups have changed is in regular use, and so is not lost. The exception is a picture whose
-        // first change may have been a mere edit of its tags: `add_twice_rewritten_pictures` decides on those.
+        // A file that differs in all three backups is in regular use, and so is not lost. The exception is a picture
+        // whose first change may have been a mere edit of its tags: `add_twice_rewritten_pictures` decides on those.
         let is_rewritten_twice = previous_version.is_some() && new.is_some() && !is_settled;
         if is_rewritten_twice && let Some(previous_version) = &previous_version {
             if !RewrittenPictures::is_picture_of_similar_size(key, previous_version, old) {

@@ -1,7 +1,7 @@
 //! Reads what a backup records about the computer that made it: the device that signed it, the series of backups that
 //! it belongs to, and its *setup record*, the copy of the computer's settings that each scheduled backup carries.
 //!
-//! Only the signer is certain. A thief with a guest's key can forge the rest.
+//! A thief with a guest's key can forge all of this, except for which guest has signed the backup.
 //!
 //! A backup that is made with `--host NAME` is stored under that host name, and records no device.
 //!
@@ -25,7 +25,8 @@ const MAX_SEARCHED_ENTRIES: usize = 256;
 
 /// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`.
 pub(crate) fn signer_of(listed: &ListedSnapshot) -> Option<DeviceId> {
-    // A guest's signature takes priority over the device that the snapshot itself claims.
+    // A guest can claim any device, so its signature decides. Any other snapshot is from one of the owner's devices,
+    // whose claim is trusted.
     let guest_signer = listed.guest;
     guest_signer.or(listed.snapshot.device)
 }
@@ -65,6 +66,7 @@ fn legacy_profile_mentions_path(setup: &ComputerSetup, path: &[u8]) -> bool {
 /// What a scheduled backup records about its computer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupFacts {
+    /// Whether the user wants retention applied to this computer's backups, and with which periods.
     pub(crate) retention: RetentionPreference,
     /// Whether its agent may prune. Version 0.4.0 did not record this.
     pub(crate) may_prune: Option<bool>,
@@ -80,7 +82,7 @@ impl BackupFacts {
         let Some(setup) = read_setup(session, state, listed).await? else { return Ok(None) };
 
         // The record is attached to a folder's entry, which a manual or retagged backup may reuse from a scheduled one.
-        // So check that the record was made for this snapshot's paths and tags.
+        // So check that the record was made for this snapshot's paths and tags, of which `selection` is a hash.
         let snapshot = &listed.snapshot;
         let is_for_this_snapshot = match &setup.selection {
             Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),

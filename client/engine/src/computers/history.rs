@@ -29,7 +29,7 @@ use crate::vault::setup::ComputerSetup;
 /// For each computer, the last backups of this many sets of paths are searched for its setup record.
 const MAX_SEARCHED_PATH_SETS: usize = 8;
 
-/// A setup record names the computer's own device and its nightly device.
+/// A setup record names the computer's main device, and the device that makes its nightly backups.
 const MAX_DEVICES_PER_COMPUTER: usize = 2;
 
 /// How a recovery on this computer has mapped the paths of its predecessor.
@@ -125,6 +125,7 @@ impl Generation {
         if let Some(recovered_paths) = recovered_paths
             && self.successor.is_some()
         {
+            // This generation has a successor, so the recovery's mapping applies to it.
             // The recovery maps only the paths of the last predecessor. So if that had `/data/user2` and this
             // generation had `/data/user`, first map `/data/user` to `/data/user2`.
             return vec![PathMap::of_homes(home, &recovered_paths.old_home), recovered_paths.map.clone()];
@@ -190,7 +191,7 @@ impl Histories {
 }
 
 /// Pairs each generation of one history with the origin of its snapshots. `local_home` is this computer's home folder,
-/// and `local_recovery` is the path mapping of its recovery, if it had one.
+/// and `local_recovery` is the path mapping of this computer's recovery, if it had one.
 fn origins_of_history(
     history: usize,
     mut generations: Vec<Generation>,
@@ -309,7 +310,7 @@ fn successor_of(computer: &ComputerRecord, notes: &ComputerNotes) -> Option<Devi
     }
 }
 
-/// Returns the user's home folder, as a snapshot stores it. It is empty if unknown.
+/// Returns the user's home folder, as a snapshot stores it. It is empty if unknown, and in a simulation.
 pub(crate) fn local_home_folder() -> String {
     match std::env::home_dir() {
         Some(home) if !simulated::is_on() => {
@@ -319,14 +320,15 @@ pub(crate) fn local_home_folder() -> String {
     }
 }
 
-/// Returns a computer's newest setup record. If an untrusted guest has signed it, it may be forged, so an empty record
-/// is returned instead.
+/// Returns a computer's newest setup record, or `None` if it has none. A record that an untrusted guest has signed may
+/// be forged, so an empty record is returned in its place.
 async fn last_setup(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
     computer: &ComputerRecord,
 ) -> Option<ComputerSetup> {
+    // Manual backups of other paths carry no record, so try the newest backup of each set of paths.
     let mut seen_path_sets = BTreeSet::new();
     let backups =
         snapshots.iter().rev().filter(|listed| computer.has_signed(listed) && !listed.snapshot.is_of_live_files());

@@ -151,8 +151,8 @@ pub(crate) fn without_superseded_versions<'a>(sorted: &[&'a ListedSnapshot]) -> 
     versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
-/// Returns the large losses of a `new` backup, dated `found_ms`, with one loss for each baseline among the `earlier`
-/// backups.
+/// Compares a `new` backup with its baselines among the `earlier` backups, and returns at most one large loss for each
+/// baseline. `found_ms` is recorded in each loss as the time when it was found.
 pub(crate) async fn find_large_losses(
     session: &Session,
     state: &State,
@@ -205,7 +205,8 @@ struct LossFinder<'a> {
 }
 
 impl LossFinder<'_> {
-    /// Adds the baselines of the files that the newest baseline excluded, but that the new backup includes again.
+    /// Adds the baselines of the files that the newest baseline excluded, but that the new backup includes again. For
+    /// example, if Tuesday's backup excludes `/a/x` and Wednesday's includes it again, its baseline is Monday's backup.
     async fn add_baselines_before_exclusions(
         &mut self,
         baselines: &mut Vec<usize>,
@@ -238,6 +239,8 @@ impl LossFinder<'_> {
         let mut newer_baseline_coverages = Vec::new();
         for index in baselines {
             let baseline = earlier[index];
+            // For lack of space, the baseline may have kept an old version of a file that had changed. Such a file
+            // seems to have been unchanged, although it is in regular use.
             let outdated = OutdatedVersions::from_gaps(
                 &session.snapshot_list().gaps(state, &baseline.snapshot).await,
                 baseline.snapshot.time_ms,
@@ -313,6 +316,7 @@ fn group_by_backup_before(
 }
 
 /// Returns the folders of a `new` backup whose disks the `last` one had at other mount points, with their former paths.
+/// Each scheduled backup records which disk each of its folders is on.
 async fn moved_folders(
     session: &Session,
     state: &State,

@@ -22,6 +22,7 @@ pub(crate) struct PathMap(pub(crate) Vec<PathMove>);
 fn replace_prefix(key: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
     let rest = path::strip_ancestor(key, from)?;
     let folder = path::dir(to).ok()?;
+    // The key is `from` itself. It is that of a file, because a folder's key ends in a slash.
     if rest.is_empty() && !key.is_empty() {
         return path::file(to).ok();
     }

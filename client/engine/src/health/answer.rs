@@ -3,7 +3,7 @@
 //!
 //! The nodes give a *verdict* on the stored data: Yes, Careful, No or Unknown. A *concern* is a problem that they
 //! cannot see, such as an overdue backup. The *answer* is the verdict, made worse by the worst concern. Both have the
-//! type `Verdict`.
+//! type `Verdict`, whose field `answer` has only the level: Yes, Careful, No or Unknown.
 //!
 //! The answer exists in two scopes. The one for this member's vault is shown to the user. The one for the whole cluster
 //! decides the exit code.
@@ -68,6 +68,7 @@ impl HealthStatus {
     pub(crate) fn concerns(&self) -> Vec<Concern> {
         let concern = |problem: Problem| {
             Some(Concern {
+                // Only the kinds that are concerns have a name in this column of the policy table.
                 kind: problem.kind.policy().concern?,
                 advice: problem.terminal_advice(),
                 text: problem.text,
@@ -102,6 +103,7 @@ impl HealthStatus {
         let verdict = self.cluster_answer();
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
+            // The cluster shows an older state of the vault than this computer has already seen.
             (SafetyAnswer::Unknown, None) if self.is_rolled_back => ExitCode::Damaged,
             // Unknown exits with 0 if the nodes are only still counting their stripes. That must not hide a concern.
             (SafetyAnswer::Unknown, None) if verdict.is_count_pending && !self.concerns().is_empty() => {

@@ -129,7 +129,8 @@ impl HealthStatus {
         Self { maintenance, now_ms, local, ..Self::default() }
     }
 
-    /// Returns a line about the new nodes that are not vetted yet (known for 30 days, or confirmed), if there are any.
+    /// Returns a line about the new nodes that are not vetted yet, if there are any. A node is vetted once it has been
+    /// known for 30 days, or the founder has confirmed it.
     #[must_use]
     pub fn unvetted_nodes_line(&self) -> Option<String> {
         let unvetted = Vec::from_iter(self.new_nodes.iter().filter(|node| !node.vetted));

@@ -42,7 +42,7 @@ pub struct NotificationState {
     /// The time of the last check.
     #[serde(rename = "looked_ms")]
     checked_ms: u64,
-    /// The revision of the agent's journal at the last check.
+    /// The revision of the agent's journal (its record of backup runs) at the last check.
     revision: u64,
     /// The time of the last survey.
     surveyed_ms: u64,
@@ -72,6 +72,7 @@ pub struct NotificationState {
 #[serde(from = "(u64, u64)", into = "(u64, u64)")]
 struct SentNotification {
     sent_ms: u64,
+    /// The `OpenProblem::occurrence` that it reported.
     event: u64,
 }
 
@@ -149,7 +150,8 @@ impl AgentFile for NotificationState {
 }
 
 impl NotificationState {
-    /// Whether the next check should query the cluster.
+    /// Whether the next check should query the cluster. That is so at regular intervals, and sooner if a retry is
+    /// needed or a backup may have changed the answer.
     #[must_use]
     pub fn is_survey_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
         let last_survey_ms = if self.surveyed_ms == 0 { journal.set_up_ms } else { self.surveyed_ms };
@@ -213,7 +215,8 @@ impl NotificationState {
     /// Returns the causes of the problems that have lasted long enough, worst first, each with its worst problem's
     /// text.
     pub fn causes(&self) -> impl Iterator<Item = (NotificationCause, &str)> {
-        // The worst problem of each cause comes last, and so replaces the others in the map.
+        // Kinds sort worst first. In reverse, the worst problem of each cause comes last, and so replaces the others in
+        // the map.
         let texts = self.notifiable().rev().map(|(kind, open)| (kind.policy().cause, open.text.as_str()));
         BTreeMap::from_iter(texts).into_iter()
     }
@@ -256,7 +259,7 @@ impl NotificationState {
         kinds.filter_map(|kind| self.last_notified.get(kind)).map(|sent| sent.event).max()
     }
 
-    /// Whether a cause's notification has left the outbox of at least one channel, or is in no outbox at all.
+    /// Whether a cause's notification has been delivered through at least one channel, or is not queued at all.
     fn is_delivered(&self, cause: NotificationCause) -> bool {
         let channel_count =
             self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
@@ -319,8 +322,8 @@ impl NotificationState {
         self.enqueue(&notification, urgency, channels);
     }
 
-    /// Queues "all is well again" once only minor problems remain (mostly those that do not affect the data's safety),
-    /// but never on a computer that has been replaced.
+    /// Queues "all is well again" once only minor problems remain (see `ProblemKind::is_minor`), but never on a
+    /// computer that has been replaced.
     fn enqueue_all_clear_if_due(&mut self, channels: &[NotificationChannel], sender: &str) {
         self.needs_all_clear &= !self.open.contains_key(&ProblemKind::ComputerReplaced);
         if self.needs_all_clear && self.open.keys().all(|kind| kind.is_minor()) {
@@ -363,7 +366,7 @@ impl NotificationState {
     /// Queues a notification on each channel. It replaces an undelivered one of the same cause, and any "all is well".
     fn enqueue(&mut self, notification: &Notification, urgency: Urgency, channels: &[NotificationChannel]) {
         self.outbox.retain(|pending| pending.notification.cause != notification.cause && !pending.notification.is_good);
-        // The ping is sent after each backup instead.
+        // `Ping` is the regular request to a monitoring service. It is sent after each backup instead.
         for channel in channels.iter().copied().filter(|channel| *channel != NotificationChannel::Ping) {
             self.outbox.push(PendingNotification {
                 channel,

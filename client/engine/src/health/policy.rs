@@ -1,6 +1,8 @@
 //! The table of all kinds of problems: how each affects the answer to "is the data safe?", and when and how urgently
 //! the agent sends a notification. A test checks that manual/reference/problems.md matches this table, and `summary.rs`
 //! describes each kind in a sentence.
+//!
+//! The nodes' *verdict* covers only the stored data. They cannot see other problems, such as an overdue backup.
 
 use potluck_proto::notification::Urgency;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
@@ -86,7 +88,7 @@ macro_rules! table {
     };
 }
 
-// The columns are the fields of `Policy`. The kinds `Verdict…` restate the nodes' own answer.
+// The columns are the fields of `Policy`, and `ping` is `fails_ping`. The kinds `Verdict…` restate the nodes' verdict.
 // `reminder` is in days, and `wait` is the notification delay in hours: 1 lets a computer catch up after waking, 6
 // gives repair time to work, 24 outlasts a day with a wrong clock, and 96 outlasts nodes that are off for a long
 // weekend. Longer waits are for advice that is not urgent.
@@ -96,16 +98,20 @@ table! {
     DataLost                "lost"        No       0     7         Urgent   true   DataNotSafe         Some("lost");
     VerdictCareful          "careful"     Careful  6     7         High     false  DataAtRisk          None;
     VerdictUnknown          "unknown"     Unknown  96    7         High     false  DataAtRisk          None;
+    // Acknowledged commits cannot be read now, but a node that is down may have them.
     CommitsUnreadable       "unread"      Careful  6     7         High     false  DataAtRisk          Some("unread");
     // The cluster's founder has ended the vault.
     VaultEnded              "ended"       Careful  0     7         Urgent   true   DataAtRisk          Some("ended");
-    // A device has tried to delete data that is still needed.
+    // A device, perhaps a stolen one, has told the nodes to delete data that is still needed.
     FaultyPrune             "theft"       Careful  0     7         Urgent   true   BackupsDeleted      Some("deleted");
+    // Everything in the vault has been deleted.
     VaultEmptied            "emptied"     Careful  6     7         High     false  DataAtRisk          Some("deleted");
     DataDamaged             "damaged"     Careful  0     7         Urgent   true   Maintenance         Some("failed");
     ComputerReplaced        "replaced"    Careful  0     365       Normal   false  Replaced            Some("unsaved");
     OverdueAndFailing       "failing"     Careful  1     7         High     true   Failed              Some("overdue");
+    // By this computer's own records, no scheduled backup has succeeded for two days.
     Overdue                 "overdue"     Careful  1     7         High     false  Overdue             Some("overdue");
+    // The vault has no scheduled backup of one of the member's computers from the last two days.
     BackupsStopped          "stopped"     Careful  24    30        Normal   false  Overdue             Some("overdue");
     BackupFailed            "failed"      Careful  0     7         High     true   Failed              Some("failed");
     BackupPostponed         "postponed"   Careful  48    7         High     false  Overdue             Some("failed");
@@ -117,20 +123,23 @@ table! {
     GapNoSpace              "full"        Careful  0     7         High     true   LowSpace            Some("gap");
     GapDamagedFile          "rotten"      Careful  0     7         High     false  DamagedFile         Some("gap");
     GapOther                "left-out"    Careful  0     30        High     false  LeftOut             Some("gap");
+    // Another computer backs up with this one's key.
     DuplicatedKey           "twin"        Careful  0     7         High     false  DataAtRisk          Some("twin");
     RecoveryUnfinished      "recovery"    Careful  6     7         High     false  DataAtRisk          Some("recovery");
     MountUploadStuck        "staged"      Careful  6     7         High     false  DataAtRisk          Some("staged");
     GatewayDown             "gateway"     Careful  6     7         High     false  DataAtRisk          Some("gateway");
     SchedulerDown           "timer"       Careful  6     7         High     false  DataAtRisk          Some("timer");
+    // This computer or a newly selected folder has no backup yet, or the last manual backup is old.
     NoRecentBackup          "unsaved"     Careful  96    30        Normal   false  Overdue             Some("unsaved");
     NoQuorum                "quorum"      Careful  96    7         High     false  DataAtRisk          Some("quorum");
     WrongClock              "clock"       Careful  0     7         Normal   false  Maintenance         Some("failed");
     MaintenanceFailed       "upkeep"      Careful  0     7         Normal   false  Maintenance         Some("failed");
     MaintenanceStalled      "stalled"     Careful  6     7         Normal   false  DataAtRisk          Some("failed");
+    // A node is reported stolen, and has not been evicted.
     NodeStolen              "stolen"      None     0     3         Urgent   false  Cluster             None;
     MassDeletionInVault     "deleted"     None     0     7         Urgent   false  BackupsDeleted      None;
     MassDeletionOnComputer  "shrunk"      None     0     30        High     false  FilesDisappeared    None;
-    // A recovery has not restored some files as they last were.
+    // An unattended recovery has restored a backup with a large loss, or has put conflicting versions aside.
     RecoveryDecision        "recovered"   None     0     30        High     false  Recovered           None;
     FileMayBeDamaged        "altered"     None     0     365       High     false  DamagedFile         None;
     MountConflict           "conflict"    None     0     365       High     false  DataAtRisk          None;
@@ -144,6 +153,7 @@ table! {
     // The node publishes its address on the DHT, and the user has not decided on that.
     DhtUndecided            "dht"         None     0     365       Normal   false  Cluster             None;
     LowSpace                "room"        None     0     7         High     false  LowSpace            None;
+    // Space is short, so deleted files will be kept for less than 90 days.
     RetentionShortened      "thinning"    None     0     7         High     false  RetentionShortened  None;
     // Retention will soon be applied to another computer's backups.
     RetentionAnnounced      "adopted"     None     0     21        Normal   false  RetentionAnnounced  None;
@@ -151,10 +161,12 @@ table! {
     CatalogUnusable         "catalog"     None     6     30        Normal   false  Maintenance         None;
     // A mounted cloud drive or encrypted folder is not backed up.
     MountLeftOut            "mount"       None     0     365       Normal   false  LeftOut             None;
+    // Half or more of the vault's head replicas were lost at once, so nothing is pruned.
     HeadReplicasLost        "behind"      None     96    30        Normal   false  Cluster             None;
     NodeLongAbsent          "absent"      None     0     14        Normal   false  Cluster             None;
     CapacityDropped         "less-room"   None     24    365       Normal   false  Cluster             None;
     NoOwnNode               "spaceless"   None     96    30        Normal   false  Cluster             None;
+    // The cluster has too few nodes to rebuild the shards of a lost one.
     RepairNeedsNode         "unrepaired"  None     96    90        Normal   false  Cluster             None;
     // No member can invite new ones.
     NoInviter               "inviter"     None     96    90        Normal   false  Cluster             None;
@@ -166,6 +178,7 @@ table! {
     // Another member's backups have stopped.
     FriendOverdue           "friend"      None     0     7         Normal   false  FriendOverdue       None;
     NodeJoined              "joined"      None     0     30        Normal   false  Joined              None;
+    // The user has not checked the recovery phrase for a year.
     PhraseReminder          "words"       None     24    30        Normal   false  PhraseReminder      None;
     CopyOutdated            "copy"        None     24    30        Normal   false  CopyOutdated        None;
     NewerVersion            "version"     None     0     365       Normal   false  NewerVersion        None;

@@ -15,10 +15,12 @@ use crate::message::{Remedy, RenderedRemedy};
 #[derive(Debug, Serialize)]
 pub struct WebUiStatus {
     headline: Headline,
+    /// The work that the UI shows instead of the headline, if there is any.
     under_way: Option<LongRunningWork>,
     #[serde(rename = "room")]
     space: Option<SpaceUsage>,
-    /// The short IDs of the member's evicted nodes. The UI uses them to complete a step of its guide after a theft.
+    /// The short IDs of the member's nodes that were expelled from the cluster for good. The UI uses them to complete a
+    /// step of its guide after a theft.
     evicted: Vec<String>,
 }
 
@@ -105,8 +107,8 @@ impl HealthStatus {
         }
     }
 
-    /// Builds the headline from the leading problem if that is one that the nodes cannot see (a *concern*), and
-    /// otherwise from the nodes' verdict.
+    /// Builds the headline from the nodes' *verdict*, their answer to whether the stored data is safe. If a *concern*
+    /// (a problem that the nodes cannot see) makes that answer worse, the headline is about the concern instead.
     fn headline(&self) -> Headline {
         let problems = self.problems();
         let leading_index = self.leading_problem(&problems);

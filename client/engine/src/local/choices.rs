@@ -14,7 +14,7 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// The most erased paths in the backed-up copy of the file, whose size is limited.
+/// The most erased paths in the copy of this file that each nightly backup includes, whose size is limited.
 const MAX_ERASED_IN_SETUP: usize = 16;
 
 /// A member's choices for one vault on this computer. The separate device that runs this computer's nightly backups
@@ -35,7 +35,7 @@ pub struct UserChoices {
     /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
     #[serde(rename = "tells_club")]
     pub notifies_members: Option<bool>,
-    /// `--thin off` was given here, so no other computer applies retention to this one's backups either.
+    /// The user has turned retention off here (`--thin off`), so no other computer applies it to this one's backups.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "keeps_all")]
     pub forbids_retention: bool,
@@ -122,7 +122,7 @@ impl UserChoices {
         gaps.all().iter().map(|gap| self.mark_if_accepted(gap.clone())).collect()
     }
 
-    /// Returns whether a path in the vault's mount lies in one of the `rotating_folders` folders.
+    /// Returns whether a path in the vault's mount lies in one of the `rotating_folders`.
     pub(crate) fn is_in_rotating_folder(&self, key: &[u8]) -> bool {
         self.rotating_folders.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }

@@ -61,7 +61,7 @@ impl CopyStatus {
         has_newer_backup || now_ms.abs_diff(updated_ms) >= DAY_MS
     }
 
-    /// Makes this status describe `disk_id`, and moves the previous disk's status to `other_disks`.
+    /// Makes this status describe the disk with the id `disk`, and moves the previous disk's status to `other_disks`.
     fn switch_to_disk(&mut self, disk: u64, now_ms: u64) {
         if self.disk_id.is_some_and(|previous_disk| previous_disk != disk) {
             let mut other_disks = std::mem::take(&mut self.other_disks);

@@ -1,8 +1,9 @@
 //! The disk cache: keeps chunks that were read on the local disk, encrypted, for this session and for others. Mounts
 //! use it to read faster and to work offline.
 //!
-//! A *plaintext* is one cached item: a chunk, or a range of a stripe. It is encrypted in *pages*, so that a range can
-//! be read alone. Its `PageCipher` has its key, and the label under which it is found.
+//! A *plaintext* is the content of one cached item: a chunk, or a range of a stripe. It is stored encrypted, in pieces
+//! called *pages*, so that a range can be read alone. Each item has a `PageCipher`, which holds its encryption key and
+//! the *label* under which it is looked up.
 //!
 //! The cache's data file is a ring buffer, so new plaintexts overwrite the oldest. A `WriteMode` says whether a write
 //! goes through the kernel's page cache or uses direct I/O.
@@ -169,8 +170,8 @@ impl DiskCache {
         self.read_waiting(cipher, range, WaitMode::Blocking, fetch).await
     }
 
-    /// Reads without blocking if the kernel has the pages in memory, and otherwise on a thread that may wait as `wait`
-    /// says.
+    /// Implements `read_or_fetch`. It first tries a read that cannot block, which succeeds if the kernel has the bytes
+    /// in memory. Otherwise it reads on a thread, with the mode `wait`.
     async fn read_waiting<E>(
         &self,
         cipher: PageCipher,

@@ -1,5 +1,6 @@
-//! `disks.json`: which disk each backed-up folder and each copy is on, so that an unplugged, swapped or remounted disk
-//! is recognized. Without the file, a disk is known only by its current mount point.
+//! `disks.json`: which disk each backed-up folder and each copy of the vault (see `copies`) is on, so that an
+//! unplugged, swapped or remounted disk is recognized. Without the file, a disk is known only by its current mount
+//! point.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,9 +19,9 @@ pub(crate) fn known_disks(folder: &VaultFolder) -> KnownDisks {
     folder.read_state().unwrap_or_default()
 }
 
-/// Returns the paths in or around the backed-up `folders` whose files cannot be examined now: folders whose disk is
-/// unplugged or swapped, and mounts that hang. `folder` is the vault's own. Blocks for a minute for each newly hanging
-/// mount.
+/// Returns the paths whose files cannot be examined now: the backed-up `folders` whose disk is unplugged or swapped,
+/// and the mounts above or below them that hang. `folder` is the vault's local folder. Blocks for a minute for each
+/// newly hanging mount.
 #[must_use]
 pub fn unavailable_paths(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
     let mounted = MountedDisks::now();

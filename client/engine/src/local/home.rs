@@ -38,19 +38,24 @@ pub const MOVED: &str = "moved";
 /// Longest name of a vault, in bytes.
 pub(crate) const NAME_LIMIT: usize = 64;
 
+/// The file with the vault's settings. It is unrelated to the profile of the scheduled backups, `nightly.toml`.
 const PROFILE: &str = "profile.toml";
 const KEYFILE: &str = "device.key";
 const DEVICE_CERT: &str = "device.cert";
 const VAULT_CERT: &str = "vault.cert";
+/// The file with the cached member table.
 const MEMBERS: &str = "members";
+/// The file with a writer's counter in the version vector.
 const COUNTER: &str = "counter";
+/// The file with the newest state that this device has seen.
 const SEEN: &str = "seen";
 
 /// The file that a running prune locks.
 const PRUNE_LOCK: &str = "sweep.lock";
 
-/// The file with the generation of the deduplication index.
+/// The file with the random value from which the deduplication index's keys are derived. See `chunk_generation`.
 const GENERATION_FILE: &str = "chunks";
+/// The folder that is the nightly device's home.
 const NIGHTLY: &str = "nightly";
 
 /// The folder of the catalog.
@@ -315,9 +320,10 @@ impl VaultFolder {
         self.replace(VAULT_CERT, vault.as_bytes())
     }
 
-    /// Takes over the keys and certificates of another folder of the same vault, and removes that folder. The device
-    /// certificate is replaced last, so an interrupted call can be repeated.
+    /// Takes over the keys, the certificates and the writers' counters of another folder of the same vault, and removes
+    /// that folder. The device certificate is replaced last, so an interrupted call can be repeated.
     pub(crate) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
+        // Each concurrent writer (*seat*) has a counter file of its own.
         let counters = (0..MAX_WRITER_SEATS).map(|number| seat_file_name(COUNTER, number));
         for file in counters.chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into)) {
             match (other.read(&file)?, self.path.join(&file)) {
@@ -346,9 +352,9 @@ impl VaultFolder {
         self.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up)
     }
 
-    /// Takes a lock that asks this computer's gateways to pause their commits during a prune. A commit with a new live
-    /// set must come after all other commits, and might otherwise never succeed. If the lock cannot be taken, the prune
-    /// only risks losing that race.
+    /// Takes a lock that asks this computer's gateways to pause their commits during a prune. A prune's commit fails if
+    /// another commit intervenes, so it might never succeed beside a busy gateway. If the lock cannot be taken, the
+    /// prune only risks losing that race.
     pub(crate) fn announce_prune(&self) -> Option<File> {
         durable::open(&self.path.join(PRUNE_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }

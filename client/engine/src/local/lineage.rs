@@ -36,8 +36,8 @@ pub struct Retirement {
     pub(crate) since_ms: u64,
 }
 
-/// This computer's *lineage*: its relation to others that have had its key or its files. All its devices share the
-/// file.
+/// This computer's *lineage*: its relation to others that have had its key or its files. Its main device and the device
+/// for its scheduled backups share the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ComputerLineage {

@@ -50,10 +50,10 @@ pub struct AgentJournal {
     pub maintenance: MaintenanceState,
     /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
-    /// When the gaps last grew, by the notification that reports them. A later time triggers that notification again.
+    /// For each notification topic, when its gaps last grew. A later time triggers that notification again.
     #[serde(rename = "grown_ms")]
     pub(crate) gaps_grew_ms: BTreeMap<NotificationCause, u64>,
-    /// The same for each kind of gap that is accepted automatically.
+    /// The same for each kind of gap that is accepted automatically but notified once (`Gaps::to_notify_once`).
     #[serde(rename = "remarked_ms")]
     pub(crate) accepted_gaps_grew_ms: BTreeMap<GapKind, u64>,
     /// The steps, other than the backup, that need the user's help. A step is removed once it succeeds.
@@ -121,8 +121,9 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
-    /// Derives the outcome from the finished steps. Only the backups and the steps that prepare them count. If none of
-    /// those has run, the outcome is `Postponed`.
+    /// Derives the outcome from the finished steps. Only the backups and the steps that prepare them count. The first
+    /// failure other than a lack of space decides. Without one, the outcome is `OutOfSpace` if any step lacked space,
+    /// `Done` if all have succeeded, and `Postponed` if none has run.
     #[must_use]
     pub(crate) fn of(finished_steps: &[FinishedStep]) -> Self {
         let deciding_steps = finished_steps.iter().filter(|finished| finished.step.kind.decides_outcome());
@@ -155,7 +156,8 @@ impl RunOutcome {
         }
     }
 
-    /// Whether the backup counts as a success, so that retention may be applied.
+    /// Whether the backup counts as a success, so that retention may be applied. That includes `OutOfSpace`, which has
+    /// made a snapshot of all that fitted.
     #[must_use]
     pub fn is_good(self) -> bool {
         matches!(self, Self::Done | Self::NoFolders | Self::OutOfSpace)

@@ -2,7 +2,8 @@
 //! earlier steps have ended. It is a pure function, which `RunTracker::try_begin` calls before each step.
 //!
 //! A *profile* is the file that describes the run. `Before` and `After` are its shell commands, `Maintenance` is the
-//! agent's automatic maintenance, and `Recode` stores old data again with the current scheme.
+//! agent's automatic maintenance, `Recover` restores a lost computer's files, and `Recode` stores old data again with
+//! the current scheme.
 
 use super::{FinishedStep, RunOutcome, StepKind};
 use crate::exit::ExitCode;
@@ -40,9 +41,14 @@ pub enum SkipReason {
 }
 
 /// Decides whether a step runs after the steps that are `done`. The first matching rule applies.
+///
+/// A step with work is skipped as follows. `After` is skipped only if a recovery has failed, or if `Before` has failed
+/// without a signal. `Backup` is skipped if either has failed, or after any signal. `Maintenance` has rules of its own.
+/// All other steps are skipped like `Backup`, and also after a failed backup.
 pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[FinishedStep]) -> Result<(), SkipReason> {
     use StepKind::{After, Backup, Before, Forget, Maintenance, Recode, Recover};
     let has_ended_with = |code| done.iter().any(|done| done.result.code == code);
+    // A step has failed if it has not completed its work. One that has completed may still have a nonzero exit code.
     let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.result.is_finished);
     match kind {
         _ if !facts.has_work => Err(SkipReason::NoWork),

@@ -58,6 +58,7 @@ fn needs_recoding(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
     let node_count = table.ring().len();
     let chosen_scheme = vault.settings()?.scheme;
+    // Which nodes are vetted (known for 30 days) is not known here, so the model assumes that none is.
     let current_scheme = chosen_scheme.unwrap_or_else(|| CapacityModel::of(&table, &AgedNodes::default()).scheme());
     Ok(vault
         .weakest_scheme(node_count)

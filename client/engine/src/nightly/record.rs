@@ -189,7 +189,8 @@ fn failure_reason(finished_steps: &[FinishedStep], errors: &[(StepId, String)], 
     };
 
     let result = backup.result;
-    // Files for which there was no space are reported through the snapshot's gaps instead.
+    // Files for which there was no space are no failure here. The snapshot records them as gaps, which are reported
+    // separately.
     let lacks_only_space = result.is_out_of_space() && !result.missed_whole_source;
     if result.is_success() || lacks_only_space {
         return None;

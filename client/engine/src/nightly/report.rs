@@ -1,8 +1,9 @@
 //! Tracks one run of a *profile*, the TOML file that lists the *steps* of a scheduled backup (backup, forget, prune and
 //! so on). The client asks the `RunTracker` whether to execute each step, and records how the step has ended.
 //!
-//! Afterwards the report updates the agent's journal of runs, the record of the profile's last success, and its
-//! metrics. A step is *stuck* if it fails for a reason that needs the user's help.
+//! For each step, the client calls `try_begin` and then `finish_step`. Afterwards `record_outcome` updates the agent's
+//! journal of runs, and `write_metrics_and_records` the profile's metrics and the record of its last success. A step is
+//! *stuck* if it fails for a reason that needs the user's help.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -114,7 +115,7 @@ impl RunTracker {
     }
 
     /// Records whether a step needs the user's help. Unlike [`Self::finish_step`], it affects neither the exit code nor
-    /// the plan.
+    /// which later steps run.
     pub fn record_step_health(&mut self, kind: StepKind, code: ExitCode) {
         match code {
             // A temporary failure says nothing about the step, so its state in the journal stays.
@@ -138,8 +139,8 @@ impl RunTracker {
         self.finished_steps.iter().map(|finished| finished.result.code).max().unwrap_or(ExitCode::Success)
     }
 
-    /// Returns the outcome of the backups. If the steps have succeeded or were postponed to a later run, but there is
-    /// no snapshot, the run has failed all the same, unless it was interrupted or no folder is selected.
+    /// Returns the outcome of the backups. A run that was not interrupted must make a snapshot. Without one, `Done` and
+    /// `Postponed` become `NoFolders` if no folder is selected, and otherwise `Failed`.
     #[must_use]
     pub fn outcome(&self) -> RunOutcome {
         let lacks_snapshot = self.snapshot_ids.is_empty() && self.exit_code() != ExitCode::Interrupted;

@@ -1,9 +1,10 @@
 //! The unattended maintenance that the agent runs after each scheduled backup.
 //!
 //! In order, a run repairs trees that refer to lost data, searches new backups for *large losses* (mass deletions or
-//! rewrites), records its settings in the vault, verifies a sample of the data, snapshots the live files, applies
-//! retention, and prunes. Each step has a submodule. An agent whose key may delete does this for all of the member's
-//! computers. It forgets only scheduled backups, and never accepts a data loss on the user's behalf.
+//! rewrites), updates this computer's *notes* (the records of its settings in the vault), verifies a sample of the
+//! data, snapshots the live files, applies retention, and prunes. Each step has a submodule. An agent whose key may
+//! delete does this for all of the member's computers. It forgets only scheduled backups, and never accepts a data loss
+//! on the user's behalf.
 
 mod live_snapshot;
 mod loss_detection;
@@ -127,7 +128,7 @@ impl AutoMaintenance<'_> {
             self.run_cleanup(periods, &conditions, saved_state, &mut log).await;
         }
 
-        // A sample that is still due counts as a failure, even if its attempt gave no error.
+        // A sample that is still due counts as a failure even without an error, as the data has not been verified.
         let is_sample_overdue = self.is_due(saved_state.sampled_ms, WEEKLY_MS);
         saved_state.record_result(!log.has_failed_step && !is_sample_overdue, self.started_ms);
         if !log.has_failed_step {
@@ -180,7 +181,8 @@ impl AutoMaintenance<'_> {
 
         let repair_report = conditions.repair_report.as_ref();
         let is_low_on_space = Box::pin(self.is_low_on_space(saved_state)).await;
-        // Retention needs the list of damaged snapshots, which the repair produces.
+        // With a wrong clock, retention is skipped, and `status` reports the clock. An uncertain one is logged as an
+        // error. Retention needs the list of damaged snapshots, which the repair produces.
         let may_apply_retention = conditions.backup_succeeded && conditions.repair_succeeded;
         let is_clock_wrong = saved_state.corrected_time_ms.is_some();
         if may_apply_retention && !is_clock_wrong && self.is_due(saved_state.retention_applied_ms, DAILY_MS) {

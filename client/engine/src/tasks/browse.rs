@@ -242,8 +242,8 @@ struct LaterBackup<'a> {
 /// first.
 ///
 /// The newest backup that covers the file decides, and one that is unreadable at that path is ignored. There is one
-/// exception. A recovery does not restore excluded files, so a file is not deleted if only a successor lacks it and its
-/// own computer had excluded it.
+/// exception, because a recovery does not restore excluded files. Suppose that the old computer backed up a file, and
+/// later excluded it. Its successor then lacks the file although nobody has deleted it, so the status is `Unknown`.
 async fn status_in_later_backups(
     found_in: &BrowseSource,
     current_key: &Bytes,
@@ -315,7 +315,7 @@ pub async fn search(
             let tree_search =
                 tree_searches.entry(folder_key.clone()).or_insert_with(|| TreeSearch::new(folder_key.clone()));
             let reader = &source.reader;
-            // The newest source has no deleted files. A search for those then only needs to learn its subtrees.
+            // The newest source has no deleted files. A search for those then only marks its subtrees as seen.
             let may_have_hits = !filter.later_backups.is_empty() || !query.only_deleted;
             tree_search.begin(&reader.root, may_have_hits);
             while let Some(batch) = tree_search.next(reader, reader.keys(), &is_match).await {
@@ -352,7 +352,8 @@ impl<'a> HitFilter<'a> {
     async fn accept(&mut self, source: &'a BrowseSource, key: Bytes, entry: Entry) -> Option<SearchHit<'a>> {
         let current_key = source.current_key(&key);
         // A backup has entries for the folders that merely lead to its paths, such as `/home`. Those above a
-        // predecessor's home folder do not exist on its successor.
+        // predecessor's home folder do not exist on its successor. Only a predecessor's key differs from the current
+        // one.
         let is_above_old_home =
             || current_key != key && Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only);
         if self.reported_keys.contains(&current_key) || is_above_old_home() {

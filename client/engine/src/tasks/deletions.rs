@@ -33,7 +33,8 @@ const MAX_COUNTED_FILES: usize = 5000;
 /// and so a large loss.
 const MAX_ASSUMED_VAULT_FILES: u64 = 2 * MAX_COUNTED_FILES as u64;
 
-/// The maximum number of different contents that a comparison remembers before it ignores added files.
+/// The maximum number of different contents that a comparison remembers. Beyond it, added files are ignored, so a moved
+/// file may count as lost.
 const MAX_TRACKED_CONTENTS: usize = 20 * MAX_COUNTED_FILES;
 
 /// The snapshots and files that a vault had at an earlier time and no longer has.
@@ -46,7 +47,8 @@ pub struct LargeDeletion {
     pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
-    /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
+    /// Many files were rewritten, or no snapshot is left. An owner rarely does either, so the response to a theft
+    /// reverts changed files to the state before the first such deletion.
     #[serde(skip)]
     pub(super) is_suspicious: bool,
     /// Many files were rewritten, as by ransomware.
@@ -211,8 +213,8 @@ async fn load_samples(
 ) -> Result<Vec<SampledState>, SessionError> {
     let grace_period = session.access().lock_status().grace_period;
     let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_GRACE_PERIOD).as_millis() as u64);
-    // With a grace period, only the owner can have pruned a recent state, using the recovery phrase. That was intended,
-    // so such states are skipped.
+    // With a grace period, a recent state can be pruned already only if the owner has ended that period, which needs
+    // the recovery phrase. That was intended, so such states are skipped.
     let mut commits =
         Vec::from_iter(commit_log.commits().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
     // Keep the last commit before the searched period as its starting point.
@@ -403,6 +405,7 @@ impl LostFiles {
         if let (Some(old), Some(new)) = (&old, &new)
             && !session.snapshot_list().same_content(old, new)
         {
+            // `add` returns whether the file is a picture of about its old size.
             let is_similar_picture = self.pictures.add(&key, old, new);
             if is_similar_picture && picture_rewrites == PictureRewrites::Ignore {
                 return;
@@ -426,7 +429,7 @@ impl LostFiles {
 #[derive(Default)]
 struct ContentBalances {
     by_content: BTreeMap<Digest, ContentBalance>,
-    /// The sum of all positive surpluses.
+    /// The sum of `ContentBalance::surplus` over the contents that have lost files.
     lost_file_count: u64,
 }
 

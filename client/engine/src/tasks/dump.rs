@@ -2,9 +2,9 @@
 //! archive.
 //!
 //! A lost file is omitted from an archive, so a file must be known to be readable before its header is written. A small
-//! file is buffered in memory for that. A large file is read twice, but only if the nodes may have lost some of its
-//! data, or an earlier file was lost. If it fails unexpectedly, its lost bytes are replaced by zeros, and a note next
-//! to it in the archive lists them.
+//! file is buffered in memory for that. A large file gets a test read first, but only if the nodes may have lost some
+//! of its data, or an earlier file was lost. If it still fails while it is written, its lost bytes are replaced by
+//! zeros, and a note next to it in the archive lists them.
 //!
 //! A *key* is a path in the vault. That of a folder ends in `/`.
 
@@ -184,7 +184,8 @@ impl Dumper<'_> {
                 self.observer.report(Event::Advanced(member.bytes()));
                 self.record_lost_link_target(&member);
             } else if self.is_link_to_lost_file(&member) {
-                // The data is readable again, but the hard link's target was omitted, so store the content here.
+                // This is a hard link whose target was omitted or zero-filled, but its test read has now succeeded. So
+                // store the content here instead of a link.
                 let member = ArchiveMember { link: None, ..member };
                 let mut own_contents = ContentReader::new(self.reader.stream_all([member.entry.clone()]));
                 own_contents.begin_file(member.bytes()).await?;
@@ -197,7 +198,7 @@ impl Dumper<'_> {
     }
 
     /// Advances `contents` to a member, and checks whether its data is lost before its header is written. Returns the
-    /// cause of the loss, or `None` if the member seems readable.
+    /// cause of the loss, or `None` if the member seems readable. An `Err` means that the whole dump must stop.
     async fn begin_member(
         &self,
         member: &ArchiveMember,
@@ -222,7 +223,8 @@ impl Dumper<'_> {
             && member.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
     }
 
-    /// Reads a file and discards the data. Returns the first error that means data loss, if any.
+    /// Reads a file and discards the data. Returns the first error that means data loss, if any, and fails on any
+    /// other.
     async fn first_loss(&self, member: &ArchiveMember) -> Result<Option<SessionError>, SessionError> {
         let mut stream = self.reader.open(member.entry.clone()).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {

@@ -61,8 +61,9 @@ pub enum TaskError {
         "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned"
     )]
     CommitsMayBeMissing,
-    /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it. `is_partial` means
-    /// that the loss only keeps states from being merged, so accepting it keeps all that can be read.
+    /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it. With `is_partial`,
+    /// no commit is lost, but lost data blocks the merge of the devices' states. Accepting that keeps all readable
+    /// data.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
     LostState { committed_ms: u64, absent: UnavailableNodes, is_partial: bool },
     /// Data that was unreadable while the prune was planned has become readable again.
@@ -87,7 +88,7 @@ pub enum TaskError {
     /// No other device has this name.
     #[error("the vault has no other device called {0:?}. Nothing was revoked")]
     UnknownDevice(String),
-    /// The source and the destination of a move are the same vault.
+    /// The source and the destination of `potluck vault move` are the same vault.
     #[error("that is the same vault: a move needs one with other words")]
     SameVault,
     /// A move would leave snapshots behind.

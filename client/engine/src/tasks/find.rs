@@ -121,7 +121,7 @@ fn group_into_series(
 }
 
 /// Returns the matches, sorted by path and time, and the parts of the vault that could not be read. The live files are
-/// searched only if `filter` is empty.
+/// searched only if `filter` has no criteria.
 pub async fn find(
     session: &Session,
     state: &State,
@@ -133,6 +133,7 @@ pub async fn find(
     let state = &state.with_catalog();
     let commit_log = session.history().past().await.with_catalog();
     let mut all_series = group_into_series(state, &listed, &[]);
+    // Add the series of the live files. Its diff base is an empty tree, so its first state is read in full.
     if filter.matches_all() {
         let mut states = commit_log.versions().await;
         states.push(state.clone());
@@ -142,8 +143,8 @@ pub async fn find(
             diff_base: state.at(&Snapshot::default()),
         });
     }
-    // If a pattern can be read in several ways, make a trial search. `patterns` remembers what has matched, and
-    // `resolve` chooses by that.
+    // If a pattern can be read in several ways, make a trial search. `patterns` records which readings have matched,
+    // and `resolve` keeps the first of those for each pattern.
     if patterns.are_ambiguous() {
         search_all(session, &all_series, patterns).await?;
         patterns.resolve();

@@ -114,7 +114,7 @@ struct PartialSnapshot {
     checkpoint_metadata: Snapshot,
     /// The key of the last checkpoint's snapshot, which the next one replaces.
     last_checkpoint_key: Option<Bytes>,
-    /// The last path key that has been copied into `draft`.
+    /// The last path that has been copied into `draft`.
     copied_through: Bytes,
     /// The root id of the diff base. The position `copied_through` is valid only for that base.
     diff_base_id: [u8; 32],
@@ -164,6 +164,8 @@ impl Copier<'_> {
                 Some(entry) => Some(self.copy_content(entry, &mut small_files).await?),
                 None => None,
             };
+            // An entry is added to the snapshot or removed from it, or else added to the live files. Those have no
+            // removals, because they are copied as a diff against an empty tree.
             match (&mut self.snapshot, entry.zip(file)) {
                 (Some(partial), Some((entry, file))) => {
                     self.writer.add_file_to_draft(&mut partial.draft, key.clone(), entry, file).await?
@@ -232,6 +234,7 @@ impl<'a> VaultMove<'a> {
         }
         let (readable_snapshots, unreadable) = from.snapshot_list().readable(state).await?;
         let has_unreadable_snapshots = unreadable != Default::default();
+        // The move must not leave any snapshot behind, so it refuses while a commit or a snapshot cannot be read.
         if state.lacks_commits() || has_unreadable_snapshots {
             return Err(TaskError::PartlyListed);
         }
@@ -268,6 +271,7 @@ impl<'a> VaultMove<'a> {
     pub async fn copy(&self, progress: &Progress) -> Result<(), TaskError> {
         let mut writer = self.to.writer().await?;
         let journal = self.journal(b"copy");
+        // Index all that the new vault has, so that a resumed move does not upload it again.
         let indexes_all_trees = true;
         writer.load_chunk_index(indexes_all_trees).await?;
         progress.total.store(self.estimated_bytes(), Ordering::Relaxed);

@@ -17,7 +17,8 @@ pub trait Observer: Reporter {
     /// Handles one notice. The task waits until this returns.
     fn notice(&self, notice: Notice<'_>);
 
-    /// Called when a wait for `what` has lasted some seconds. The result, such as a spinner, is dropped when it ends.
+    /// Called when a wait has lasted some seconds, with what the task is waiting for. The result, such as a spinner, is
+    /// dropped when the wait ends.
     fn waiting_for(&self, _what: &str) -> Box<dyn Send> {
         Box::new(())
     }

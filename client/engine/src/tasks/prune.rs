@@ -5,6 +5,7 @@
 //! [`AcceptedPrune::run`], so that this check cannot be skipped.
 //!
 //! A *state* is the vault's files and snapshots as of one commit. A writer's *base* is the state that it started from.
+//! If other devices have committed concurrently, the base is a merge of their heads, which a prune commits first.
 
 pub mod reclaimable;
 pub(super) mod repair_step;
@@ -77,8 +78,8 @@ pub struct Prune {
     plan: PrunePlan,
     /// The plan was made for this writer's base.
     writer: Writer,
-    /// The writer's state was not committed, so the last prune did not know it, and may have released stripes that it
-    /// refers to. The nodes must then be asked to keep those.
+    /// The writer's base is not a committed state. The last prune did not know it, and so may have sent stripes that it
+    /// refers to into the nodes' trash. The nodes must then be asked to keep those stripes.
     must_hold_stripes: bool,
     ends_grace_period: bool,
     accept_loss: Vec<String>,
@@ -303,7 +304,7 @@ async fn open_writer(
         Err(error) => return Err(error.into()),
     };
 
-    // After another device's prune, this merge reads all trees, and so fails on lost data.
+    // If another device has pruned, this commit reads all trees, and so fails on lost data.
     let Some(error) = pruning::commit_pending_merge(&mut writer).await.err() else {
         return Ok((writer, PruneStart::Committed));
     };
@@ -344,8 +345,9 @@ fn check_losses_accepted(losses: &VaultLosses, accepted: &[String], absent: Unav
     if losses.is_transient {
         return Err(TaskError::LossWasTemporary);
     }
-    // `--accept-loss` without a value means `LOSS_OF_COMMITS`, and a script may always pass it. So it covers an
-    // unreadable commit only if no offline node may hold it.
+    // `--accept-loss` without a value means `LOSS_OF_COMMITS`. A script may pass that on every run, so it must not give
+    // up a commit that is only unreachable. It therefore covers an unreadable commit only if no offline node may hold
+    // it.
     let covers = |name: &str, loss: &TreeLoss| {
         loss.tree.is_named(name) || (name == LOSS_OF_COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
     };

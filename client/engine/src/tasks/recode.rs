@@ -71,7 +71,8 @@ impl<'a> Recode<'a> {
     }
 
     /// Plans one night's automatic recode: the weakest stripes, as far as the free space allows after a reserve for the
-    /// next backups. Returns `None` if the recode must wait for nodes or for space.
+    /// next backups. Returns `None` if the recode must wait for nodes or for space. If no work is left, it returns an
+    /// empty plan, on which the caller can call `record_completion`.
     pub async fn plan_night(
         session: &'a Session,
         state: &State,
@@ -121,7 +122,7 @@ impl<'a> Recode<'a> {
         &self.weak
     }
 
-    /// Re-encodes the weak stripes, committing at checkpoints.
+    /// Re-encodes the weak stripes, committing at checkpoints. Then it scans the vault again, and replaces the plan.
     pub async fn run(
         &mut self,
         mut writer: Writer,
@@ -156,9 +157,9 @@ impl<'a> Recode<'a> {
         })
     }
 
-    /// Saves on this computer which scheme is now the weakest in the vault. The nightly recode runs for as long as that
-    /// scheme is weak, so call this only after the prune has freed the old stripes. It saves nothing if the last scan
-    /// has found stripes to recode, or could not read everything.
+    /// Saves on this computer which scheme is now the weakest in the vault. Nightly recodes stop once that scheme is
+    /// strong enough, so call this only after the prune has freed the old stripes. It saves nothing if the last scan
+    /// has selected stripes to recode, or could not read everything.
     pub fn record_completion(self) -> Result<(), TaskError> {
         let is_weakest_scheme_known = self.weak.is_empty() && self.weak.unreadable_parts == 0;
         if is_weakest_scheme_known {

@@ -179,8 +179,9 @@ pub fn pick_for_paths<'k>(
     snapshots.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
 }
 
-/// Returns this computer's backups of `paths`, or else those of the lost computers that it has replaced. Returns none
-/// if those backups are all stale.
+/// Returns this computer's backups of `paths`, or else those of the lost computers that it has replaced. A set is
+/// returned whole if one of its backups is complete, not stale, and covers enough of the paths. If neither set has
+/// such a backup, the result is empty.
 fn fresh_own_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
     let now_ms = session.now_ms();
     let devices = own_devices(session);
@@ -208,8 +209,8 @@ fn fresh_own_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[O
     Vec::new()
 }
 
-/// Returns the time before which a backup is stale. With a schedule, that is well before the computer's newest backup.
-/// Without one, no backup is stale.
+/// Returns the time before which a backup is stale. With a schedule, that is eight days before the computer's newest
+/// backup, so the backups of a folder that was dropped from the schedule become stale. Without one, no backup is stale.
 fn stale_before_ms(session: &Session, own_snapshots: &[&ListedSnapshot], now_ms: u64) -> u64 {
     let has_schedule = session.folder().shared_folder().nightly_profile().exists();
     if !has_schedule {
@@ -225,7 +226,7 @@ fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: 
     if devices.contains(&signer) {
         return true;
     }
-    // A revoked key with this host name may be this computer's former nightly key.
+    // A revoked but still trusted key with this host name may have made this computer's nightly backups earlier.
     let is_revoked = session.cluster().members().table().vault_states().has_revoked(session.vault_id(), signer);
     is_revoked && is_trusted(session, listed) && listed.snapshot.host == session.host()
 }

@@ -175,7 +175,8 @@ async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>)
 
 /// Undoes the thief's changes after `since_ms`. Without that time, the commit log decides what is undone.
 async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
-    // `distrust` makes the undo build on nothing that the thief may have written.
+    // `distrust` makes the undo build on nothing that was written after `restore_to_ms`, as the thief may have written
+    // it.
     let mut options = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {
         // Changed files go back to before the attack. Deleted ones come back from the whole grace period.
@@ -186,7 +187,8 @@ async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) 
     session.maintenance().undo(commit_log, &options).await
 }
 
-/// Returns the time of the last state before the first suspicious deletion, or of the newest state if there is none.
+/// Returns the time of the last state before the first *suspicious* deletion: a mass rewrite, or the deletion of all
+/// snapshots. If there is none, returns that of the newest state.
 async fn last_unsuspicious_ms(session: &Session, commit_log: &CommitLog) -> Result<u64, SessionError> {
     let newest_state = match commit_log.last_readable().await {
         Some(state) => state,

@@ -29,7 +29,7 @@ pub async fn undelete(
 /// When [`undelete_since`] also reverts changed files to their old contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revert {
-    /// Only if the vault's history shows a mass rewrite since that time.
+    /// Only if the vault's history shows a mass rewrite, as by ransomware, since that time.
     AfterMassRewrite,
     /// In any case.
     Always,

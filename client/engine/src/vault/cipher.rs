@@ -23,7 +23,7 @@ impl Cipher {
     }
 
     /// Encrypts `message` and the byte `last` into `sealed` and appends the tag. `sealed` must fit them exactly.
-    /// The last byte is passed separately, so that a caller can append it without copying the message.
+    /// The last byte is passed separately, so that a chunk's form byte (see `seal`) is appended without a copy.
     pub(crate) fn encrypt_into(
         &self,
         nonce: [u8; NONCE_LEN],

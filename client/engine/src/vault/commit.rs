@@ -2,13 +2,14 @@
 //!
 //! A commit holds the roots of two trees, the live files and the snapshots, and its parents. It is stored as a chunk
 //! like everything else, and the head carries only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root
-//! pointer".
+//! pointer". A `RootPointer` thus leads to a commit, whereas a `Root` is the top of a tree.
 //!
 //! An *epoch* is a generation of the vault's keys. Revoking a device starts a new one, and epoch 0 has the original
 //! keys.
 //!
 //! A commit's encoding depends on the stripe that holds it, because pointers into that stripe are stored without its
-//! id. The commit's own id covers its contents, but no locations.
+//! id. Encoding fails with `Unsealed` if a pointer leads into another stripe that has no id yet. The commit's own id
+//! covers its contents, but no locations.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
@@ -166,14 +167,15 @@ impl StoredObject for Commit {
     }
 }
 
-/// Derives the cipher key from a nonce that is itself a keyed hash of the message.
+/// Derives the cipher key from a nonce that is itself a keyed hash of the message. Each pointer thus has its own key.
 fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
     let message = [&b"key"[..], nonce].concat();
     Zeroizing::new(*blake3::keyed_hash(&keys.root_pointer, &message).as_bytes())
 }
 
 impl RootPointer {
-    /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it.
+    /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it. The result is the version, the
+    /// nonce, the epoch (unless it is 0), the ciphertext and the tag.
     pub(crate) fn encrypt(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let keys = &keys.newest_epoch();
         let mut plain = self.encode_plaintext();

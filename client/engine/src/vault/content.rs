@@ -6,6 +6,9 @@
 //! level. Only references pass through here, never file data. Layout: FORMAT.md, "Chunk list".
 //!
 //! A list's *depth* is 1 if it refers to chunks, and otherwise one more than that of its lists. A chunk has depth 0.
+//!
+//! Lists are read and written through a `NodeStore`, the store of metadata objects. The functions at the end of this
+//! file move a file's chunks and lists to other stripes during a prune.
 
 use std::ops::Range;
 
@@ -114,6 +117,7 @@ impl ContentBuilder {
                 self.flush(store, level).await?;
             }
         }
+        // Those flushes may have filled this level, and the new item may fill it again.
         self.flush_full(store, depth).await?;
         self.size += item.size;
         self.add(depth, item);
@@ -361,8 +365,8 @@ impl ContentRefs {
         })
     }
 
-    /// Returns the next reference for which `should_skip` is false, with its depth (0 for a chunk). Skips the contents
-    /// of known and unreadable lists.
+    /// Returns the next reference for which `should_skip` is false, with its depth (0 for a chunk). The contents of a
+    /// skipped list are skipped too. An unreadable list gives an error, and the next call continues after that list.
     pub async fn next_unless<S: NodeStore>(
         &mut self,
         store: &S,

@@ -4,6 +4,9 @@
 //! It is encoded as a sequence of attributes, sorted by tag, and rewriting it preserves attributes from newer versions.
 //! Its *identity* is its encoding without storage locations, so moving chunks changes no id. Layout: FORMAT.md,
 //! "Entry".
+//!
+//! The full encoding depends on the stripe that holds the entry (`place` or `container`), because pointers into that
+//! stripe are stored without its id. It fails with `Unsealed` if a pointer leads into another stripe without an id yet.
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -212,7 +215,8 @@ impl Entry {
         Self::inline(EntryKind::Symlink, target)
     }
 
-    /// Returns the modification time, if one was recorded. Data from a pipe has neither a time nor a mode.
+    /// Returns the modification time, if one was recorded. A time of 0 counts as recorded only if the entry has other
+    /// metadata, since data from a pipe has neither a time nor a mode.
     #[must_use]
     pub fn modified_ns(&self) -> Option<i64> {
         (self.mtime_ns != 0 || self.mode != 0 || !self.other_attributes.is_empty()).then_some(self.mtime_ns)
@@ -359,6 +363,7 @@ impl Entry {
             TAG_INLINE => {
                 let len = decoder.left();
                 self.content = Content::Inline(Bytes::copy_from_slice(decoder.raw("inline", len)?));
+                // A symbolic link's target is inline too, and may be longer than `INLINE_LIMIT`.
                 value.len() > TARGET_LIMIT || value.is_empty()
             }
             TAG_CHUNKS => {

@@ -7,6 +7,9 @@
 //! When it grows too long, gaps in the same folder are merged into one gap for that folder. The counts stay exact. Only
 //! gaps of one *class* are merged: they have the same kind, and are both open or both accepted. Layout: FORMAT.md,
 //! "Gaps".
+//!
+//! The record includes its snapshot's time. A later snapshot may inherit the entry unchanged, and the time then shows
+//! that the record is not that snapshot's.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +78,8 @@ pub enum GapKind {
     Excluded,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     ///
-    /// Serde needs this variant to be the last. The two explicit numbers make it sort just before `Unrecovered`.
+    /// Serde needs this variant to be the last. The two explicit numbers make it sort just before `Unrecovered`, and
+    /// are not the stored codes.
     #[serde(other)]
     Unknown = 8,
 }
@@ -227,7 +231,8 @@ impl Gaps {
             // below the wider of the two gaps.
             let old_gap = before.0.iter().find(|old_gap| old_gap.covers(gap));
             let scope = old_gap.unwrap_or(gap);
-            // A single path that no old gap covers is new, even if it replaces old gaps below it.
+            // A gap for one path that no old gap covers is always new. For example, the folder `/a` is unreadable now,
+            // and before only `/a/x` was: the count is the same, but more is missing.
             let is_new_path = old_gap.is_none() && gap.count == 1;
             is_new_path || self.path_count_in(scope) > before.path_count_in(scope)
         })
@@ -316,7 +321,7 @@ impl Gaps {
     }
 
     /// Returns the record in a folder's entry, if it belongs to the snapshot of this time. A later snapshot without
-    /// gaps inherits the entry unchanged.
+    /// gaps inherits the entry unchanged, and must not get the old record.
     pub(crate) fn read_from(entry: &Entry, time_ms: u64) -> Option<Self> {
         let (_, value) = entry.other_attributes.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE)?;
         Self::decode(value.strip_prefix(&time_ms.to_le_bytes())?).ok()

@@ -8,12 +8,12 @@
 //! collides with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other
 //! side has changed something in it. Nothing that either side wrote is lost.
 //!
-//! A file group, such as a SQLite database with its journals, comes from one side as a whole. An edit of a file that
-//! the other side has renamed stays under the old name, and is reported as a conflict with the new one.
+//! A file group, such as a SQLite database with its journals, comes from one side as a whole. If one side has renamed
+//! `a` to `b` and the other has edited `a`, both files stay, and they are reported as a conflict.
 //!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
-//! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
-//! base, changes nothing.
+//! either; with conflicts, the names may differ. Merging a state with itself, or with a side that equals the base,
+//! changes nothing.
 
 mod copy_names;
 mod groups;
@@ -52,8 +52,9 @@ pub(crate) struct MergeSide {
 pub(crate) enum MergeBase {
     /// One commit's tree. The empty tree stands for no common ancestor.
     Tree(Root),
-    /// Two common ancestors of which neither includes the other, and their own base: `[left, right, base]`. Both sides
-    /// have merged the two, so either one alone would make the other's changes look new.
+    /// After a criss-cross merge: two common ancestors of which neither includes the other, and their own base, as
+    /// `[left, right, base]`. Both sides have merged the two, so either one alone would make the other's changes look
+    /// new.
     Merged(Box<[MergeBase; 3]>),
 }
 
@@ -131,8 +132,9 @@ pub(crate) const UNFINISHED_LABEL: &str = "unfinished";
 impl ConflictKind {
     /// Infers the kind from the names alone, so that every device gets the same result.
     pub(crate) fn of(path: &[u8], copy: &[u8]) -> Self {
-        // A conflict copy is named like its original, plus a suffix with `CONFLICT_MARKER` and the writer. The old name
-        // of a renamed file has no such suffix, or is the same name in another folder.
+        // A conflict copy is named like its original, plus a suffix with `CONFLICT_MARKER` and the writer, as in
+        // `a (conflict laptop 2026-01-31).txt`. The old name of a renamed file has no such suffix, or is the same name
+        // in another folder.
         let is_conflict_copy = original_of(copy).is_some() && path::name(path) != path::name(copy);
         // The original may itself be an unfinished copy, so compare the numbers of such suffixes.
         let unfinished_suffix = format!("{CONFLICT_MARKER}{UNFINISHED_LABEL} ");
@@ -276,7 +278,8 @@ impl<'s> MergePlan<'s> {
     /// Keeps the removed directories above the current key, because an entry of `side` stays in them.
     fn keep_removed_parents(&mut self, side: &MergeSide) {
         for dir in self.removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {
-            // Undo the planned removal, or restore the directory if it is our side that has removed it.
+            // If their side has removed the directory, undo the planned removal. If ours has, there is no such change,
+            // so restore the directory.
             match self.changes.iter().rposition(|(key, _)| *key == dir.key) {
                 Some(removal) => _ = self.changes.remove(removal),
                 None => self.changes.push((dir.key, Some(dir.entry))),

@@ -2,8 +2,9 @@
 //! a tree node, that has pointers to other chunks.
 //!
 //! A stripe is *open* while it takes chunks, and *closed* once it is full. It gets its id only when it has been coded.
-//! Until then, pointers name it by its sequence number in the packer (`StripeRef::Open`), and afterwards by its id
-//! (`StripeRef::Sealed`).
+//! Until then, pointers name it by its sequence number in the packer (`StripeRef::Open`, even once it is closed), and
+//! afterwards by its id (`StripeRef::Sealed`). In `Sealer` and `SealError`, "seal" means to compress and encrypt
+//! instead.
 //!
 //! The packer never waits: its results say when to close a stripe or to wait for an id. A closed stripe is an owned
 //! value, so any thread can code it. Chunks are encrypted straight into the shards' buffer.
@@ -38,6 +39,7 @@ pub fn metadata_scheme(data: Scheme) -> Scheme {
 /// Collects chunks into stripes of one scheme.
 pub(crate) struct Packer {
     scheme: Scheme,
+    /// The open stripe's sequence number.
     sequence: u64,
     /// The increment between sequence numbers: 2 in a pair of packers, of which one uses the even numbers and the other
     /// the odd ones.
@@ -110,7 +112,8 @@ impl Packer {
         Some(PendingPointer { stripe: StripeRef::Open(self.sequence), offset, len, hash: chunk.hash })
     }
 
-    /// Encodes an object, checks that it decodes, compresses it with `sealer`, and appends it to the open stripe.
+    /// Encodes an object, checks that it decodes, compresses it with `sealer`, and appends it to the open stripe. It is
+    /// encrypted only when the stripe is coded.
     pub(crate) fn append_object(
         &mut self,
         sealer: &mut Sealer,
@@ -178,7 +181,8 @@ pub struct StripeSigner {
     pub cert: DeviceCert,
     /// The device's key, the one that the certificate names.
     pub key: SecretKey,
-    /// The newest live set that the writer knows.
+    /// The number of the newest live set (a prune's list of needed stripes) that the writer knows. That set cannot list
+    /// the new stripe, and the number tells the nodes not to delete the stripe for that.
     pub live_set_number: u64,
 }
 

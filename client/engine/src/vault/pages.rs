@@ -63,7 +63,8 @@ impl PageCipher {
         let sealed = buffer.get_mut(..Self::sealed_len(plain.len()))?;
         let cipher = Cipher::new(&self.key).ok()?;
         for (number, (page, output)) in plain.chunks(PAGE_LEN).zip(sealed.chunks_mut(SEALED_PAGE_LEN)).enumerate() {
-            // The cipher takes a message's last byte separately, which only chunks need.
+            // `encrypt_into` takes a message's last byte separately, for the form byte of a chunk. A page has none, so
+            // split off its own last byte.
             let (last, most) = page.split_last()?;
             cipher.encrypt_into(nonce(plain.len(), number), most, *last, output).ok()?;
         }

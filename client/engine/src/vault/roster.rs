@@ -4,9 +4,14 @@
 //! An *epoch* is a generation of the vault's encryption keys, which derive from its *seed*. Revoking a device starts a
 //! new epoch, whose seed that device does not get.
 //!
-//! To *mask* is to XOR with a keyed stream. The seed is masked with a secret that derives from the device's key. That
-//! secret is also held in *escrow*, masked with the vault's secret, so that the owner can give an offline device the
-//! next seed. The policy's signature protects all of it against changes. Layout: FORMAT.md, "Roster".
+//! To *mask* is to XOR with a keyed stream. Each device has a *device secret*, which derives from its key. For each
+//! device with access, the roster has two values:
+//!
+//! - The seed, masked with the device secret. The device unmasks that.
+//! - The device secret in *escrow*: masked with the vault's secret. With it, the owner can give an offline device the
+//!   next seed.
+//!
+//! The policy's signature protects all of it against changes. Layout: FORMAT.md, "Roster".
 
 use std::collections::BTreeMap;
 
@@ -86,6 +91,7 @@ impl Roster {
         for (name, cert) in &self.devices {
             list.bytes(name.as_bytes()).bytes(cert.as_bytes());
         }
+        // The list can change within an epoch. A nonce that derives from it keeps two lists from sharing one stream.
         let nonce = blake3::keyed_hash(&derive("potluck 2026 vault 1 roster nonce key", &seed), list.as_slice());
         encoder.raw(nonce.as_bytes()).raw(&mask(&list_key(&seed), nonce.as_bytes(), list.into_bytes()));
         encoder.into_bytes().into()

@@ -4,11 +4,12 @@
 //! a key, and encrypted with a key and nonce derived from the hash. Equal inputs give equal stored bytes, and different
 //! inputs never share a key. Opening returns exactly the original bytes or an error. Layout: FORMAT.md, "Chunk".
 //!
-//! An incompressible data chunk is hashed only once: the hash is computed over its id instead of its bytes, as the id
-//! is already a keyed hash of every byte. Chunks are not copied, but encrypted straight into their destination.
+//! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. A data chunk's *id* is a keyed
+//! hash of its plaintext. If the chunk is incompressible, the message's hash is therefore computed over that id instead
+//! of the bytes, which saves a second pass. Chunks are not copied, but encrypted straight into their destination.
 //!
-//! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. The chunk's *pointer* stores
-//! the hash. It also names the *epoch*, the generation of the vault's keys that encrypted the chunk.
+//! The chunk's *pointer* stores the message's hash. After the first key rotation, the end of that hash is replaced by
+//! the number of the *epoch*, the generation of the vault's keys that encrypted the chunk.
 
 use std::sync::LazyLock;
 
@@ -158,7 +159,8 @@ pub(crate) struct ChunkKey {
 }
 
 impl ChunkKey {
-    /// Derives the key of the chunk whose pointer has `hash`.
+    /// Derives the key of the chunk whose pointer has `hash`. An unknown epoch gives `OpenError::Tag`, and an
+    /// impossible `size` gives `OpenError::Id`.
     pub(crate) fn of(keys: &VaultKeys, hash: &Digest, size: u64) -> Result<Self, OpenError> {
         let (key, nonce) = key_and_nonce(&keys.of_epoch(epoch_of(hash)).ok_or(OpenError::Tag)?, hash);
         Ok(Self { key, nonce, size: size.try_into().map_err(|_| OpenError::Id)? })
@@ -250,6 +252,7 @@ impl Sealer {
     fn compress(&mut self, plain: &[u8], plain_len: u32) -> Option<Bytes> {
         // Limit the output to the largest useful size, so that zstd stops early on incompressible data.
         let max_len = (plain.len() - plain.len() / MIN_SAVING_DIVISOR).checked_sub(ZSTD_PREFIX)?;
+        // Give up on a chunk that is too short for the length field, or for the required saving to be a whole byte.
         if max_len == 0 || max_len + ZSTD_PREFIX == plain.len() || !self.seems_compressible(plain) {
             return None;
         }

@@ -3,6 +3,9 @@
 //! The nightly backup writes the record, and recovery reads it. It is JSON, in an attribute of the tree entry of the
 //! first folder that the snapshot backs up. A later snapshot that reuses that entry unchanged *inherits* the record.
 //! Layout: FORMAT.md, "A computer's set-up".
+//!
+//! `encode` makes the record. `with_selection` and `with_backup_times` each add a field and encode it again, and
+//! `write_to` stores it in the entry.
 
 mod backup_times;
 
@@ -42,8 +45,8 @@ pub struct ComputerSetup {
     pub(crate) home: String,
     /// The ids of the computer's devices.
     pub(crate) devices: Vec<String>,
-    /// The `selection_id` of the paths and tags that the schedule has backed up. If the snapshot has other paths or
-    /// tags, it has only inherited this record from an earlier one.
+    /// A hash (`selection_id`) of the paths and tags that the schedule has backed up. If the snapshot has other paths
+    /// or tags, it has only inherited this record from an earlier one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) selection: Option<String>,
     /// Whether the computer may prune without a passphrase.
@@ -68,14 +71,15 @@ pub struct ComputerSetup {
     /// The folders and copies that are not on the computer's own disk, by their paths in the form of a snapshot's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) disks: BTreeMap<String, FolderOnDisk>,
-    /// When the computer's last nightly backups began. They reveal a cloned computer.
+    /// When the computer's last nightly backups began. They reveal a cloned computer, whose list has other times.
     #[serde(skip_serializing_if = "BackupTimes::is_empty")]
     #[serde(rename = "trail")]
     pub(crate) backup_times: BackupTimes,
     /// This is the final backup of a computer that another one replaces.
     ///
-    /// The nightly run sets the flag before it backs up, and the backup clears it if it finds no successor. After a
-    /// complete final backup without any unaccepted gap, the computer stops backing up.
+    /// The nightly run sets the flag if this backup could be the final one. The backup clears it unless the vault names
+    /// a computer that replaces this one. After a complete final backup without any unaccepted gap, the computer stops
+    /// backing up.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
     pub is_final_backup: bool,
 }
@@ -158,6 +162,7 @@ impl ComputerSetup {
     /// Stores an encoded record in an entry, if it fits.
     pub(crate) fn write_to(record: Bytes, entry: &mut Entry) {
         entry.other_attributes.retain(|(tag, _)| *tag != SETUP_ATTRIBUTE);
+        // An entry's identity is its encoding, and so gives its size.
         let entry_len = entry.identity().len();
         if entry_len + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
             entry.other_attributes.push((SETUP_ATTRIBUTE, record));

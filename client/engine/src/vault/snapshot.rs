@@ -68,9 +68,9 @@ pub struct Snapshot {
     ///
     /// - For the owner's snapshot, it is normally 0, which means no bound. If the clock was set back, it is just after
     ///   the newest earlier snapshot.
-    /// - For a guest's snapshot, it is a time when the owner had not seen the snapshot yet. If the owner first sees it
-    ///   on Tuesday, and had last checked on Monday, the guest cannot date it to last year. It is `NEVER` if the guest
-    ///   has dated the snapshot in the future.
+    /// - For a guest's snapshot, it is when the owner last checked and did not find the snapshot. If that was on
+    ///   Monday, the snapshot counts as made no earlier than Monday, whatever its date. The value is `NEVER` if the
+    ///   guest has dated the snapshot in the future.
     pub not_before_ms: u64,
 }
 
@@ -195,7 +195,7 @@ impl Snapshot {
     }
 
     /// Whether one computer made both snapshots. A host name may change from day to day, so it counts only if the user
-    /// chose it.
+    /// chose it, in which case `device` is `None`.
     pub(crate) fn is_of_same_computer(&self, other: &Self) -> bool {
         self.device == other.device && (self.device.is_some() || self.host == other.host)
     }
@@ -230,6 +230,7 @@ impl Snapshot {
     /// it.
     #[must_use]
     pub fn id(&self, keys: &VaultKeys) -> String {
+        // This is the entry's identity, its encoding without locations, and not the snapshot's.
         let encoding = Self { not_before_ms: 0, ..self.clone() }.entry().identity();
         blake3::keyed_hash(&keys.tree_id, &[&b"snapshot"[..], &encoding].concat()).to_hex().to_string()
     }

@@ -2,6 +2,8 @@
 //! when snapshots have accumulated.
 //!
 //! A snapshot's field `guest` names the guest that made it, and is `None` for the owner's devices.
+//! A *trusted* snapshot is one that `counts_as_own` accepts, which includes those of a valid device for nightly
+//! backups.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +16,8 @@ const RETENTION_COMMAND: &str = "potluck forget --keep-daily 7 --keep-weekly 4 -
 /// The number of snapshots of one device and set of paths from which that command is suggested.
 const PRUNE_ADVICE_THRESHOLD: usize = 60;
 
-/// Returns advice to prune if too many snapshots of one device and set of paths have accumulated. Only the snapshots of
-/// guests are counted, as a guest cannot delete its own. In a locked vault, all snapshots are counted.
+/// Returns advice to prune if too many snapshots of one device and set of paths have accumulated. In a locked vault,
+/// all snapshots are counted. Otherwise only those of guests are, as a guest cannot delete its own.
 pub(super) fn prune_advice(snapshots: &[ListedSnapshot], is_locked: bool) -> Option<String> {
     let mut snapshot_counts = BTreeMap::<_, usize>::new();
     for listed in snapshots {
@@ -34,10 +36,11 @@ pub(super) fn prune_advice(snapshots: &[ListedSnapshot], is_locked: bool) -> Opt
 /// The latest backups in a vault.
 #[derive(Debug, Default)]
 pub struct LatestBackups {
-    /// The snapshot that commands call "latest": the newest complete backup by a trusted device. If there is none, it
-    /// is the next best snapshot, such as an incomplete one.
+    /// The snapshot that commands call "latest": the newest complete and trusted backup of any computer. If there is
+    /// none, it is the next best snapshot, such as an incomplete one.
     pub last: Option<ListedSnapshot>,
-    /// The latest snapshot of each other computer. The oldest comes first, as it is the most likely to be overdue.
+    /// The latest snapshot of each computer except the one that made `last`. The oldest comes first, as it is the most
+    /// likely to be overdue.
     pub others: Vec<ListedSnapshot>,
     /// The newest trusted snapshot, if its backup did not finish.
     interrupted: Option<ListedSnapshot>,

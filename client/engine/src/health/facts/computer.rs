@@ -37,6 +37,7 @@ pub struct ComputerBackups {
 }
 
 /// Returns the folders that were selected after the last nightly backup, unless a recent manual backup has them.
+/// `SelectionLog` records which folders that nightly backup had, and when it ended.
 fn unsaved_folders(session: &Session, own_backups: &[&ListedSnapshot]) -> Vec<PathBuf> {
     let vault = session.folder().shared_folder();
     let selection_log = SelectionLog::of(&vault);
@@ -97,9 +98,10 @@ fn own_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot], now_ms: u
     let mut backups = Vec::new();
     for listed in snapshots {
         let snapshot = &listed.snapshot;
+        // A guest's signature takes priority over the device that the snapshot itself claims.
         let author_device = listed.guest.or(snapshot.device);
-        // The host name decides only for a backup with `--host`, which has no device ID, because a new computer may
-        // reuse a lost one's name.
+        // A new computer may reuse a lost one's host name, so the device decides. Only a backup with `--host`, which
+        // records no device, is assigned by its host name.
         let is_own = match author_device {
             Some(_) => own_devices.contains(&author_device),
             None => hosts::has_used_host_name(session, &snapshot.host),
@@ -165,7 +167,8 @@ async fn is_still_relevant(
     if shares_path_with_newer && backup_ms.saturating_add(OVERDUE_MS) < newest_ms {
         return false;
     }
-    // The last check reads from the vault, so skip it for a backup that would cause no warning anyway.
+    // A later nightly backup with other paths shows at once that the selection has changed. That check reads from the
+    // vault, so skip it for a backup that would cause no warning anyway.
     !has_unaccepted_gaps(backup) || !has_superseded_paths(session, state, backup, own_backups).await
 }
 
@@ -173,8 +176,9 @@ fn has_unaccepted_gaps(backup: &ListedSnapshot) -> bool {
     backup.snapshot.left_out > 0
 }
 
-/// Returns whether a backup's list of gaps is worth reading. A snapshot counts only its unaccepted gaps. It can have
-/// accepted ones if the user has accepted any, or if it is a nightly backup, which accepts a skipped mount by itself.
+/// Returns whether a backup's list of gaps is worth reading. A snapshot's `left_out` counts only its unaccepted gaps.
+/// It can have accepted ones too if the user has accepted any, or if it is a nightly backup, which records a mounted
+/// file system that it skips as an accepted gap.
 fn may_have_gaps(session: &Session, backup: &ListedSnapshot, choices: &UserChoices) -> bool {
     let has_nightly_backups = || session.folder().shared_folder().nightly_profile().exists();
     has_unaccepted_gaps(backup) || !choices.accepted_gaps.is_empty() || has_nightly_backups()

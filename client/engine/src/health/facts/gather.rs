@@ -102,7 +102,8 @@ impl HealthStatus {
         };
     }
 
-    /// Checks the devices of the scheduled backups again, because the nodes' replies may have brought a new revocation.
+    /// Checks again whether the scheduled backups' devices are revoked, because the nodes' replies may have brought a
+    /// new revocation. A scheduled backup may use another device than this session.
     fn recheck_revocations(&mut self, session: &Session) {
         for job in &mut self.scheduled {
             let other_device = job.device.filter(|device| *device != session.device());
@@ -138,9 +139,11 @@ impl HealthStatus {
         state.rollback = state.rollback.or(nightly_rollback);
         self.is_rolled_back = state.rollback.is_some();
         self.pending_vault_work.extend(freshness_and_rollback_warnings(&state));
+        // So many head replicas were lost at once that commits may be gone without a trace.
         if state.may_have_lost_commits {
             self.faults.push(StateFault::HeadReplicasLost);
         }
+        // Some commits are known to exist, but cannot be read.
         if state.lacks_commits() {
             let are_lost = session.maintenance().lost_commits(&state).await?.appear_permanent();
             self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
@@ -230,6 +233,7 @@ async fn reclaimable_if_short(
     free_bytes: Option<u64>,
 ) -> Option<ReclaimableSpace> {
     let scheme = session.scheme();
+    // Convert the size of the shards to that of the data without parity.
     let stored_bytes = session.capacity().used_on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
     if free_bytes? >= stored_bytes {
         return None;

@@ -33,7 +33,7 @@ pub struct LocalFacts {
     pub is_working: bool,
     /// The agent cannot write its own files.
     pub is_disk_full: bool,
-    /// The check has tried to query the cluster, with a key that was available.
+    /// The caller has tried to query the cluster. This is false if all keys need a passphrase that is not available.
     pub has_queried_cluster: bool,
     /// This computer's node is not running, and `potluck join` can start it.
     pub can_start_node: bool,
@@ -63,7 +63,8 @@ pub struct LocalFacts {
     pub(crate) omitted_mounts: Vec<String>,
     /// The folders that the nightly backup excludes by their kind, each with that kind's name.
     pub omitted_folders: BTreeMap<String, String>,
-    /// The last run's *remarks*: gaps that are accepted automatically, and reported only once.
+    /// The last run's gaps that are accepted automatically, and notified only once. Here they count as unaccepted,
+    /// unless the member has accepted them too.
     pub(crate) auto_accepted_gaps: Gaps,
     /// This program's version, and the version that each node reports.
     pub(crate) version: String,
@@ -71,7 +72,8 @@ pub struct LocalFacts {
 }
 
 impl LocalFacts {
-    /// Reads the facts from a vault's folder.
+    /// Reads the facts from a vault's folder. The caller fills in `hold_reason`, `is_working`, `is_disk_full`,
+    /// `has_queried_cluster`, `can_start_node` and `first_seen_ms`.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         let settings = AgentSettings::read(vault);

@@ -1,6 +1,6 @@
 //! Lists the cluster's members (the people), each with the time of their last backup and the state of their nodes.
 //! The list is the field `club` of `potluck status --json`, which the web UI shows. A person is identified by the
-//! *zone* that their nodes share.
+//! *zone* that their nodes share. The `members` of a `ClusterOverview`, however, are nodes.
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //!
 //! A *member* is a person, whose nodes share a zone, and whose *share* is how much they may store. The *operator* is
 //! the member with the cluster key. A node that is declared *lost* counts again if it returns, whereas an *evicted* one
-//! is expelled for good.
+//! is expelled for good. In `overview.members`, `MemberStatus` and `MemberState`, "member" means a node instead.
 
 use potluck_proto::capacity::cluster::{ClusterChange, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
@@ -24,13 +24,13 @@ const RECOVERING_MS: u64 = 30 * DAY_MS;
 pub(crate) struct ClusterFacts {
     /// One of this member's nodes can invite, so the member probably has the cluster key.
     pub(crate) is_operator: bool,
-    /// The cluster has three or more nodes, but tolerates only one failure.
+    /// The nodes could tolerate two failures, but stay with a scheme that tolerates fewer and that nobody has chosen.
     pub(crate) tolerates_only_one_failure: bool,
     /// A scheme that tolerates more failures, if one is possible.
     pub(crate) safer_scheme: Option<SchemeOffer>,
     /// The disks that the cluster needs in order to tolerate one more failure.
     pub(crate) needed_disks: Option<NeededDisks>,
-    /// A larger disk would not raise this member's share.
+    /// A larger disk would not raise this member's share, because the other members' disks are the limit.
     pub(crate) is_limited_by_others: bool,
     /// A scheme that would give this member more capacity.
     pub(crate) higher_capacity_scheme: Option<SchemeOffer>,
@@ -50,7 +50,8 @@ pub(crate) struct ClusterFacts {
     pub(crate) dht_choices: Vec<DhtChoice>,
     /// The nodes that are down. It is only filled if this member can declare them lost.
     pub(crate) offline: Vec<OfflineNode>,
-    /// The stolen nodes that this member can evict, and the member's own while they are still on the ring.
+    /// The stolen nodes to report. The operator gets all that are not evicted yet. Any other member gets only their
+    /// own, and only while those are on the ring.
     pub(crate) stolen: Vec<StolenNode>,
     /// This member's nodes that have been evicted.
     pub(crate) evicted: Vec<NodeId>,
@@ -79,7 +80,8 @@ pub(crate) struct StolenNode {
 #[derive(Debug)]
 pub(crate) struct DhtChoice {
     pub(crate) names: NodeNames,
-    /// It already publishes, by the founder's choice under version 0.5. If false, no reachable node publishes.
+    /// If true, the node already publishes, because version 0.5 let the founder decide that for all nodes. If false,
+    /// neither it nor any other reachable node publishes.
     pub(crate) publishes: bool,
 }
 
@@ -119,7 +121,8 @@ pub(crate) struct FailingDisk {
     pub(crate) is_own: bool,
 }
 
-/// A node reports `full` whenever it accepts no data. Write failures despite free space indicate a failing disk.
+/// A node reports `full` whenever it accepts no data. Write failures while less than 90 % of its capacity is used
+/// indicate a failing disk.
 fn has_failing_disk(status: &StatusReply) -> bool {
     let has_space = status.used.saturating_add(status.trash) < status.capacity / 10 * 9;
     status.full && has_space && status.store.as_ref().is_some_and(|store| store.failures > 0)
@@ -137,6 +140,7 @@ pub(crate) struct SchemeOffer {
 pub(crate) struct DepartedMember {
     pub(crate) name: String,
     pub(crate) vault: VaultId,
+    /// The space that the member's backups take on the nodes.
     pub(crate) taken_bytes: u64,
 }
 

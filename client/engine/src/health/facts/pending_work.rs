@@ -1,7 +1,7 @@
 //! Describes the cluster's pending work (repairs, rebalancing, nodes that are down) for the output of `potluck status`.
 //!
-//! A node that is down is `Away`, and `silent` is the number of those nodes. A *shortfall* is a group of stripes that
-//! lack shards for one reason. The texts for users say "block" for a stripe and "piece" for a shard.
+//! A node that is down is `Away`, and counts in `silent_node_count`. A *shortfall* is a group of stripes that lack
+//! shards for one reason. The texts for users say "block" for a stripe and "piece" for a shard.
 
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
     let repairs = stripes.shortfalls.iter().map(|shortfall| {
         let progress = match shortfall.reason() {
+            // No node has reported any repair work that it can run yet.
             Reason::Repairing if stripes.unblocked_repair_left_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
             Reason::Away if shortfall.wait_ms < 1000 => "is about to begin",

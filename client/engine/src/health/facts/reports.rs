@@ -23,7 +23,7 @@ use crate::tasks::{Observer, waiting};
 pub struct NodeReports {
     /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The verdict, and the figures behind it.
+    /// The verdict on the data of all members, and the figures behind it. The exit code is based on it.
     pub overview: ClusterOverview,
     /// The current and former nodes, sorted by zone and ID.
     pub nodes: Vec<NodeStatus>,
@@ -41,9 +41,9 @@ pub struct NodeReports {
     pub shares: Shares,
     /// The weakest scheme of the vault's data, as far as this device knows it.
     pub(in crate::health) weakest_scheme: Scheme,
-    /// The verdict on this vault alone.
+    /// The verdict on this vault alone; `None` without a vault, or if the vault is unknown or ended.
     pub(super) vault_verdict: Option<Verdict>,
-    /// The verdict for this member, worded for the terminal and the web UI.
+    /// The wordings for the terminal and the web UI: of `vault_verdict`, or else of the verdict on the cluster.
     pub(super) member_verdict: Option<MemberVerdict>,
     /// Set if too few of this vault's head replicas are up to commit a backup.
     pub(crate) missing_quorum: Option<MissingQuorum>,
@@ -57,7 +57,8 @@ pub struct NodeReports {
 }
 
 impl NodeReports {
-    /// Evaluates the nodes' replies. `min_shard_count` is the smallest number of shards in any stripe of the vault.
+    /// Evaluates the nodes' replies, without the figures that `query` adds for a vault. `min_shard_count` is the
+    /// smallest number of shards in any stripe of the vault.
     #[must_use]
     pub fn new(
         table: &MemberTable,
@@ -72,7 +73,8 @@ impl NodeReports {
         let replies_by_node: BTreeMap<_, _> = replies(&nodes).collect();
         let free_capacity = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
         let durability = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
-        // No node is assumed to be vetted (known for 30 days) here. `query` corrects that.
+        // Only a session knows which nodes are vetted (known for 30 days), so assume that none is. `query` corrects
+        // that.
         let capacity_model =
             CapacityModel::of(table, &AgedNodes::default()).with_status_replies(table, replies(&nodes));
         let shares = shares(table, &capacity_model, &nodes).without_departed(table, None);
@@ -117,6 +119,7 @@ impl NodeReports {
         // The session's capacity model knows which nodes this device has vetted (known for 30 days).
         self.capacity_model = CapacityModel::clone(&session.cluster().members().capacity_model())
             .with_status_replies(table, self.replies());
+        // The accounts of members who have left and store next to nothing are dropped, but never this vault's.
         self.shares = shares(table, &self.capacity_model, &self.nodes).without_departed(table, Some(vault));
 
         let min_shard_count = Some(session.scheme_choice().fewest_shards());

@@ -76,6 +76,7 @@ impl TheftProtection {
         let prune_search = async {
             // This query shares the search's deadline.
             self.query_retained_data(session).await;
+            // A stripe is endangered if the vault needs it, but the live set omits it.
             let is_needed_data_unlisted = session.maintenance().count_endangered(state).await? > 0;
             if is_needed_data_unlisted {
                 // Record the finding before reading the history, which may time out.
@@ -103,7 +104,8 @@ impl TheftProtection {
         if self.grace_period_seconds == 0 {
             return;
         }
-        // A node's reply to the announcement of a live set has these figures.
+        // A node's reply to the announcement of a live set has these figures: `waiting` is the retained bytes,
+        // `waits_s` the seconds until they are freed, and `done` whether the node has applied the live set.
         let replies = session.liveness().announce_live_set(NO_LIVE_SET).await;
         self.retained_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
         let mut longest_wait_s = 0;

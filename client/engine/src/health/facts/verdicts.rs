@@ -1,5 +1,6 @@
 //! Presents the nodes' *verdict*, their answer to "is the data safe?", to one member. The nodes give one verdict on the
-//! member's vault, and one on the whole cluster.
+//! member's vault, and one on the whole cluster. A `MemberVerdict` has the wordings for the terminal and the web UI of
+//! the one that is shown to the member.
 //!
 //! These verdicts cover only the stored data. `health/answer.rs` adds the problems that the nodes cannot see, such as
 //! an overdue backup.
@@ -16,7 +17,8 @@ fn unknown_verdict(reason: &str) -> Verdict {
 }
 
 impl HealthStatus {
-    /// Returns the nodes' verdict on this vault, or that on the cluster if they give none on the vault.
+    /// Returns the nodes' verdict on this vault, or that on the cluster if they give none on the vault. Either is
+    /// passed through `adjust_verdict`.
     #[must_use]
     pub fn nodes_vault_verdict(&self) -> Verdict {
         match self.reported_vault_verdict() {
@@ -57,6 +59,7 @@ impl HealthStatus {
         }
     }
 
+    /// Returns the verdict on this vault as the nodes gave it, without `adjust_verdict`.
     fn reported_vault_verdict(&self) -> Option<&Verdict> {
         self.reports.as_ref()?.vault_verdict.as_ref()
     }
@@ -65,7 +68,8 @@ impl HealthStatus {
         self.reports.as_ref()?.member_verdict.as_ref()
     }
 
-    /// Whether the vault's newest state could not be read.
+    /// Whether the check is for a vault, and either could not read its backups or got an older state than this computer
+    /// has already seen.
     fn is_state_unreadable(&self) -> bool {
         self.vault.is_some() && (self.backups.is_none() || self.is_rolled_back)
     }

@@ -1,5 +1,7 @@
 //! The health rules about what this computer's backups lack: gaps (files that are not in a backup), new folders and
-//! skipped mounts. It also has those about local faults, mounts and gateways.
+//! skipped file systems. It also has those about local faults, and about the vault's own mounts and gateways.
+//!
+//! A gap is *open* until it is *accepted*, by the user or automatically. Only open gaps are reported.
 //!
 //! Each problem has a text and advice for the terminal, and `ui_*` versions of both for the web UI. Its *event* number
 //! triggers a new notification whenever it increases.
@@ -80,11 +82,13 @@ pub(super) fn report_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     for kind in
         [ProblemKind::GapMissingDisk, ProblemKind::GapNoSpace, ProblemKind::GapDamagedFile, ProblemKind::GapOther]
     {
-        // Each of these kinds reports the gaps that share its notification topic.
+        // Each kind of problem has a notification topic, and so has each kind of gap. A problem reports the gaps that
+        // have its topic.
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| NotificationCause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
-        // If the journal has the gap too, a later check can resolve the problem without reading the vault.
+        // If the journal has the gap too, a later check can resolve the problem without reading the vault. `add` gives
+        // the problem the source that is set here.
         let is_in_journal = journal.is_some_and(|journal| describe(&journal.gaps).is_some());
         list.source = if is_in_journal { FactSource::Computer } else { FactSource::Vault };
         let advice = match facts.free_space() {
@@ -117,7 +121,8 @@ const AUTO_ACCEPTED_GAPS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Cache, ProblemKind::CacheLeftOut, "It is left out. To back it up, run 'potluck gaps --keep PATH'."),
 ];
 
-/// Reports the last run's gaps of the kinds in `AUTO_ACCEPTED_GAPS`.
+/// Reports the last run's gaps of the kinds in `AUTO_ACCEPTED_GAPS`. `LocalFacts` has marked them as open again for
+/// this purpose.
 pub(super) fn report_auto_accepted_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let gaps = &facts.local.auto_accepted_gaps;
     for &(reported_kind, kind, advice) in AUTO_ACCEPTED_GAPS {

@@ -239,6 +239,7 @@ pub(super) fn report_capacity_drop(facts: &HealthStatus, list: &mut ProblemList<
         .ui_headline(format!("The room that you can count on has fallen from {before} to {now}."))
         .ui_advice(format!("{ui_reason} All that is stored stays."))
         .since(capacity_drop.since_ms)
+        // Each new drop has a later time, and so is notified anew.
         .event(capacity_drop.since_ms)
         .advise(format!("{reason} All that is stored stays."));
 }

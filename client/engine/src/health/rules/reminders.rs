@@ -102,7 +102,8 @@ pub(super) fn report_cluster_news(facts: &HealthStatus, list: &mut ProblemList<'
     report_new_nodes(facts, list);
 }
 
-/// Reports the nodes that have joined in the last week. The operator is asked to confirm those that are not vetted yet.
+/// Reports the nodes that have joined in the last week. A node is *vetted* after 30 days, or once the operator has
+/// confirmed it, so the operator is asked to confirm the others.
 fn report_new_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let is_news = |node: &&NewNode| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_local;
     let joined = Vec::from_iter(facts.new_nodes.iter().filter(is_news));

@@ -1,6 +1,6 @@
 //! The health rules about scheduled backups that cannot run, have failed or are overdue.
 //!
-//! A *profile* is the file that describes a scheduled backup (`job`); the *nightly* one is the agent's. A profile's
+//! Each scheduled backup (`job`) is described by a file, its *profile*; the *nightly* one is the agent's. A profile's
 //! runs are known from two files. Its *record* has the last success and the last failure. The agent's *journal* covers
 //! only the nightly profile, but also has the runs that crashed.
 
@@ -59,9 +59,10 @@ pub(super) fn report_scheduled_backups(facts: &HealthStatus, list: &mut ProblemL
 struct RunHistory<'a> {
     /// The time of the last success. Without any, it is when the profile was set up.
     last_success_ms: u64,
-    /// Why the newest failed run since then has failed.
+    /// The reason of the newest run since then that has ended as `Failed` or `Partial`.
     failure_cause: Option<&'a str>,
-    /// The outcome of the newest unsuccessful run since then, which may only have been postponed.
+    /// The outcome of the newest unsuccessful run since then. Besides those two, that may be `Postponed`,
+    /// `NodesUnavailable` or `Unfinished`.
     last_bad_outcome: Option<RunOutcome>,
     /// The user must help. This is false if the runs only lacked nodes or were interrupted.
     needs_help: bool,
@@ -103,8 +104,8 @@ fn last_success_ms(job: &ScheduledBackup, journal: Option<&AgentJournal>, now_ms
         setup_times.push(record.since_ms);
     }
     if let Some(journal) = journal {
-        // A run without a selected folder is no success if the profile has a record, which shows that it should back
-        // up.
+        // A run without a selected folder counts as a success only if the profile has no record. A record shows that
+        // the profile is expected to back something up.
         let is_success =
             |outcome: RunOutcome| outcome.is_good() && (outcome != RunOutcome::NoFolders || job.record.is_none());
         success_times.extend(journal.runs.iter().filter(|run| is_success(run.outcome)).map(|run| run.ended_ms));

@@ -1,7 +1,8 @@
 //! The health rules about the stored data: the nodes' verdict, faults in the vault's state, and signs of theft.
 //!
 //! The *verdict* is the nodes' answer to "is the data safe?". Each problem has a text and advice for the terminal,
-//! `ui_*` versions for the web UI, and a remedy that is set with `offer_remedy`.
+//! `ui_*` versions for the web UI, and a remedy that is set with `offer_remedy`. Its *event* number triggers a new
+//! notification whenever it increases.
 
 use potluck_proto::verdict::SafetyAnswer;
 

@@ -6,8 +6,9 @@
 //! it. Filling the lookup table is slow, so new packs are first found through a map in memory, and flushed to the table
 //! in batches.
 //!
-//! A prune may delete a stripe that is in the index. So each pack records under which live set its stripe was alive,
-//! and every lookup checks that against the newest live set that the writer knows.
+//! A prune may delete a stripe that is in the index. Each prune publishes a numbered *live set*, the list of stripes
+//! that are still needed. So each pack records under which live set its stripe was alive, and every lookup checks that
+//! against the newest live set that the writer knows.
 //!
 //! Each device has its own index. It is reset by starting a new *generation*: a random value from which its encryption
 //! keys are derived. `TABLES` in `catalog.rs` describes all tables.
@@ -85,8 +86,10 @@ impl NewestLiveSet {
     /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
         let was_never_pruned = self.number == 0;
+        // A live set does not list the stripes that were stored after it was published, and does not delete them.
         let is_stored_after_prune =
             matches!(basis, LivenessBasis::StoredUnder(stored_under) if stored_under >= self.number);
+        // A commit that names this live set references only stripes that are alive under it.
         let is_referenced_after_prune = basis == LivenessBasis::ReferencedUnder(self.hash);
         was_never_pruned
             || is_stored_after_prune
@@ -168,7 +171,8 @@ impl ChunkIndex {
         owner: &ChunkIndexIdentity,
         newest_live_set: NewestLiveSet,
     ) -> Option<Self> {
-        // Derive keys that belong to this device and generation alone. Their hash of no input identifies them.
+        // Derive keys that belong to this device and generation alone. The keyed hash of an empty input identifies
+        // those keys without revealing them.
         let cipher = catalog.cipher.for_family(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let generation_tag = cipher.database_key(&[]);
         let index = Self {
@@ -206,8 +210,8 @@ impl ChunkIndex {
         deleted_pack_count.is_some()
     }
 
-    /// Returns the last pack whose chunks are in the lookup table. Fails once another writer has started a new
-    /// generation.
+    /// Returns the last pack whose chunks are in the lookup table, which is the column `indexed`. Fails once another
+    /// writer has started a new generation.
     fn last_flushed_pack(&self, connection: &Connection) -> rusqlite::Result<PackNumber> {
         let mut query = connection.prepare_cached("SELECT indexed FROM roles WHERE role = ? AND generation = ?")?;
         query.query_row([self.device_slot, self.generation_tag], |row| row.get(0))
@@ -245,7 +249,8 @@ impl ChunkIndex {
         packs.into_iter().find_map(|pack| self.find_in(pack, id, is_wanted))
     }
 
-    /// Like `find`, but only among the chunks that this writer has stored recently. A miss costs no query.
+    /// Like `find`, but only among the `unflushed_chunks`, which this writer has stored recently. A miss costs no
+    /// query.
     pub(crate) fn find_recent(&self, id: &ChunkId, is_wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let key = self.chunk_key(id);
         let pack = *self.unflushed_chunks.lock().get(&key)?;

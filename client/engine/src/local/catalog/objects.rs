@@ -1,5 +1,6 @@
 //! The catalog's *objects* (tree nodes, chunk lists and commits) and *footprints* (the stripe ranges that a subtree
-//! references). A footprint is found by the subtree's *fingerprint*, a hash of the reference to it.
+//! references). With a footprint, the subtree need not be walked again. It is found by the subtree's *fingerprint*, a
+//! hash of the reference to it.
 //!
 //! An object is stored exactly as it is in its stripe, so its reader decrypts and verifies it like one from the
 //! cluster.
@@ -97,6 +98,7 @@ impl Catalog {
     /// Stores a footprint. It is deleted together with `stripe`, which holds the subtree's top node.
     pub(crate) fn store_footprint(&self, fingerprint: u128, stripe: &StripeId, footprint: &[u8]) {
         let subject = fingerprint.to_le_bytes();
+        // The row's key is a keyed hash of the fingerprint, and the record decrypts only for that fingerprint.
         let name = self.cipher.database_key(&[&subject]);
         let sealed = self.cipher.seal(&subject, footprint);
         self.write_if_space(|connection| {

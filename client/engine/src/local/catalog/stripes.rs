@@ -9,7 +9,7 @@
 //! not delete it, but set 5 does if it omits the stripe.
 //!
 //! The SQL says `sweep` for a live set: the column `stripes.sweep` has that number, and the table `sweep` has the last
-//! applied set. `TABLES` in `catalog.rs` describes all tables.
+//! applied set. The column `facts` has a stripe's header fields. `TABLES` in `catalog.rs` describes all tables.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use rusqlite::{Connection, params};
 use super::Catalog;
 
 /// Deletes the records whose stripe is no longer in the table. The objects of the stripes in the temporary table
-/// `spared` stay.
+/// `spared` stay. The packs must be deleted last, because `delete_orphans` counts the rows of the last statement.
 const REMOVE_ORPHANS: &str = "
     DELETE FROM objects WHERE rowid IN (SELECT rowid FROM objects
         WHERE stripe NOT IN (SELECT stripe FROM stripes) AND stripe NOT IN (SELECT stripe FROM spared));
@@ -74,8 +74,7 @@ pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
 }
 
 /// Inserts or updates a stripe's row. Its live set number becomes the highest of `live_set_number`, its present number,
-/// and that of the last applied set. `encrypted_header_fields` replaces the column `header_fields`, unless it is
-/// `None`.
+/// and that of the last applied set. `encrypted_header_fields` replaces the column `facts`, unless it is `None`.
 pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,

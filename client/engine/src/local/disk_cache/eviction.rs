@@ -26,7 +26,7 @@ impl Eviction {
         Ok(CacheFiles::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
-    /// Keeps the chunk whose label and key `cipher` has, if the cache has that chunk.
+    /// Keeps a chunk, if the cache has it. `cipher` holds the chunk's encryption key, and its label in the index.
     pub(crate) fn keep(&mut self, cipher: &PageCipher) {
         // The index still lists chunks that have been overwritten. Reading the first page detects that, because it is
         // overwritten first.

@@ -35,8 +35,8 @@ const BUCKETS_LIMIT: u64 = 1 << 20;
 /// An index stays in use until the cache's size has changed by more than this factor.
 const RESIZE_FACTOR: u64 = 8;
 
-/// The cache leaves a tenth of its disk free, but at least this many bytes. A mount's staging needs that much to accept
-/// any write.
+/// The cache leaves a tenth of its disk free, but at least this many bytes. A mount needs that much free space to
+/// accept any write, which it keeps on the disk until it is uploaded.
 const MIN_RESERVE: u64 = 128 << 20;
 
 /// The most bytes that the cache leaves free.
@@ -55,7 +55,7 @@ const ZERO_BATCH: u64 = 1 << 20;
 pub(crate) enum WaitMode {
     /// The read may wait.
     Blocking,
-    /// The read may wait, and the rest of its item is loaded too.
+    /// The read may wait, and the caller then prefetches the rest of the item.
     BlockingWithPrefetch,
     /// The read fails unless the kernel has the bytes in memory.
     NonBlocking,

@@ -82,7 +82,7 @@ impl VaultFolder {
         let devices = [self.clone()].into_iter().chain(self.nightly_device());
         let mut schemes = Vec::from_iter(devices.filter_map(|device| device.settings().ok()?.weakest_scheme_in_use));
         // A scheme with more shards than there are nodes puts several shards on one node. For example, 8+3 tolerates
-        // three failures on eleven nodes, but only one on four nodes.
+        // three failures on eleven nodes, but only one on four nodes. So the widest scheme may be the weakest.
         if let Some(widest) = self.widest_scheme()
             && widest.n() > node_count
         {
@@ -93,6 +93,7 @@ impl VaultFolder {
 
     /// Returns the widest scheme in use, as far as this computer knows.
     pub(crate) fn widest_scheme(&self) -> Option<Scheme> {
+        // The main device and the nightly device share this file.
         let json = self.shared_folder().read(WIDEST_SCHEME_FILE).ok().flatten()?;
         let name: String = serde_json::from_slice(&json).ok()?;
         name.parse().ok()

@@ -1,5 +1,6 @@
-//! The small binary files in a vault's folder that protect its version vector: each writer's counter, and the newest
-//! state that this device has seen. Each file has a format version and a checksum.
+//! The small binary files in a vault's folder that concern its version vector. Each writer's counter ensures that no
+//! value is used twice, and the newest state that this device has seen reveals a rollback. Each file has a format
+//! version and a checksum.
 //!
 //! Several processes on one computer may write to a vault at once. Each takes a *seat*: a numbered, locked slot with a
 //! counter of its own. So no two processes use the same entry of the version vector.

@@ -18,14 +18,15 @@ use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 impl Profile {
     /// Records which disk each folder is on, and saves the new paths of the folders that have moved. Returns the old
-    /// and the new path of each of those. `last_gaps` lists what the last backup lacked.
+    /// and the new path of each of those. `last_gaps` lists what the last backup lacked; only the gaps that the user
+    /// has not accepted count.
     pub fn follow_disks(
         &mut self,
         vault: &VaultFolder,
         last_gaps: &Gaps,
     ) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
-        // A profile with several backups is never edited automatically, and an invalid one is reported by the run
-        // itself. Reading the folders fails in both cases.
+        // `backup_folders` fails if the profile has several backups or is invalid. The former is never edited
+        // automatically, and the run itself reports the latter.
         let Ok(folders) = self.backup_folders() else { return Ok(Vec::new()) };
         let mounted = MountedDisks::now();
         let known_disks = disks::known_disks(vault);
@@ -48,12 +49,12 @@ impl Profile {
         Ok(moves)
     }
 
-    /// Returns the folders that the profile's only backup includes.
+    /// Returns the key `paths` of the profile's only `[backup]` section: the folders that it backs up.
     fn backup_folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
         self.paths("paths")
     }
 
-    /// Changes a folder's path, and the paths of its exclusions.
+    /// Changes a folder's path in the profile, and the paths of its exclusions. Nothing is moved on the disk.
     fn move_folder(&mut self, old: &Path, new: &Path) -> Result<(), ProfileError> {
         for key in ["paths", "exclude-path"] {
             let moved =
@@ -104,6 +105,7 @@ fn record_disks(vault: &VaultFolder, folders: &[PathBuf], mounted: &MountedDisks
         for folder in folders {
             // Only the backup can decide whether a different disk may replace the known one.
             if !known_disks.is_on_other_disk(folder, &vault_path, mounted) {
+                // Only the disks of a vault's copy take turns at one path.
                 let are_disks_rotated = false;
                 known_disks.record(folder, &vault_path, are_disks_rotated, mounted);
             }

@@ -35,6 +35,7 @@ impl<'a> ProfileSection<'a> {
 
     /// Returns a key's values: first those above the sections, then the section's own. `false` is the same as no value.
     fn values(&self, key: &str) -> Vec<&'a Value> {
+        // A key above the sections is not an option if it names a section, or belongs to the run as a whole.
         let is_common = match key {
             "paths" => self.step.kind == StepKind::Backup,
             _ => !is_heading(key) && !RUN_KEYS.contains(&key),

@@ -44,7 +44,7 @@ impl AutoMaintenance<'_> {
         let session = self.session;
         let choices = UserChoices::of(self.session.folder());
         let live = session.reader(state);
-        // Only the owner's snapshots count. `by` is set if a guest has signed one.
+        // Only the owner's snapshots count, and not those that a guest has signed.
         let last_listed = snapshots.iter().rfind(|listed| listed.snapshot.is_of_live_files() && listed.guest.is_none());
         let empty_snapshot = Snapshot::default();
         let last_snapshot = last_listed.map_or(&empty_snapshot, |listed| &listed.snapshot);

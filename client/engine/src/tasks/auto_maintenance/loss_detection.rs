@@ -1,10 +1,10 @@
 //! The maintenance steps that search new backups for *large losses*: many files deleted or rewritten since the backup
 //! before. A loss raises an alarm, and protects the earlier backup from retention for 90 days.
 //!
-//! Other computers' backups are compared here too, because a stolen guest key cannot be trusted to report a loss.
-//! A compared backup is recorded as *seen*, with the time. Retention leaves a guest's backup alone until then, and
-//! counts its age from that time, since a guest can forge the date. The losses of other computers are stored as
-//! *notes*, the vault's trusted records about its computers.
+//! Other computers' backups are compared here too. They may be signed by a guest key, and a thief who has that key
+//! cannot be trusted to report a loss. A compared backup is recorded as *seen*, with the time. Retention never forgets
+//! an unseen backup of another computer's guest, and counts its age from when it was seen, since a guest can forge the
+//! date. The losses of other computers are stored as *notes*, the vault's trusted records about its computers.
 
 use super::policy::applies_own_retention;
 use super::state::FirstSeenTimes;
@@ -25,8 +25,9 @@ const MAX_LOSSES: usize = 90;
 const MAX_OWN_COMPARISONS: usize = 8;
 const MAX_OTHER_COMPARISONS: usize = 100;
 
-/// The maximum number of other computers' backups that are tracked, shared equally. Each takes 33 bytes of the agent's
-/// journal. Backups beyond the limit are not deleted, and are compared once retention has removed earlier ones.
+/// The maximum number of other computers' backups that are tracked, divided equally among the computers. Each takes 33
+/// bytes of the agent's journal. Only a computer's oldest backups are tracked. Its newer ones stay unseen until
+/// retention has removed enough older ones.
 const MAX_TRACKED_BACKUPS: usize = 16_000;
 
 impl AutoMaintenance<'_> {
@@ -71,6 +72,7 @@ impl AutoMaintenance<'_> {
         let summary = (!new_losses.is_empty())
             .then(|| format!("Since the backup before, {} deleted or rewritten.", count_files_with_verb(new_losses)));
         saved_state.large_losses.drain(..saved_state.large_losses.len().saturating_sub(MAX_LOSSES));
+        // The time is capped at now, so that a backup with a date in the future does not exempt later ones.
         saved_state.last_compared_backup_ms = newest.snapshot.made_ms(now_ms).min(session.now_ms());
         Ok(summary)
     }
@@ -160,8 +162,8 @@ impl AutoMaintenance<'_> {
     }
 }
 
-/// Drops the oldest backups that need a comparison, until at most `MAX_OWN_COMPARISONS` remain. A loss in a dropped
-/// backup shows in the comparison of the next one.
+/// Removes from the list the oldest backups that need a comparison, until at most `MAX_OWN_COMPARISONS` of those
+/// remain. A loss in a skipped backup shows in the comparison of the next one.
 fn drop_surplus_backups(backups: &mut Vec<&ListedSnapshot>, needs_comparison: impl Fn(&ListedSnapshot) -> bool) {
     let mut surplus_count =
         backups.iter().filter(|listed| needs_comparison(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);

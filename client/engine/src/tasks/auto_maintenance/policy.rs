@@ -1,5 +1,6 @@
 //! The retention policy of automatic maintenance: a pure function that proposes which backups of one computer to
-//! forget.
+//! forget. It groups the backups into series, applies the calendar to each, and decides on each backup. `versions.rs`
+//! then checks the contents of the proposed ones.
 //!
 //! A *series* is one computer's backups of the same paths. The *calendar* keeps some daily, weekly, monthly and yearly
 //! backups of each series, and the others become candidates. A computer's *preference* says whether its user consents
@@ -11,8 +12,8 @@
 //! - Its preference can only lengthen retention, for that backup and all earlier ones. For example, if Monday's backup
 //!   asks for 7 daily backups and Tuesday's for 30, both get 30. If Tuesday's asks for 1, Monday's still gets 7.
 //! - Its backups age from the time at which this computer first saw them, regardless of their dates.
-//! - A thief could exclude folders from the backup, which is not reported as a loss. So the last backup that has such
-//!   folders is kept forever; `versions.rs` checks that.
+//! - A thief could exclude folders from the backup, which is not reported as a loss. So the last backup from before
+//!   such an exclusion is kept forever; `versions.rs` checks that.
 //! - None of its backups is removed early to free space, or at all after the guest was revoked.
 //!
 //! A snapshot's `time_ms` is the date that it states, and `made_ms` is that date corrected for a clock that was set
@@ -65,6 +66,7 @@ pub(super) struct KnownBackup<'a> {
 /// All inputs of the policy for one computer, except for the backups themselves.
 #[derive(Clone)]
 pub(super) struct RetentionContext<'a> {
+    /// The computer whose backups are judged. It need not be *this computer*, on which the agent runs.
     pub(super) computer: &'a ComputerRecord,
     /// All of the member's computers.
     pub(super) all_computers: &'a [ComputerRecord],
@@ -85,7 +87,8 @@ pub(super) struct RetentionContext<'a> {
 /// The files of a candidate that must not be lost. If the next backup of its series lacks one, the candidate is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProtectedFiles {
-    /// None, because the next backup is older than 90 days.
+    /// None. Deleted files stay recoverable for 90 days, and the next backup, which first lacks them, is older than
+    /// that.
     Nothing,
     /// Files that were deleted or replaced.
     DeletedOrRewritten,
@@ -165,8 +168,8 @@ impl RetentionContext<'_> {
 
     /// Adds a series and its candidates to the proposal. The last backup of a series is never a candidate.
     fn add_series<'b>(&self, series: &[EligibleBackup<'b>], proposal: &mut RetentionProposal<'b>) {
-        // Backups are identified by their dates here, because one that exists twice after an undone `--erase` is kept
-        // as a whole.
+        // `--erase` rewrites a backup without a path, and undoing that brings the original back. The backup then exists
+        // as two snapshots with one date. So backups are identified by their dates here, and the calendar keeps both.
         let calendar_times =
             BTreeSet::from_iter(self.kept_by_calendar(series).iter().map(|position| series[*position].time_ms()));
         for (position, backup) in series.iter().enumerate() {
@@ -210,6 +213,7 @@ impl RetentionContext<'_> {
             return BackupDecision::Keep;
         }
 
+        // A wanted backup gets here only if it is superseded. It may go if the next one has all of its files.
         if is_wanted {
             return BackupDecision::Candidate(ProtectedFiles::AllFiles);
         }

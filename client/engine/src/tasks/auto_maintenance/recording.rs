@@ -99,7 +99,7 @@ impl AutoMaintenance<'_> {
         let mut end_ms_by_series = notes.series(&BTreeSet::from([this_device]));
 
         // Three rules set the end times, and each overrides the one before it. First, after a successful run every open
-        // series ends at its newest snapshot.
+        // series ends at its newest snapshot. The third rule reopens those that are still in use.
         if backup_succeeded {
             for (id, end_ms) in &mut end_ms_by_series {
                 if end_ms.is_none() {

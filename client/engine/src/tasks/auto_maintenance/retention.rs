@@ -1,10 +1,11 @@
 //! The maintenance step that applies retention to the backups of all of the member's computers.
 //!
-//! For each computer it gathers the inputs of `policy`, lets `versions` check the proposed backups for files that
-//! must be kept, and then forgets the rest in one commit.
+//! For each computer it gathers the inputs of `policy`, which proposes backups to forget. `versions` takes out those
+//! with files that must be kept, and the rest are forgotten in one commit.
 //!
-//! A *series* is the backups with the same signer, paths and tags. *Notes* are the trusted records about each computer
-//! in the vault. A *preference* is a computer's retention setting.
+//! A *series* is the backups with the same signer, paths and tags. A *guest* is a key that can only read or add
+//! snapshots, such as the one for a computer's nightly backups. *Notes* are records in the vault, which no guest can
+//! write, of each computer's scheduled series, large losses and *preference* (its retention setting).
 //!
 //! If nobody has turned retention on for another computer, its retention is *pending*: the member is notified first,
 //! and has 30 days to object.
@@ -119,6 +120,7 @@ impl AutoMaintenance<'_> {
         }
 
         saved_state.pending_retentions = pending_retentions;
+        // A computer has a summary only if it has backups to forget.
         if !summaries.is_empty() {
             writer.forget_snapshots(keys_to_forget).await?;
             writer.commit().await?;
@@ -183,8 +185,8 @@ impl AutoMaintenance<'_> {
         let series_of_all_computers = inputs.notes.series(&inputs.notes.devices());
         let mut backups = Vec::new();
         for listed in inputs.snapshots.iter().filter(|listed| listed.snapshot.complete) {
-            // A damaged backup is left out. That of another computer's guest is needed for its preference, which a
-            // guest can state only in its backups.
+            // Leave out a damaged backup, unless it is by another computer's guest. That one is needed for its
+            // preference, which a guest can state only in its backups.
             let is_by_other_guest = is_by_other_computers_guest(listed, computer);
             let is_damaged = inputs.damaged.contains(&TreeLabel::Snapshot(listed.id.as_str().into()));
             if is_damaged && !is_by_other_guest {

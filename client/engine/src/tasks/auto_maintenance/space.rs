@@ -1,8 +1,8 @@
 //! The maintenance steps that manage space: forecasting whether the vault will run out of it, and pruning when that
 //! frees enough.
 //!
-//! *Stored bytes* include parity, and *file bytes* do not. What a prune releases stays on the nodes until the deletion
-//! grace period is over.
+//! *Stored bytes* include parity, and *file bytes* do not. What a prune *releases* stays on the nodes until the
+//! deletion grace period is over, and is only then free.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use crate::tasks::prune::{Prune, PruneOptions};
 const GROWTH_DAYS: usize = 7;
 
 /// Space is short unless it suffices for the growth of this many days plus the deletion grace period. That covers the
-/// week until the next prune, and the warning before backups are removed early.
+/// week until the next prune, and the days between warning the member and removing backups of deleted files early.
 const FORECAST_DAYS: u64 = 7 + WARNING_DAYS;
 
 /// A prune is worthwhile if it frees one in this many stored bytes: normally, and when space is short.
@@ -46,17 +46,18 @@ impl MaintenanceState {
             pair[1].bytes.saturating_sub(pair[0].bytes) / days
         };
         let mut growths = Vec::from_iter(self.daily_sizes.windows(2).map(growth_per_day));
+        // Days without a record count as days without growth.
         growths.resize(GROWTH_DAYS, 0);
         growths.sort_unstable();
         growths[GROWTH_DAYS / 2]
     }
 }
 
-/// What a run's repair of lost data means for the prune. The nodes report a lost stripe until a live set leaves it out,
-/// even if nothing needs it any more, so a prune should follow soon.
+/// What this run's repair of trees (see `tree_repair.rs`) means for the prune. The nodes report a lost stripe until a
+/// live set leaves it out, even if nothing needs it any more, so a prune should follow soon.
 #[derive(Clone, Copy)]
 struct RepairResult {
-    /// Snapshots were pointed to other copies of lost data.
+    /// Snapshots were pointed to other copies of lost chunks, such as those that a later backup has uploaded again.
     has_repaired: bool,
     /// Data was lost, but no snapshot needs it now.
     is_lost_data_unused: bool,
@@ -72,7 +73,8 @@ impl RepairResult {
 }
 
 impl AutoMaintenance<'_> {
-    /// Returns whether typical growth would use up the free space before data that is pruned today is released.
+    /// Returns whether typical growth would use up the free space before the space of data that is pruned today becomes
+    /// free. It also records the vault's size in `saved_state`.
     pub(crate) async fn is_low_on_space(&self, saved_state: &mut MaintenanceState) -> bool {
         let session = self.session;
         let scheme = self.session.scheme();
@@ -112,8 +114,9 @@ impl AutoMaintenance<'_> {
         replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add)
     }
 
-    /// Plans a prune if one is due, and runs it if it is worthwhile. An interrupted prune stays due. `repair_report` is
-    /// set if this run has found lost data, and has tried to point the snapshots to other copies of it.
+    /// Plans a prune if one is due, and runs it if it is worthwhile. Returns a sentence for the log if it has run. An
+    /// interrupted prune stays due. `repair_report` is set if this run has found lost data, and has tried to point the
+    /// snapshots to other copies of it.
     pub(crate) async fn prune(
         &self,
         saved_state: &mut MaintenanceState,
@@ -134,7 +137,8 @@ impl AutoMaintenance<'_> {
         let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed_bytes);
         let gain_divisor = if is_low_on_space { LOW_SPACE_MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
         let frees_enough = releasable_bytes > stored_bytes / gain_divisor;
-        // The new live set omits the lost stripes only if the plan has found none that is still needed.
+        // The new live set omits lost stripes if the repair has replaced references to them, or if neither the repair
+        // nor the plan has found one that is still needed.
         let omits_lost_stripes = repair.has_repaired || (repair.is_lost_data_unused && !prune.planned().lacks_data);
         let is_worthwhile = omits_lost_stripes || frees_enough || self.start_or_check_prune_interval(saved_state);
         if is_worthwhile {

@@ -47,8 +47,9 @@ pub struct MaintenanceState {
     /// The time of the last backup that was searched for large losses.
     #[serde(rename = "compared_ms")]
     pub(crate) last_compared_backup_ms: u64,
-    /// The ids of the snapshots that the last run made. Older versions stored here the last snapshot of each set of
-    /// paths under retention.
+    /// The ids of the snapshots that the last run made. They show where a scheduled series of backups has ended, if the
+    /// next run does not continue it. Older versions stored here the last snapshot of each set of paths under
+    /// retention.
     #[serde(rename = "series")]
     pub(crate) last_run_snapshot_ids: Vec<String>,
     /// When this computer first saw each backup of the other computers, and searched it for large losses.
@@ -130,8 +131,8 @@ impl From<FailureStreak> for (u64, u32) {
     }
 }
 
-/// Another computer whose backups this one will apply retention to, although nobody has asked for that there. The
-/// member is notified first, and has 30 days to object.
+/// Another computer whose backups this one will apply retention to, although the user has not turned retention on for
+/// it. The member is notified first, and has 30 days to object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PendingRetention {

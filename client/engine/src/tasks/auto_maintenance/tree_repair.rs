@@ -1,5 +1,5 @@
-//! The first step of automatic maintenance: after the nodes or a sample have reported lost data, repairs older
-//! snapshots by pointing them to other stored copies of the same chunks.
+//! The first step of automatic maintenance. After the nodes or the weekly *sample* (a read-back of random data) have
+//! shown a loss, it repairs older snapshots by pointing them to other stored copies of the same chunks.
 
 use super::{AutoMaintenance, MaintenanceState};
 use crate::session::TreeRepairReport;
@@ -7,7 +7,7 @@ use crate::tasks::TaskError;
 use crate::tasks::prune::repair_step;
 
 impl AutoMaintenance<'_> {
-    /// Runs the repair. Returns `None` if there is no sign of a loss, or if this key may not change snapshots.
+    /// Runs the repair. Returns `None` if there is no sign of a loss, or if this device may not change snapshots.
     pub(crate) async fn repair_trees(
         &self,
         saved_state: &MaintenanceState,
@@ -28,6 +28,7 @@ impl AutoMaintenance<'_> {
     /// Describes the repair for the log, or returns `None` if nothing was lost.
     pub(crate) fn describe_repair(&self, repaired: &TreeRepairReport) -> Option<String> {
         let mut text = repair_step::describe_repair(repaired)?;
+        // The nodes report the lost stripes as missing until a prune, and without retention the agent runs none.
         if self.retention.is_none() && repaired.damaged.is_empty() {
             text += " Run 'potluck prune', so that the machines stop missing it.";
         }

@@ -38,8 +38,8 @@ pub(super) struct LastVersionCheck<'a> {
 pub(super) struct RetentionOutcome {
     /// The keys of the snapshots to forget.
     pub(super) to_forget: Vec<Bytes>,
-    /// Some candidate is needed only for the deleted or rewritten files that it contains, whether or not it is
-    /// forgotten. The warning about low space uses this.
+    /// Only deleted or rewritten files would keep some candidate. It has been kept for them, or forgotten because space
+    /// is short. The warning about low space uses this.
     pub(super) has_deleted_or_rewritten_files: bool,
 }
 
@@ -230,8 +230,8 @@ impl LastVersionCheck<'_> {
         later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
-        // Skip the diff unless the gaps mention such a file. One may also have been carried over as the earlier version
-        // of a file that could not be read.
+        // Skip the diff unless the gaps mention such a file. A gap with `earlier_versions` may hide one too: the backup
+        // could not store that file, and took over its entry from the previous backup.
         let may_have_corrupt_file = gaps
             .all()
             .iter()
@@ -247,6 +247,8 @@ impl LastVersionCheck<'_> {
             // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
             let became_unstable = old.is_some_and(was_stable_while_read) && is_unstable_after_stable_version(new);
+            // The mark is a modification time. If the older backup has the same mark, its version is the altered one
+            // too.
             let became_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
             if !became_unstable && !became_altered {
                 continue;

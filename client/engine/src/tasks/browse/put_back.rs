@@ -58,6 +58,7 @@ impl BrowseSource {
     pub fn may_restore_in_place(&self, session: &Session) -> bool {
         // The live files have no original paths.
         let (Some(origin), Some(listed)) = (&self.origin, &self.snapshot) else { return false };
+        // The backup is of another computer with another home folder, so its paths do not belong on this one.
         let is_from_other_home_folder = origin.has_foreign_home;
         if is_from_other_home_folder {
             return false;

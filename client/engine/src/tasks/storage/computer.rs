@@ -203,7 +203,7 @@ impl<'a> LastBackups<'a> {
     }
 }
 
-/// Returns the child of `folder` on the way to `descendant`, such as `data/user/` for `home/` and `data/user/photos/`.
+/// Returns the child of `folder` on the way to `descendant`, such as `data/user/` for `data/` and `data/user/photos/`.
 /// Returns `None` if `descendant` does not lie below `folder`.
 fn child_leading_to(folder: &Bytes, descendant: &Bytes) -> Option<Bytes> {
     let relative_key = descendant.strip_prefix(&folder[..])?;

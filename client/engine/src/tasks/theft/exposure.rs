@@ -51,7 +51,8 @@ pub struct PhraseExposure {
 /// The file versions to read, keyed by search rank, path, and a serial number that distinguishes versions.
 type Candidates = BTreeMap<(u8, Bytes, u64), Entry>;
 
-/// Ranks a file by its name, from 0 (most likely to be a recovery sheet) to 3.
+/// Ranks a file by its name, from 0 (most likely to be a recovery sheet) to 3. The order is: a text file with one of
+/// the `NAME_HINTS`, any other file with a hint, a text file without one, and the rest.
 fn search_rank(key: &[u8]) -> u8 {
     let name = String::from_utf8_lossy(vault::path::name(key)).to_lowercase();
     let is_text = name.ends_with(".txt") || !name.contains('.');

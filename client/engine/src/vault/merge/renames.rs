@@ -2,6 +2,8 @@
 //!
 //! A tree does not record renames. The new name is guessed among the files that the renaming side has added: one with
 //! the old contents, or else one with the same file name. The guess moves nothing, so a wrong one costs only a message.
+//! For example, one side moves `a/cv.txt` to `b/cv.txt` while the other edits `a/cv.txt`. Both files stay, and are
+//! reported as one conflict.
 //!
 //! A *key* is a path, and the *base* is the sides' common ancestor. A *file group* is a Git repository, or a database
 //! with its journals; its *root* is the repository's folder or the database file.
@@ -23,7 +25,8 @@ use crate::vault::{NodeStore, VaultError, path};
 pub(crate) struct RenameSearch<C> {
     /// The old keys, each with the contents before the edit.
     edited: Vec<(Bytes, C)>,
-    /// For each way to match an edited file, the first added file that does so, if there is one yet.
+    /// The keys are the criteria of the edited files only. Each has the first added file that meets it, if there is one
+    /// yet.
     first_matches: BTreeMap<MatchCriterion<C>, Option<Bytes>>,
 }
 
@@ -35,7 +38,7 @@ enum MatchCriterion<C> {
     FileName(Bytes),
 }
 
-/// Returns the root of a file's group. An ordinary file is its own root.
+/// Returns the root of a file's group. An ordinary file, or a key without a group, is its own root.
 fn group_root(key: &Bytes) -> Bytes {
     FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone())
 }
@@ -75,8 +78,8 @@ impl<C: Copy + Ord> RenameSearch<C> {
             else {
                 continue;
             };
-            // Only a repository, whose root is a folder, is reported by its root. An ordinary file may merely be named
-            // like a database's journal.
+            // Only a repository, whose root is a folder, is reported by its root. A database's files are reported one
+            // by one, because an ordinary file may merely be named like a journal.
             let old_root = group_root(old_key);
             let new_root = group_root(new_key);
             let is_repository = old_root.ends_with(b"/") && new_root.ends_with(b"/");
@@ -99,7 +102,7 @@ pub(super) struct OrphanedEdit {
 }
 
 impl OrphanedEdit {
-    /// Returns the edit if only one side has the key, and has changed its contents since `base_entry_ignoring_moves`.
+    /// Returns the edit if only one side has the key, and its contents there differ from those of `base_entry`.
     pub(super) fn of(vault_keys: &VaultKeys, base_entry: Option<&Entry>, difference: &Difference) -> Option<Self> {
         let Difference { key, left: our_entry, right: their_entry } = difference;
         let edited = match (our_entry, their_entry) {
@@ -107,8 +110,8 @@ impl OrphanedEdit {
             _ => return None,
         };
         let old_contents = base_entry?.content_id(vault_keys);
-        // An ordinary file counts as a group of one. In a real group, only members that hold its data count, and not
-        // lock files and the like.
+        // `FileGroup::of` treats an ordinary file as a possible database, and so as a group of one. In a real group,
+        // only members that hold its data count, and not lock files and the like.
         let is_significant = FileGroup::of(key).is_some_and(|group| group.is_significant(key, edited.size));
         let is_edited = is_significant && edited.content_id(vault_keys) != old_contents;
         is_edited.then(|| Self { key: key.clone(), old_contents, is_ours: our_entry.is_some() })

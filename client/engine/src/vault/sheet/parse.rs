@@ -109,7 +109,8 @@ impl SheetKeys {
     }
 }
 
-/// Strips a line's comment. `#12` numbers a word, but `#12ab34cd` is a key that was struck out.
+/// Returns a line without its comment. A leading `#12` only numbers a word. A line such as `#12ab34cd` is a key that
+/// was struck out, and is dropped entirely.
 fn uncommented(line: &str) -> &str {
     let first_group = line.trim_start().strip_prefix('#').and_then(|rest| alphanumeric_groups(rest).into_iter().next());
     if first_group.is_some_and(|group| group.len() > MAX_WORD_NUMBER_LEN) { "" } else { phrase::uncommented(line) }
@@ -161,8 +162,8 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
     let written = &text[groups[first].start..groups[last].end];
     // These characters belong to an address or to a numbered list, and never separate the groups of a key.
     let spans_other_text = written.contains(['.', ')', '@']);
-    // The word "face" consists of hex digits. In "face 0007 0e15 …", a key that began with it would end one group
-    // early, in the middle of a run of like groups. So a key may neither begin nor end there.
+    // The word "face" consists of hex digits. In "face 0007 0e15 …", a key that began with "face" would miss the real
+    // key's last group. So a key may neither begin nor end within a run of hex groups of equal length.
     if spans_other_text || continues_hex_run(text, groups, first) || continues_hex_run(text, groups, last + 1) {
         return None;
     }
@@ -199,7 +200,7 @@ fn is_hex_group(text: &str, group: &Range<usize>) -> bool {
     normalize_hex(&text[group.clone()]).bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
+/// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a DNS name.
 fn parse_node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueError> {
     let (first, mut rest) = parse_address(text)?;
     let mut node = SheetNode::at(key, Vec::new());
@@ -231,7 +232,8 @@ fn parse_address(text: &str) -> Result<(Address, &str), ParseValueError> {
 
     if let Some((port, after_port)) = separate_port(rest) {
         let address_with_port = parse_with_default_port(port)?;
-        // In "192.0.2.7:4811 12", the address has a port of its own, and the 12 belongs to the following text.
+        // `port` is only the default. In "192.0.2.7:4811 12", the address keeps a port of its own, and the 12 belongs
+        // to the following text.
         if address_with_port.port() == port {
             return Ok((address_with_port, after_port));
         }

@@ -5,8 +5,9 @@
 //! a *level*, which comes from its hash. After a key of level 0 the leaf goes on. Level 1 closes the leaf, level 2
 //! closes the leaf and its parent, and so on. The nodes at the *right edge* are closed by the end of the tree.
 //!
-//! A subtree is *touched* if a change falls into its range of keys. An untouched subtree is reused whole if no node
-//! below its height is partly filled.
+//! The old tree is walked in key order. A subtree is *touched* if a change falls into its range of keys. An untouched
+//! subtree is reused whole, unless the builder has a partly filled node at or below its height, which the subtree's
+//! first items must join. Every other subtree is loaded, and the changes are merged into its leaves.
 
 use std::iter::Peekable;
 
@@ -87,6 +88,7 @@ where
             NodeItems::Entries(entries) => merge_leaf(&mut builder, entries, &mut changes).await?,
         }
     }
+    // The remaining changes have keys beyond the old tree's last key.
     while let Some((new_key, new_entry)) = changes.take_if(|_| true)? {
         builder.add_unless_removed(new_key, new_entry).await?;
     }
@@ -222,7 +224,7 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
         self.children[height].push((last, subtree));
     }
 
-    /// Closes the nodes at heights `from..to`.
+    /// Closes the nodes at heights `from..to`. A key of level L closes those at heights `0..L`.
     async fn close_nodes(&mut self, from: u8, to: u8) -> Result<(), VaultError> {
         for height in from..to {
             self.write(height).await?;

@@ -93,7 +93,7 @@ impl<'k> Diff<'k> {
     pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         let (broken, other) = self.sides();
         match broken.peek()? {
-            // Appending a zero byte gives the first key after the unreadable subtree.
+            // `last` is the unreadable subtree's last key. Appending a zero byte gives the first key after it.
             TreeItem::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
             TreeItem::Subtree(None, _) => while other.pop().is_some() {},
             TreeItem::Entry(..) => {}

@@ -34,12 +34,13 @@ const CUT_BITS: u32 = 5;
 /// Bytes of such an average node.
 const TYPICAL_NODE_LEN: usize = 8 << 10;
 
-/// Returns a key's level: how many nodes, from its leaf upwards, end at this key. It is 0 for most keys.
+/// Returns a key's level: how many nodes, from its leaf upwards, end at this key. It is 0 for most keys. A key of level
+/// 2 is the last in its leaf, and that leaf is the last in its parent.
 pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {
     let hash = blake3::keyed_hash(&keys.tree_cut, key);
     let mut first = [0; 8];
     first.copy_from_slice(&hash.as_bytes()[..8]);
-    // At most 64 / 5.
+    // The level is at most 64 / 5, so the cast is safe.
     (u64::from_be_bytes(first).leading_zeros() / CUT_BITS) as u8
 }
 
@@ -168,6 +169,7 @@ fn read_key(decoder: &mut Decoder<'_>, previous: &[u8]) -> Result<Vec<u8>, Decod
 }
 
 impl StoredObject for TreeNode {
+    /// Hashes the node's contents without their locations, so that moving chunks changes no id.
     fn id(&self, keys: &VaultKeys) -> ChunkId {
         let mut encoder = Encoder::with_capacity(TYPICAL_NODE_LEN);
         let mut scratch = EntryBuffers::default();
@@ -187,6 +189,7 @@ impl StoredObject for TreeNode {
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
+    /// Encodes the node. Fails if it points into another stripe that has no id yet.
     fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(NODE_VERSION).u8(self.height);

@@ -1,7 +1,8 @@
 //! Reads a vault's search tree in the order of its keys (paths), loading tree nodes as they are needed.
 //!
 //! There are three iterators: `Walk` over all nodes and entries, `Scan` over the entries with a prefix, and `Listing`
-//! over one directory's children. After an error, each can retry or skip the unreadable subtree.
+//! over one directory's children. Each keeps its position in a `Walker`. After an error, each can retry or skip the
+//! unreadable subtree.
 
 use bytes::Bytes;
 
@@ -87,7 +88,7 @@ impl<'k> Walker<'k> {
         ahead.map(|(_, child)| child).collect()
     }
 
-    /// Replaces the subtree on top with its items. After an error it stays on top.
+    /// Replaces the subtree on top with its items, and prefetches the nodes below it. After an error it stays on top.
     pub(super) async fn open<S: NodeStore>(&mut self, store: &S) -> Result<(), VaultError> {
         let Some(TreeItem::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
         let node = TreeNode::load(store, self.keys, subtree).await?;
@@ -239,6 +240,7 @@ impl<'k> Listing<'k> {
 
     /// Skips all children up to and including this one.
     pub(crate) fn resume_after(&mut self, child: &[u8]) {
+        // Seek past a directory's contents, or to the first key after a file, which is its key plus a zero byte.
         let next = if child.ends_with(b"/") { after_prefix(child) } else { None };
         self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.walker.prefix.clone()));
     }
