@@ -14,7 +14,7 @@
 //! | *seems unreachable* | it leaves packets unacknowledged (is silent), or takes too long to connect | packets |
 //! | is *reachable* | it is up, is not down, and does not seem unreachable | all three |
 //!
-//! So a node whose call has just failed is neither up nor down.
+//! Up and down are therefore not opposites: a node whose call has just failed is neither.
 
 pub mod address;
 mod audit;
@@ -78,8 +78,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks for a new connection.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Probing is skipped if there are more than this many unconnected nodes for each node that is needed. Enough nodes
-/// then remain even if half of them have gone since gossip reported them up.
+/// Probing is skipped if the nodes that are up but not yet connected outnumber the needed ones by over this factor.
+/// Enough nodes then remain even if half of them have gone since gossip reported them up.
 const AMPLE_NODES_FACTOR: usize = 2;
 
 /// The arguments of [`Cluster::new`].
@@ -114,7 +114,8 @@ pub struct Cluster {
     pending_enrollments: Arc<PendingEnrollments>,
     /// Decides the order of large uploads, and which of them go through a helper node.
     write_schedule: Arc<helpers::SharedWriteSchedule>,
-    /// Folders that are read instead of the nodes, and the vault's copies on external disks, which get each new stripe.
+    /// Local folders: those from which stripes are read before the nodes are asked, and those to which new stripes are
+    /// copied.
     local_sources: Arc<local_sources::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     critical_zone: Arc<OnceLock<String>>,
@@ -225,7 +226,8 @@ impl Cluster {
             .await
     }
 
-    /// Sends a request to all connected nodes, and waits until half of them have replied or failed.
+    /// Sends a request to all connected nodes, and waits until half of them have replied or failed. It is for reports
+    /// that need not reach every node, so the other calls are cancelled and a slow node does not delay the caller.
     pub(crate) async fn notify_connected(&self, request: &wire::request::Kind, timeout: Duration) {
         let nodes = Vec::from_iter(self.reachable_nodes().into_iter().filter(|node| self.calls.is_connected(node)));
         let calls = FuturesUnordered::from_iter(
@@ -321,9 +323,9 @@ impl Cluster {
         }
     }
 
-    /// Records a failure for each node that is up but seems unreachable, so that it stops counting as up. The time for
-    /// which a node may be silent grows with the slowest round trip. Without the record, a dead node could therefore
-    /// seem reachable again a moment later.
+    /// Keeps the nodes that seem unreachable from counting as up for a while, by recording a failure for each.
+    /// Otherwise a dead node could seem reachable again a moment later, because the time allowed for connecting grows
+    /// with the slowest round trip.
     fn record_unreachable_nodes(&self) {
         for node in self.members().view().up {
             if self.calls.seems_unreachable(&node) {

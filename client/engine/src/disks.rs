@@ -103,8 +103,8 @@ impl MountedDisks {
         self.volumes.get(path).map(|(kind, _)| *kind)
     }
 
-    /// Returns whether a disk or a share is mounted at exactly this path. In-memory and kernel file systems do not
-    /// count.
+    /// Returns whether a disk or a network share is mounted at exactly this path. In-memory and kernel file systems do
+    /// not count.
     pub(crate) fn is_persistent_at(&self, path: &Path) -> bool {
         self.volumes.get(path).is_some_and(|(kind, volume)| !kind.is_device() || is_on_drive(volume))
     }
@@ -126,7 +126,8 @@ impl MountedDisks {
         Some(disk_id? + &volume.subfolder)
     }
 
-    /// Returns the mount point of the disk that an absolute path lies on, unless the `other` path is below it too.
+    /// Returns the mount point of the disk that an absolute path lies on, unless the `other` path is below it too. With
+    /// the home folder as `other`, for example, only a path on a separate disk has a result.
     pub(crate) fn mount_point_unless_shared(&self, path: &Path, other: &Path) -> Option<PathBuf> {
         let point = path.ancestors().find(|above| self.volumes.contains_key(*above))?;
         (!other.starts_with(point)).then(|| point.into())

@@ -3,7 +3,8 @@
 //!
 //! Programs see the *view*. Its *overlay* lays the local changes over the *base*, a committed state of the vault. The
 //! *staging* is the journal on the local disk that keeps those changes until they are committed. The volume runs the
-//! view's operations, uploads staged changes, and follows other devices' commits.
+//! view's operations, uploads staged changes, and follows other devices' commits. To *rebase* is to put the staged
+//! changes onto a newer base. A base is *pinned* if the local cache must keep its tree.
 //!
 //! An operation on the view is synchronous. If it needs something from the network, such as a tree node (a page of the
 //! vault's tree), it aborts with an `Interruption` that says what. `Volume::with_view` then fetches that, and runs the
@@ -73,6 +74,7 @@ pub struct Volume {
     /// The read-ahead state of each open file, by file handle.
     readers: Mutex<HashMap<u64, HandleReader>>,
     notifier: EventNotifier,
+    /// Decides for how long operations wait for an unreachable cluster.
     connectivity: connectivity::Connectivity,
     /// The newest state of the vault that has been read from the cluster.
     newest: watch::Sender<State>,
@@ -83,7 +85,7 @@ pub struct Volume {
     /// Words the advice for a write that is refused for lack of space.
     shortage_advisor: shortage::ShortageAdvisor,
     uploads: Mutex<UploadStatus>,
-    /// Held during an upload, so that only one runs.
+    /// Held during an upload, so that only one runs. Its value is the position up to which all changes are committed.
     upload_lock: tokio::sync::Mutex<CommittedPosition>,
     /// Held while the base is compared with a newer state and replaced.
     rebase_lock: tokio::sync::Mutex<()>,
@@ -91,11 +93,12 @@ pub struct Volume {
     state_file_lock: Arc<tokio::sync::Mutex<()>>,
     /// Requests an immediate upload, because the staging is filling up or holds a large amount of data.
     upload_requested: Notify,
-    /// Signals that a write is about to be staged.
+    /// Wakes the task that syncs the journal, when a write has passed the check for space and is about to be staged.
     write_admitted: Notify,
 }
 
-/// Whether this device can reach the cluster.
+/// Whether any node answers and admits this device. It decides only which event the user gets, whereas `Connectivity`
+/// tracks whether a quorum answers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     Online,
@@ -222,6 +225,7 @@ impl Volume {
     /// Reads the vault's newest state as the successor of `old_base`, and reports new conflicts.
     async fn fetch_next_base(&self, old_base: &BaseState) -> Result<BaseState, SessionError> {
         let state = self.session.history().confirmed_state().await;
+        // Any error other than too few replies still shows that the cluster is reachable.
         let has_quorum = !matches!(state, Err(SessionError::NoQuorum(StaleReason::TooFew { .. })));
         self.connectivity.record_contact(has_quorum);
         let state = state?;
@@ -241,7 +245,7 @@ impl Volume {
     /// Reports the conflict copies that are new in `new_base`. A conflict copy is a renamed version of a file that two
     /// devices have changed.
     async fn report_new_conflicts(&self, old_base: &BaseState, new_base: &BaseState) {
-        // First the copies that other devices have committed. Before any head has been read, all would look new.
+        // First the copies that other devices have committed. If the old base has no commit, all would look new.
         if old_base.state.head_count > 0 {
             let mut new_copies = new_conflicts(&old_base.reader, &new_base.reader).await;
             // A copy that is staged here was made by a rename or a copy in this mount.

@@ -63,6 +63,7 @@ impl StripeCache {
         }
         let mut known = CachedStripe::default();
         change(&mut known);
+        // Each entry costs 1, so the cache's limit is a number of stripes.
         stripes.insert(*stripe, known, 1);
     }
 

@@ -2,10 +2,18 @@
 //!
 //! Each call gets a per-node concurrency limit and a deadline, and its outcome updates the node's liveness and latency.
 //!
-//! - A node's *silence* is how long it has left packets unacknowledged beyond its round trip.
+//! - A node's *silence* is how long its acknowledgement is overdue. If one is expected after 30 ms and none has come
+//!   after 500 ms, the silence is 470 ms.
 //! - A node is *down* if the other nodes report that they cannot reach it.
 //! - To *hedge* is to send the request to a second node because the first is late.
 //! - A *put* is the upload of a stripe.
+//!
+//! | from a silence of | what happens |
+//! |---|---|
+//! | `MIN_HEDGE_DELAY` | reads ask another node too |
+//! | `BRIEF_WAIT` | `unless_silent` gives up on a node that is down |
+//! | `SUSPECT_AFTER` | the node seems unreachable |
+//! | `GIVE_UP_AFTER` | `unless_silent` gives up on any node |
 
 mod latency;
 
@@ -51,7 +59,8 @@ pub(super) const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 1 << 10;
 
-/// A node seems unreachable while a connection attempt's age is in this range. After that it is tried again.
+/// A node seems unreachable once a connection attempt has lasted until the start of this range. An attempt that is
+/// older than the end of the range is disregarded, so that the node is tried again.
 const SLOW_DIAL: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
 
 /// After this much silence beyond the round trip, a node seems unreachable, although only the end of the connection
@@ -131,11 +140,13 @@ pub(super) struct NodeCalls {
     node_states: Mutex<BTreeMap<NodeId, Arc<NodeCallState>>>,
     /// Bytes of puts in flight.
     pub(super) put_budget: ByteBudget,
+    /// Limits how many shards are uploaded at once.
     pub(super) uplink: Uplink,
     /// Notified when an operation must be retried for lack of nodes.
     pub(super) stalled: Notify,
     /// Permits for `send_in_background`.
     reports: Arc<Semaphore>,
+    /// Permits for head writes that continue after their quorum.
     background_writes: Arc<Semaphore>,
     /// Notified when a call ends.
     ended: Notify,
@@ -194,7 +205,7 @@ impl NodeCalls {
         self.endpoint.silence((*node).into())
     }
 
-    /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
+    /// Whether a node seems unreachable: it has been silent for `SUSPECT_AFTER`, or connecting takes too long.
     pub(super) fn seems_unreachable(&self, node: &NodeId) -> bool {
         let since = *self.node_state(*node).dialling_since.lock();
         let is_dial_slow = since.is_some_and(|since| SLOW_DIAL.contains(&since.elapsed())) && !self.is_connected(node);
@@ -248,6 +259,7 @@ impl NodeCalls {
         ConnectionInfo {
             distance: self.distance(node),
             round_trip: self.round_trip(node),
+            // The hedge delay for zero bytes is the node's latency without any transfer time.
             usual_latency: self.node_state(*node).hedge_after(0),
             is_silent: self.silence(node) >= MIN_HEDGE_DELAY,
         }
@@ -264,8 +276,10 @@ impl NodeCalls {
         match self.silence(&node) {
             // The connection attempt is already overdue.
             silence if silence >= MIN_HEDGE_DELAY && !self.is_connected(&node) => Duration::ZERO,
+            // The connected node has stopped acknowledging packets, so its usual latency is no guide.
             silence if silence >= MIN_HEDGE_DELAY => MIN_HEDGE_DELAY,
             _ if self.is_connected(&node) => after,
+            // The node may be away, so limit the wait for its connection.
             _ => after.min(MAX_UNCONNECTED_HEDGE),
         }
     }
@@ -305,7 +319,8 @@ impl NodeCalls {
         }
     }
 
-    /// Calls a node. `time_limit` includes the wait for a permit.
+    /// Calls a node, and updates its liveness and its latency from the outcome. `time_limit` includes the wait for a
+    /// permit.
     pub(super) async fn call(
         &self,
         node: NodeId,

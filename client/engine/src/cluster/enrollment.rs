@@ -5,8 +5,9 @@
 //! check of the vault enrolls the stripes that it found short of shards.
 //!
 //! Each prune publishes a live set with the next number, which removes the stripes that it omits from the inventory.
-//! But a live set cannot list stripes that are younger than itself. So an enrollment carries a live set's number: a
-//! stripe that is enrolled with number 7 is not removed by live set 6, even if that reaches the node later.
+//! But a live set cannot list stripes that are younger than itself. So an enrollment carries a live set's number, and
+//! only a live set with a higher number can remove the stripe. One that is enrolled with number 7 survives live sets 6
+//! and 7, even if they reach the node later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,7 +62,8 @@ impl StripeWriter<'_> {
     pub(super) async fn queue_enrollment(self, header: &SignedHeader, live_set_number: u64, spare_shards: usize) {
         let enrolled = wire::Enrolled {
             stripe: Bytes::copy_from_slice(header.id().as_bytes()),
-            // `born` is the number of the newest live set that the writer knew when it made the stripe.
+            // `born` is the number of the newest live set that the writer knew when it made the stripe. The stripe
+            // was needed at both numbers, and the higher one protects it from more live sets.
             live_set: live_set_number.max(header.born),
             bytes: header.data_len,
             spare: Some(spare_shards as u32),
@@ -98,8 +100,9 @@ impl StripeWriter<'_> {
         }
     }
 
-    /// Enrolls stripes a second time. The live set with this number has omitted them, and so may have removed them from
-    /// the inventory. They have turned out to be needed, and the nodes now protect them from deletion.
+    /// Enrolls stripes again that the live set with this number has omitted, and so may have removed from the
+    /// inventory. They have turned out to be needed, and the caller has asked their holders not to delete them.
+    /// Enrolling them with that same number exempts them from that live set.
     pub(crate) async fn re_enroll_protected(self, vault: VaultId, stripes: &[StripeId], live_set_number: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.cluster.members().view().replica_list(&vault).members().collect();

@@ -41,8 +41,8 @@ const POOL_LIMIT: usize = 8 << 20;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
-/// When to verify bytes that come from a local source or were rebuilt from parity. Bytes from a node are always
-/// verified at once, because concurrent reads reuse the same blocks.
+/// When to verify bytes that come from a local source or were rebuilt from parity. The blocks that a node sends are
+/// always verified on arrival, because they are shared with other reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VerifyWhen {
     /// Before they are returned.
@@ -110,7 +110,8 @@ impl<'c> StripeReader<'c> {
     /// Salvages the blocks that can still be decoded after a read of the stripe has failed, each with its offset in the
     /// data.
     ///
-    /// Returns `None` if no node has sent the header. That excludes local folders, whose bytes may be unverified.
+    /// Returns `None` if no node has sent the header. So nothing is salvaged from a stripe that is known only from
+    /// local folders, whose bytes may be unverified.
     pub(crate) async fn salvage_blocks(self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
         let header = self.cluster.cache.header(&stripe)?;
         let shard_len = u64::from(header.shard_len);
@@ -119,6 +120,7 @@ impl<'c> StripeReader<'c> {
         // Row by row, so that the reads of one row share its blocks.
         for offset in (0..shard_len).step_by(BLOCK_LEN) {
             let block_len = (shard_len - offset).min(BLOCK_LEN as u64);
+            // The row's block in each data shard. Those lie `shard_len` bytes apart in the stripe's data.
             for start in (offset..data_len).step_by(header.shard_len as usize) {
                 let read = self.read_after_failure(stripe, start..data_len.min(start + block_len), VerifyWhen::Now, 0);
                 reads.push(async move { Some((start, read.await.ok()?.join())) });
@@ -217,8 +219,9 @@ impl<'c> StripeReader<'c> {
         decoding.await.map_err(|error| ReadError::Internal(error.to_string()))?
     }
 
-    /// Reads a range from the data shards alone, bypassing the schedule. This is the last resort if rebuilt bytes are
-    /// wrong: a writer with faulty memory may have signed wrong parity beside intact data.
+    /// Reads a range from the data shards alone, by asking their holders directly instead of through the read schedule.
+    /// This is the last resort if rebuilt bytes are wrong: a writer with faulty memory may have signed wrong parity
+    /// beside intact data. Returns `None` if a needed data shard is unavailable or damaged.
     pub(crate) async fn read_without_parity(self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
         let header = self.cluster.cache.header(&stripe)?;
         let mut holders = self.search_holders(&header, SearchScope::Up).concat().await;
@@ -228,6 +231,7 @@ impl<'c> StripeReader<'c> {
         let mut buffers = Vec::new();
         for (index, part) in StripeLayout::of(&header).shard_ranges(&range) {
             let (_, node) = *holders.iter().find(|(held_index, _)| *held_index == index)?;
+            // Nodes serve whole blocks, so fetch the blocks around `part` and cut it out of them.
             let range = widen_to_blocks(part.start, part.end - part.start, header.shard_len.into());
             let wanted_bytes = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let request = ShardRequest { stripe, index, node, range, expected: Duration::ZERO };
@@ -259,7 +263,8 @@ fn decode(header: &SignedHeader, segments: Vec<DataSegment>) -> Result<StripeByt
     segments.into_iter().map(decode).collect::<Result<_, _>>().map(StripeBytes)
 }
 
-/// Whether the whole shards in this range of data match their hashes. They do unless the writer's parity was wrong.
+/// Whether the data shards that lie wholly within `range` match their hashes. They do unless the writer's parity was
+/// wrong. A partly covered shard cannot be hashed, and is skipped.
 fn shard_hashes_match(header: &SignedHeader, range: &Range<u64>, data: &StripeBytes) -> bool {
     let shard_len = u64::from(header.shard_len);
     (range.start.div_ceil(shard_len)..range.end.div_ceil(shard_len)).all(|index| {

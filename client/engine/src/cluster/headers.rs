@@ -188,7 +188,8 @@ impl StripeReader<'_> {
     }
 
     /// Asks a node for its shards of up to `wire::HAVE_LIMIT` stripes. Returns `None` if it does not answer. If
-    /// `protect_from_live_set` is the number of a live set, the node also protects the shards from being deleted by it.
+    /// `protect_from_live_set` is the number of a live set (a prune's list of needed stripes), the node also keeps the
+    /// shards although that live set omits them.
     pub(super) async fn holdings_of(
         self,
         node: NodeId,

@@ -1,4 +1,5 @@
-//! Reads and writes a vault's heads. All head replicas are asked, and a quorum decides.
+//! Reads and writes a vault's heads, the signed pointers to its commits. All head replicas are asked, and a quorum
+//! decides.
 //!
 //! `quorum` evaluates the replies. This file makes the calls, and retries until a deadline. Without a quorum, a read is
 //! marked as possibly stale and a write fails.
@@ -128,8 +129,8 @@ impl StaleReason {
 pub struct HeadWritten {
     /// Replicas that have it on disk.
     pub replicas: usize,
-    /// Whether a quorum of those replicas is settled. If not, the write has also reached a quorum of each earlier
-    /// replica list from which the unsettled replicas have yet to catch up.
+    /// Whether a quorum of those replicas is settled. If not, some are still catching up with an earlier replica list,
+    /// and the write has reached a quorum of that list too.
     pub settled: bool,
     /// Heads of concurrent writers, to be merged.
     pub(crate) concurrent: Vec<SignedHead>,
@@ -141,7 +142,8 @@ pub enum WriteHeadError {
     /// A newer head supersedes this one. Read, merge and commit again; nothing was lost.
     #[error("a newer state is known: read it and commit again")]
     Superseded(Vec<SignedHead>),
-    /// A prune has published a newer live set, which the head must be based on. Nothing was written.
+    /// A prune has published a newer live set (its list of needed stripes), which the head must be based on. Nothing
+    /// was written.
     #[error("another device has pruned the vault: {0}")]
     StaleLiveSet(String),
     /// So many replicas refused that a quorum is impossible.
@@ -262,11 +264,12 @@ impl HeadClient<'_> {
     /// Notifies the replicas that the vault is being created, so that they have nothing to catch up with.
     ///
     /// Suppose that node C has joined A and B, and B is down. C would look for the vault's heads on a quorum of the
-    /// list before it joined, which is both A and B. So C could not settle, although A and C are enough for a write.
+    /// earlier list, and that needs both A and B. So C could not settle, although A and C are enough for a write.
     pub(crate) async fn announce_new_vault(self, vault: VaultId) {
         let list = self.cluster.members().view().replica_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let id = Bytes::copy_from_slice(list.id().as_bytes());
+        // There is no RPC for the announcement. It is a read with the flag `is_new`.
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
         let notify = async |node: NodeId| {
             // The node's member table may lack the vault, or the newest member.
@@ -282,7 +285,7 @@ impl HeadClient<'_> {
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(self, vault: VaultId) -> HeadsRead {
-        // Without nodes, the heads come from a copy in a folder.
+        // If local folders replace the cluster (`--from` without nodes), the heads come from them.
         if let Some(local) = self.cluster.local_heads() {
             return HeadsRead { heads: local.maximal, stale: None, may_have_lost_heads: false };
         }
@@ -297,8 +300,9 @@ impl HeadClient<'_> {
         attempt.run().await
     }
 
-    /// Returns the earlier heads of guests (devices that only add snapshots) that no owner's head supersedes yet,
-    /// oldest first. Waits for a quorum plus `QUORUM_GRACE_PERIOD`.
+    /// Returns the heads that guests (devices that only add snapshots) have since replaced, and that no owner has
+    /// merged yet, oldest first. They matter because a guest's newest head may lack their snapshots. Waits for a quorum
+    /// plus `QUORUM_GRACE_PERIOD`.
     pub(crate) async fn unmerged_guest_heads(self, vault: VaultId) -> Vec<SignedHead> {
         if let Some(local) = self.cluster.local_heads() {
             return local.earlier_guest_heads;
@@ -435,6 +439,7 @@ impl HeadClient<'_> {
                     return Err(WriteHeadError::StaleLiveSet(error.message));
                 }
                 WriteOutcome::Refused(error) => return Err(WriteHeadError::Refused(error)),
+                // Wake `Cluster::wait_for_stall`, whose caller can report the nodes that the write waits for.
                 WriteOutcome::Undecided if started_at.elapsed() >= STALL_THRESHOLD => {
                     self.cluster.calls.stalled.notify_waiters()
                 }

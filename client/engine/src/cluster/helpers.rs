@@ -104,8 +104,8 @@ impl ScheduledUpload<'_> {
     }
 
     /// Builds the request that tells a helper which node gets which shard. The target of a shard for the LAN stays
-    /// empty. The helper passes `enrolls` on to the holders: it says that the writer will register the stripe in the
-    /// inventory.
+    /// empty. The helper passes `enrolls` on to the holders: it says that the writer will itself register the stripe in
+    /// the vault's inventory, the list of stripes that must exist.
     fn spread_request(
         &self,
         header: &SignedHeader,
@@ -266,14 +266,14 @@ impl<'c> StripeWriter<'c> {
     }
 }
 
-/// Whether a stripe is eligible for a helper. `newest_live_set` is the number of the last prune's live set, as far as
-/// the writer knows.
+/// Whether a stripe is eligible for a helper. Any other stripe bypasses the write schedule too. `newest_live_set` is
+/// the number that the last prune gave its list of needed stripes, as far as the writer knows.
 fn may_use_helper(header: &SignedHeader, remote_shard_count: usize, newest_live_set: u64) -> bool {
     // The helper must get k shards' worth of data, so it saves traffic only if more than k shards are remote.
     let saves_traffic = remote_shard_count > header.scheme.k();
-    // Holders must learn that the stripe is still needed after the last prune, or they may delete it as garbage. The
-    // signed header says so if the stripe was made (`born`) after that prune. Otherwise only the unsigned request does,
-    // and nothing would prove that a helper had passed it on.
+    // A stripe that was made (`born`) before the last prune is not delegated. Its holders must learn that it is still
+    // needed, or they may delete it as garbage. Only the unsigned request says so, and nothing would prove that a
+    // helper had passed it on. For a newer stripe, the signed header says it.
     let header_names_newest_live_set = newest_live_set <= header.born;
     header.data_len >= MIN_HELPED_BYTES && saves_traffic && header_names_newest_live_set
 }

@@ -5,9 +5,11 @@
 //! handshakes) must be `ClientGate::anonymous`, which presents no certificate and admits only nodes of the cluster. A
 //! device that has a certificate uses `fetch_members`.
 //!
-//! A *short token* is an invite that holds only a secret and some bootstrap addresses. It admits either one more
-//! device, or a node and a vault, which redeem it separately. A *contact* is a node that the printed recovery sheet
-//! lists.
+//! A *short token* is an invite that holds only a secret and some bootstrap addresses. One kind admits one more device
+//! to a vault. The other admits a new member, and has two parts: the member's node and their vault each redeem one.
+//!
+//! A *claim* presents an invite to a node, and says what the client wants for it, such as a certificate or only a
+//! preview. A *contact* is a node that the printed recovery sheet lists.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -62,7 +64,7 @@ pub enum JoinError {
          the cluster's key, and that it is the right cluster"
     )]
     UnknownVault,
-    /// The node at a bare address names a cluster, and no head of the vault confirms it.
+    /// The node at an address that the user has given names a cluster, and no head of the vault confirms it.
     #[error(
         "the node at that address shows nothing that the vault's own devices have signed, so it is not believed: try \
          another member, or again when more nodes are up"
@@ -90,7 +92,7 @@ pub enum JoinError {
     BadAnswer(String),
 }
 
-/// Redeems an invite for the vault as which `endpoint` authenticates. Returns the vault's certificate and the members.
+/// Redeems an invite for the vault whose key `endpoint` uses. Returns the vault's certificate and the members.
 ///
 /// Repeating it with the same key returns the same certificate. `now_ms` is local time in milliseconds since 1970.
 pub async fn redeem_vault(
@@ -137,7 +139,7 @@ pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<w
     }
 }
 
-/// Cancels the parts of a short token that have not been redeemed.
+/// Cancels the parts of a short token (for the node, for the vault) that have not been redeemed.
 pub(crate) async fn cancel_token(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
     match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::VoidRest).await {
         Ok(_) => Ok(()),
@@ -145,8 +147,8 @@ pub(crate) async fn cancel_token(endpoint: &Endpoint, token: &ShortToken) -> Res
     }
 }
 
-/// Notifies the inviter that the invited person is a returning member, whose vault `endpoint` authenticates as. The
-/// node that has joined with the token then replaces that member's absent node.
+/// Claims a short token for a returning member, whose vault key `endpoint` uses. The node that has joined with the
+/// token then replaces that member's absent node.
 ///
 /// Returns the member table from the reply. The table is empty if the reply has none, or if the token has been used up
 /// already.
@@ -168,8 +170,8 @@ pub(crate) async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) ->
     }
 }
 
-/// Fetches the members and the certificate of the vault as which `endpoint` authenticates. Asks all contacts at once
-/// and merges the answers that arrive soon, since a single malicious node could list only its accomplices.
+/// Fetches the members, and the certificate of the vault whose key `endpoint` uses. Asks all contacts at once and
+/// merges the answers that arrive soon, since a single malicious node could list only its accomplices.
 pub(crate) async fn fetch_vault(
     endpoint: &Endpoint,
     cluster: ClusterId,

@@ -104,8 +104,9 @@ impl Cluster {
         self.require_if_local_only(stripe, self.ask_sources(move |folders| folders.header(&stripe)).await)
     }
 
-    /// Reads a range of a stripe from the sources, using only blocks that meet `preferred_trust`. If there are no
-    /// nodes, it falls back to damaged shards: each chunk has its own authentication tag, and most are intact.
+    /// Reads a range of a stripe from the sources, and checks its blocks as strictly as `preferred_trust` says. If
+    /// there are no nodes, it falls back to damaged shards: each chunk has its own authentication tag, and most are
+    /// intact.
     pub(super) async fn read_local(
         &self,
         stripe: StripeId,

@@ -31,8 +31,9 @@ pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(3);
 const CENSUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's census says about a vault's data. If nodes disagree, the last variant wins: a finished census
-/// outranks an unfinished one, and a loss outranks its absence.
+/// What one node's census says about whether a vault has unreadable stripes. Such a stripe need not be lost for good,
+/// since its holders may return. If nodes disagree, the last variant wins: a finished census outranks an unfinished
+/// one, and a loss outranks its absence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
     /// The node reports no loss, but may not know all stripes.

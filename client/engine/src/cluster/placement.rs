@@ -46,7 +46,8 @@ pub(super) enum PutOutcome {
     TooFew,
 }
 
-/// What a put has done with one node. `index` is that of the shard, and `mark_slow_nodes` sets the two flags.
+/// What a put has done with one node. `index` is that of the shard. `mark_slow_nodes` sets `is_slow`, so that a spare
+/// may get the shard too, and `is_long_silent`, so that the put waits for the node only if it would otherwise fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CandidateState {
     Untried,
@@ -98,9 +99,11 @@ pub(super) struct Placement {
     slowest_success: Duration,
 }
 
-/// Swaps ready `vetted` nodes (long-standing members) in for other homes, until k + 1 shards go to vetted nodes. The
-/// stripe is then readable without the new nodes and the one that invited them. A displaced home becomes a spare, and
-/// gets its shard later from repair. Each node's flag says whether it is ready.
+/// Swaps ready `vetted` nodes (long-standing members) in for other homes, until k + 1 shards go to vetted nodes.
+///
+/// One member could invite many new nodes, and then withdraw them together with their own. The stripe must still be
+/// readable then. With 2+2 and two vetted homes, for example, one of the other two homes is replaced. A displaced home
+/// becomes a spare, and gets its shard later from repair.
 pub(super) fn prefer_vetted(
     scheme: Scheme,
     preference_list: &mut Vec<(NodeId, bool)>,
@@ -193,6 +196,7 @@ impl Placement {
             return None;
         }
         let is_usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
+        // The home of a shard is at the position that equals the shard's index.
         if self.candidates.get(index).is_some_and(is_usable) {
             return Some(index);
         }
@@ -342,7 +346,7 @@ impl Placement {
         if self.candidates.iter().any(sending) || self.retries().next().is_some() {
             return None;
         }
-        // Wait for nodes that seem down only if the put would otherwise fail.
+        // Wait for nodes that have long been silent only if the put would otherwise fail.
         let outcome = self.outcome_so_far();
         if outcome == PutOutcome::TooFew && self.sending().next().is_some() { None } else { Some(outcome) }
     }

@@ -27,8 +27,8 @@ pub(super) enum ReplicaReply {
         status: ReplicaAnswer,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
-        /// Heads of revoked devices. One counts only if so many replicas hold it that it may have been acknowledged
-        /// before the revocation. Otherwise a thief could sign one today and have a single replica present it.
+        /// Heads of revoked devices. One counts only if so many replicas hold it that it may have reached a write
+        /// quorum before the revocation. Otherwise a thief could sign one today and have a single replica present it.
         revoked: Vec<SignedHead>,
         /// For a write: the head is on its disk.
         accepted: bool,
@@ -119,7 +119,7 @@ impl QuorumTally {
         self.reports().filter(|report| self.list.contains(&report.node)).count()
     }
 
-    /// Replicas of the list that have not reported their heads.
+    /// Returns the replicas of the list that have not reported their heads, including those that have refused.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
         let reports = |node: &NodeId| matches!(self.replies.get(node), Some(ReplicaReply::Heads { .. }));
         self.list.members().filter(move |node| !reports(node))
@@ -148,9 +148,9 @@ impl QuorumTally {
 
     /// Whether the vault may have lost acknowledged heads, because too many replicas were lost at once.
     ///
-    /// Replicas number such losses, and the owner accepts a loss by recording its number in a head. So a loss is open
-    /// if a replica reports a higher number than `heads` record. It is believed only if more replicas report it than
-    /// could be lying.
+    /// Replicas number such losses, and the owner accepts a loss by recording its number in a head. If the replicas
+    /// report loss 2 and `heads` record only loss 1, the second loss is still open. It is believed only if more
+    /// replicas report it than could be lying.
     pub(super) fn may_have_lost_heads(&self, heads: &HeadSet) -> bool {
         let last_accepted_loss = heads.accepted_loss_count();
         let witnesses = self
@@ -185,7 +185,7 @@ impl QuorumTally {
         holders.count() >= self.list.quorum()
     }
 
-    /// Whether a quorum holds each maximal head, so that a read need not write any of them back.
+    /// Whether a quorum holds each maximal head, so that a read need not send any of them to the other replicas.
     pub(super) fn needs_no_write_back(&self) -> bool {
         let mut heads = HeadSet::default();
         self.add_reported_heads_to(&mut heads);
@@ -223,6 +223,7 @@ impl QuorumTally {
         };
         let settled = self.settled_reports().filter(|report| report.accepted).count() >= self.list.quorum();
         let replicas = self.accepted_count();
+        // A settled quorum has already caught up with the past lists, so the write need not reach those.
         if replicas >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
             return WriteOutcome::Acknowledged { replicas, settled };
         }

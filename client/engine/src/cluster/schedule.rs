@@ -1,4 +1,5 @@
-//! Decides which node is asked for which bytes, for all reads of a session together. It sends nothing and has no clock.
+//! The state of the *read schedule*, which decides which node is asked for which bytes, for all reads of a session
+//! together. It sends nothing and has no clock. The decisions are made by `ReadSchedule::plan`, in `planning`.
 //!
 //! A *row* is the 64 KiB blocks at one offset in all shards of a stripe, and any k of them give the row's data. Reads
 //! of one stripe share its rows. A partly read row is cached for a while, so that no block is fetched twice. After each
@@ -7,6 +8,9 @@
 //! A damaged block rules its holder out for that row only, so a read fails only if one of its rows has too few blocks.
 //! A *holder* is a node that may have a shard, and a *search* asks nodes which shards they hold. The *driver*
 //! (`fetch/driver.rs`) makes the calls and reports their results. All times are durations since the schedule began.
+//!
+//! For each read, the driver calls `ticket`, `add` and `add_holders`. It then carries out the actions that `plan`
+//! returns, and passes each reply to `on_reply`, until an action finishes the read.
 
 mod choice;
 mod holders;
@@ -28,8 +32,8 @@ pub(super) use self::rows::{DataSegment, StripeLayout};
 use self::rows::{ROW_LEN, Row, ShardSlice, overlap, rows_of};
 use crate::lru::Lru;
 
-/// Most bytes of cached rows that no read waits for. This exceeds a stripe, whose last read needs the rows of its
-/// first.
+/// Most bytes of cached rows that no read waits for. It exceeds the size of a stripe. A row spans all data shards, so a
+/// sequential reader needs the same rows at the end of a stripe as at its beginning.
 const ROW_CACHE_BYTES: usize = 24 << 20;
 
 /// The memory that a cached row takes besides its data, in bytes.
@@ -56,7 +60,7 @@ pub(super) struct WantedRange {
     pub(super) layout: StripeLayout,
     /// Bytes of the stripe's data; not empty.
     pub(super) range: Range<u64>,
-    /// Whether the read may search for more holders than were suggested.
+    /// Whether the read may search for more holders than the driver has passed to `add_holders`.
     pub(super) may_search: bool,
 }
 
@@ -194,6 +198,7 @@ impl ActiveStripe {
             if run_start < run_end {
                 let span = self.layout.byte_range_of_rows(&(run_start..run_end));
                 let bytes = reply.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
+                // The rows share the reply's buffer until they move to the cache.
                 let slice = ShardSlice { index, start: span.start, bytes, is_detached: false };
                 for (_, row) in self.rows.range_mut(run_start..run_end) {
                     row.add_slice(slice.clone(), self.layout.scheme.k());

@@ -50,7 +50,8 @@ impl NodeStatus {
 }
 
 impl StatusClient<'_> {
-    /// Asks every member for its status. Gives up on a silent node after a second, or sooner if it is reported down.
+    /// Asks every member for its status. A node has `CALL_TIMEOUT` to reply, but `call_unless_silent` gives up on a
+    /// silent one after a second, or sooner if it is reported down.
     pub async fn status(self) -> Vec<NodeStatus> {
         self.gather_status(false).await
     }
@@ -101,6 +102,7 @@ impl StatusClient<'_> {
     /// Retries the nodes that all others report up. A few lost packets, or NAT traversal, can silence a node for a
     /// second.
     async fn retry_silent(self, all: &mut [NodeStatus]) {
+        // A node qualifies if its call has failed, some node has answered, and all answers list it as up.
         let is_seen_up = |node: &NodeStatus| {
             let mut reports =
                 all.iter().filter_map(NodeStatus::reply).map(|reply| reply.up.iter().any(|up| **up == node.node.0));
@@ -124,14 +126,15 @@ impl StatusClient<'_> {
     }
 
     /// Returns the member's account that a vault is charged to. Returns `None` if the cluster does not divide its space
-    /// into shares, or if no node sends a usage report.
+    /// among the members, or if no node sends a usage report.
     pub(crate) async fn account(self, vault: VaultId) -> Option<MemberAccount> {
         let answers = self.ask_usage(vault).await;
         let usage_reports = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
         Shares::of(&self.cluster.members().view().table, &self.disks(), usage_reports).of_vault(&vault).cloned()
     }
 
-    /// Asks a bounded number of reachable nodes for a vault's usage.
+    /// Asks up to `MAX_USAGE_REPORTS` nodes that are up for a vault's usage: those of its preference list, and then
+    /// those that are leaving the ring but may still hold shards.
     async fn ask_usage(self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
         let view = self.cluster.members().view();

@@ -4,8 +4,11 @@
 //! shard's size, and watches for nodes that are slow or *silent* (acknowledging no packets). A put is *degraded* if it
 //! stores fewer than all n = k + m shards; repair adds the rest.
 //!
-//! A *vetted* node is a long-standing member. If some members are new, enough shards go to vetted nodes for the stripe
-//! to be readable without the new ones.
+//! A large stripe first waits for its turn on the uplink, and may go through a *helper* node that distributes the
+//! shards (see `helpers`). The put then sends only the shards that are still missing.
+//!
+//! A *vetted* node is a long-standing member. One member could invite many new nodes and then withdraw them all, so
+//! enough shards go to vetted nodes for the stripe to be readable without the new ones.
 //!
 //! A put carries the number of the newest live set (the result of the last prune) that the writer knows. The holders
 //! thus learn that the stripe is needed even though that live set does not list it.
@@ -167,7 +170,8 @@ impl<'c> StripeWriter<'c> {
         self.put(header, shards, live_set, will_commit, UploadContext::SINGLE).await
     }
 
-    /// Puts a stripe's n shards on n different nodes. `context` links the put to the writer's other stripes.
+    /// Puts a stripe's n shards on n different nodes. `live_set` is the number of the newest live set that the writer
+    /// knows, and `context` links the put to the writer's other stripes.
     ///
     /// The stripe is always queued to be registered in the vault's inventory with this client's next head.
     /// `will_commit` promises the holders that there will be such a head, so that they need not register the stripe
@@ -293,6 +297,9 @@ impl<'c> StripeWriter<'c> {
     }
 
     /// Records what the put has shown about the nodes and the stripe, and turns its outcome into the caller's result.
+    ///
+    /// The header's scheme decides whether the put is degraded. The holders are alerted only if it also falls short of
+    /// `placed_scheme`, which omits a copy that the cluster has no node for.
     async fn finish_put(
         self,
         view: &ClusterView,

@@ -11,6 +11,8 @@
 //! | `blocks/XX/ID` | one stripe: its header and its data shards, without parity |
 //! | `blocks/XX/ID.partial` | an empty flag: some 64 KiB blocks of the stripe were lost before it was copied |
 //!
+//! The folder `blocks/` holds stripes. Elsewhere in this file, a block is 64 KiB of a shard.
+//!
 //! Missing parent folders are never created, so nothing is written to the mount point of an unplugged disk.
 
 use std::collections::BTreeSet;

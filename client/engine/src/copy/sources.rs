@@ -1,6 +1,6 @@
 //! Reads stripes from local folders instead of the cluster: from *copies* (replicas of a vault, which have only data
-//! shards), and from the *segments* (log files) of stopped nodes. A copy has one *state* for each update, with the
-//! vault's heads at that time.
+//! shards), and from the *segments* (log files) of stopped nodes. Each time that a copy is brought up to date, it gets
+//! a new *state*: a file with the vault's heads at that time.
 //!
 //! A missing or damaged shard is rebuilt from any k others. If no k shards are wholly intact, this is done for each
 //! *row*: the blocks at the same offset in all shards of a stripe. All calls that touch a stripe do blocking I/O.
@@ -38,12 +38,14 @@ static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT)
 /// How strictly a read checks the blocks that it uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockTrust {
-    /// Uses only blocks that match their hash. Verification reads the whole shard once.
+    /// Uses only blocks that match their hash. Verification reads the whole shard once. This is for a caller that does
+    /// not check the bytes itself.
     Verified,
-    /// Uses all blocks except those that an earlier verification found damaged.
+    /// Uses all blocks except those that an earlier verification found damaged. This is for a caller that checks the
+    /// bytes as it decrypts them.
     NotKnownDamaged,
-    /// Uses blocks without checking them. `FolderSources::read_stripe_range` does so only for a row that has no k
-    /// verified blocks.
+    /// Uses blocks without checking them, as a last resort when there are no nodes. `FolderSources::read_stripe_range`
+    /// still tries verified blocks first in each row.
     Any,
 }
 
@@ -144,7 +146,8 @@ impl LocalStripe {
         self.read_shard_range(index, range, trust).or_else(|| self.rebuild_range(index, range, trust))
     }
 
-    /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards.
+    /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards. Each row uses
+    /// verified blocks if it can, and otherwise those that `trust` allows.
     fn read_by_rows(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Vec<Bytes>> {
         let mut buffers = Vec::new();
         let mut position = range.start;
@@ -191,6 +194,7 @@ impl FolderSources {
             return Err(CopyError::OtherVault(copy.path().into()));
         }
         let state = copy.newest_state()?.unwrap_or_default();
+        // `newest_state` skips damaged files, so a later state file must be a damaged one.
         let is_newest_state_intact = !copy.has_state_after(state.time_ms)?;
         self.add_table(&state.table);
         self.copy_heads.lock().push(state.heads);
@@ -222,11 +226,12 @@ impl FolderSources {
         Some((VaultCert::decode(self.table.vaults.first()?).ok()?, &self.table))
     }
 
-    /// Returns the valid heads.
+    /// Returns the valid heads. `table` supplies the revocations and the vault policy.
     ///
     /// A thief could sign a head with a revoked device's key, and plant it in one folder. So such a head counts only if
     /// two folders have it, or if there is only one folder. The nodes apply the same rule.
     pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
+        // One list of heads for each folder.
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
         let folder_count = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
         let is_accepted = |head: &&SignedHead| {

@@ -35,7 +35,7 @@ pub struct CopyState {
     /// When it was written, in milliseconds since 1970. It is later than that of the state before.
     pub(crate) time_ms: u64,
     /// The heads that no other head supersedes. It also has the heads that a guest device has replaced by newer ones,
-    /// if no owner has merged their snapshots yet.
+    /// if no owner has merged their snapshots yet, because the guest's newest head may lack those snapshots.
     pub(crate) heads: Vec<SignedHead>,
     /// The vault's certificate, its vault policy and its revocations.
     pub(crate) table: wire::Table,

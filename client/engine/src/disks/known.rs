@@ -2,8 +2,9 @@
 //! same is done for each folder that holds a copy of the vault. Layout: FORMAT.md, "A computer's set-up".
 //!
 //! For example, `/media/usb/Photos` is backed up, and its disk later appears at `/media/usb1`. The folder then counts
-//! as moved to `/media/usb1/Photos`, but only if the old path is empty or has an unknown disk. If the old path has the
-//! same disk's identity (a cloned disk), or a new disk that the user has confirmed, the folder stays there.
+//! as moved to `/media/usb1/Photos`, but only if the old path is empty, or if the caller says that an unknown disk is
+//! there (`has_unknown_disk`). If the disk at the old path has the recorded identity, as a clone does, the folder
+//! stays.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,14 +31,14 @@ impl MountedDisks {
 
 impl KnownDisks {
     /// Records the disk that a folder lies on now. Does nothing if `vault_folder`, the vault's local folder, is below
-    /// the same mount point.
+    /// the same mount point: that disk holds these records, so it is never absent when they are read.
     ///
     /// `rotates_disks` means that several disks take turns at this folder, so the earlier ones are remembered too.
     pub(crate) fn record(&mut self, folder: &Path, vault_folder: &Path, rotates_disks: bool, mounted: &MountedDisks) {
         let Some(mount_point) = mounted.mount_point_unless_shared(folder, vault_folder) else { return };
         let disk_id = mounted.identity_at(&mount_point);
-        // A record with a predecessor's snapshot was inherited from the previous computer. It must be rewritten without
-        // that snapshot, now that the disk is connected here.
+        // A record that was inherited from the previous computer names a snapshot of that computer, which stands in for
+        // a backup until the disk is connected here. That is now the case, so the record is rewritten without it.
         let is_up_to_date = self
             .0
             .get(folder)

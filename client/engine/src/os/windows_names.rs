@@ -24,6 +24,7 @@ pub fn wide(mut bytes: &[u8]) -> Vec<u16> {
     while let Some(valid) = bytes.utf8_chunks().next().map(|chunk| chunk.valid()) {
         units.extend(valid.encode_utf16());
         bytes = match &bytes[valid.len()..] {
+            // These three bytes encode a lone surrogate, which UTF-8 forbids.
             [0xed, high @ 0xa0..=0xbf, low @ 0x80..=0xbf, rest @ ..] => {
                 units.push(0xd000 | (u16::from(high & 0x3f) << 6) | u16::from(low & 0x3f));
                 rest

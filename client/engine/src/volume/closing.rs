@@ -12,7 +12,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Volume {
-    /// Lets the next commit publish a file although it is open. Call it if the file had no writer for a moment.
+    /// Lets the next commit publish a file although it is open. Call it when the file's last writer has closed it, even
+    /// if a program has reopened it since.
     pub fn finish(&self, ino: u64) {
         let finished = self.view().finish_file(ino);
         if let Err(error) = finished {

@@ -11,6 +11,10 @@
 //!
 //! A change that cannot be stored now is *held*: it stays staged for a later commit. So do the changes that make no
 //! sense without it, such as the removal of a renamed file's old name.
+//!
+//! A *move* is the rename of a folder (`moves`), and `renames` handles those of files. `groups` keeps a *file group*,
+//! such as a database with its journals, consistent. `unpublished` uploads the data of files that are still being
+//! written, without showing it to other devices.
 
 mod error;
 mod groups;
@@ -56,7 +60,7 @@ pub(super) struct PreparedCommit {
     /// The drafts that stay staged, for example because they are still being written, but whose data is already
     /// uploaded.
     uploaded_drafts: Vec<UploadedDraft>,
-    /// The keys of the vault's records that protect such data from pruning. Other devices do not see them as files.
+    /// The keys of the hidden records in the vault that protect those drafts' data from pruning.
     unpublished_record_keys: BTreeSet<Bytes>,
     /// The file groups in which another device's version wins.
     groups_won_by_other_device: BTreeSet<FileGroup>,
@@ -95,8 +99,8 @@ struct CommitBuilder<'a> {
     commit: PreparedCommit,
     session: &'a Session,
     writer: &'a mut Writer,
-    /// The vault's current files, without the frozen changes.
-    /// Keys are paths after the mount's folder renames (moves). Only the tree's `stored` keys are those before them.
+    /// The vault's current files, with the frozen folder moves applied but without the other frozen changes. After
+    /// `mv a b`, it has the key `b/x` for the file that its field `stored` has at `a/x`.
     vault_tree: MovedTree,
     frozen: &'a FrozenChanges,
     /// Whether data may be uploaded, and whether zeros may replace lost bytes.
@@ -188,6 +192,7 @@ impl PreparedCommit {
             held_keys,
             groups_won_by_other_device,
             unpublished_record_keys,
+            // The rebase after the commit fills this in.
             open_database_keys: BTreeSet::new(),
         })
     }
@@ -237,6 +242,7 @@ impl CommitBuilder<'_> {
                 Err(error) => self.record_failure(key, change.draft.as_deref(), error).await?,
             }
         }
+        // Hold the changes that have failed or are out of scope, along with those that depend on them.
         self.hold(frozen.changes.keys().filter(|key| self.commit.failed_keys.contains(*key)).collect());
         steps.retain(|key, _| !self.commit.held_keys.contains(key));
         self.commit.zeroed_files.retain(|(key, _)| steps.contains_key(key));
@@ -343,6 +349,7 @@ impl CommitBuilder<'_> {
                 return Ok(Some(entry));
             }
         }
+        // The same live set means that no prune has run since the origin was read.
         let is_unpruned = origin.live_set.is_some() && origin.live_set == self.writer.base().live_set;
         Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.relocated_chunks.entry(&origin.entry) })
     }

@@ -182,6 +182,7 @@ impl Eraser<'_> {
             // Visit the folder again after its children.
             stack.push(inode);
             for name in children {
+                // A child that is listed but cannot be looked up could never be removed, so fail instead of looping.
                 stack.push(self.look_up(ino, name).await?.ok_or(VolumeError::NotEmpty)?);
             }
         }

@@ -88,7 +88,7 @@ impl EventNotifier {
         VolumeError::Failed
     }
 
-    /// Reports a failure of the staging's disk, and returns the error for the program.
+    /// Reports a failure of the local disk that has the uncommitted changes, and returns the error for the program.
     pub(super) fn disk_failed(&self, error: &io::Error) -> VolumeError {
         let failed = self.fail(format!("the staging on this machine's disk: {error}"));
         if is_full(error) { VolumeError::NoSpace } else { failed }

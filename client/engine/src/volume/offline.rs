@@ -4,6 +4,10 @@
 //! A *state* is the vault as of one commit, and is identified by its encoded heads. The *base* is the state that the
 //! mount shows below its uncommitted changes, which are *staged* in a *journal* on the local disk. This module also
 //! *pins* the bases of the staged changes: it lists them in a file, so that the cache does not evict their trees.
+//!
+//! The journal records a new base only with the next change. Suppose that a file was written on base A, and the mount
+//! has since moved on to B. The journal still names A, which the next mount would need after a crash, so both are
+//! pinned.
 
 use std::time::Duration;
 
@@ -36,7 +40,7 @@ impl PinnedBases {
             // This mount has just begun, so any changes are an earlier mount's. Empty heads stand for an unknown base.
             return Some(staging.base_of_leftover_changes(session).unwrap_or_default());
         };
-        // A change since the last pinning would have recorded the current base.
+        // If the journal has grown since the last pinning, that change has recorded the current base in it.
         let is_journal_unchanged = staging.position() == self.journal_position;
         let has_changes = !staging.changes().is_empty();
         (has_changes && is_journal_unchanged).then(|| oldest_pinned.clone())
@@ -50,11 +54,8 @@ impl Volume {
         self.session.offline().fetch_metadata(&state).await
     }
 
-    /// Pins `next_base`, which may become the base, along with every base that the journal may refer to.
-    ///
-    /// The journal records a new base only with the next change. Suppose that a file was written on base A, the mount
-    /// has since moved on to B, and `next_base` is C. The journal still names A, which the next mount would need after
-    /// a crash. So A, B and C are pinned.
+    /// Pins `next_base`, which may become the base, along with the current base and any older one that the journal
+    /// names.
     pub(super) fn pin_base(&self, next_base: &State) {
         let mut pinned = self.pinned.lock();
         let view = self.view();
@@ -113,6 +114,7 @@ impl Volume {
         let Some(state) = self.session.offline().load_offline_state().await else { return false };
         self.pin_base(&state);
         let base = BaseState::of(&self.session, state, Some(&old_base)).await;
+        // Waiting is pointless while offline, so a file group that cannot be compared counts as a conflict.
         Box::pin(self.rebaser().switch_base(&old_base, base, IfUnreadable::AssumeConflict)).await.is_ok()
     }
 }

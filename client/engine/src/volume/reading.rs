@@ -99,7 +99,8 @@ impl OriginReader<'_> {
         }
     }
 
-    /// Retries a read after a prune may have moved the file's chunks. Returns `None` if they have not moved.
+    /// Retries a read after a prune may have moved the file's chunks to other stripes. Returns the result of that read,
+    /// or `None` if they have not moved or cannot be searched for. The caller then keeps its original error.
     async fn fetch_moved(&self, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
         let origin = self.origin;
         let base = self.volume.base();

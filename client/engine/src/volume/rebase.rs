@@ -7,8 +7,9 @@
 //! `db`, which corrupts the database. So before the switch, the old `db` is *pinned*: staged exactly as the mount has
 //! shown it. The group then stays whole, and the commit keeps the other device's version as a conflict copy.
 //!
-//! The pins of a database that is open but unchanged are only kept in memory, and not committed. An ordinary file has a
-//! `FileGroup` too, with itself as the only member, but it gets no pins for that.
+//! The pins of a database that is open but unchanged are only kept in memory, and not committed. An ordinary file is a
+//! `FileGroup` with one member, so it cannot become inconsistent. It is pinned only if the rename of its folder would
+//! lose it, for example because another device has emptied that folder meanwhile (see `moves`).
 //!
 //! `plan_rebase` finds the pins, and `RebasePlan::apply` carries them out. A position is an offset in the log of staged
 //! changes, and serves as a logical clock.
@@ -35,7 +36,7 @@ use crate::session::{SessionError, State, is_loss};
 /// shorter than the previous one. Any later change is treated as if it had been made on the new base.
 const MAX_COMPARISON_ROUNDS: usize = 4;
 
-/// The position from which on all staged changes are compared.
+/// The position to pass for comparing all staged changes.
 pub(super) const ALL_CHANGES: u64 = 0;
 
 /// The state that staged changes were made on.
@@ -88,7 +89,7 @@ impl Volume {
 impl Rebaser<'_> {
     /// Compares the `old` and the `new` base, and returns what must be pinned. It covers the groups that are open or
     /// have changed here since position `since_position`, and the folders that the mount has renamed. It also reports
-    /// the conflicts that renames have caused.
+    /// and saves the conflicts that renames have caused.
     ///
     /// The caller must hold `rebase_lock`.
     pub(super) async fn plan_rebase(
@@ -103,6 +104,7 @@ impl Rebaser<'_> {
             OldBase::Known(old) => Some(ComparedBase::new(self.volume, old)),
             OldBase::Unknown => None,
         };
+        // Each prune publishes a new live set.
         let was_pruned = old.as_ref().is_some_and(|old| old.state.live_set != new.live_set);
         let error_policy = ReadErrorPolicy { volume: self.volume, if_unreadable, was_pruned };
         let new = ComparedBase::new(self.volume, new);
@@ -247,14 +249,14 @@ impl Rebaser<'_> {
         let contested = ContestedGroups::classify(&view, &frozen, &outcome, &plan);
         let (staging_plan, memory_plan) = contested.split(plan);
 
-        // 2. Complete the groups that stay staged, and treat them as if the commit had left them out (held them).
+        // 2. Stage the pins of the groups that stay staged, and treat those groups as if the commit had left them out.
         staging_plan.apply(&mut view, self.volume.session.now_ms())?;
         outcome.held_keys.extend(staged_members(&view, &contested.to_keep_staged));
-        // 3. Drop the committed changes. Those of open databases move into memory.
+        // 3. Drop the committed changes. The mount keeps showing those of open databases, from memory.
         outcome.open_database_keys.extend(staged_members(&view, &contested.to_keep_in_memory));
         view.apply_commit(frozen, &outcome, base);
-        // 4. Complete the groups in memory. This comes last, as `apply` would stage the pins of a group with staged
-        //    changes.
+        // 4. Add the pins of those databases, also in memory. This comes last, as `apply` would stage the pins of a
+        //    group with staged changes.
         memory_plan.apply(&mut view, self.volume.session.now_ms())
     }
 }
@@ -273,6 +275,7 @@ async fn apply_moves_to_both_bases(
         if error_policy.is_fatal(&error) {
             return Err(error);
         }
+        // Go on as if the old base were unknown, so that the groups are assumed to conflict.
         comparison.old = None;
     }
     Ok(())

@@ -25,7 +25,7 @@ use crate::vault::tree::{EntryDetail, GroupVersion, PinnedNodes, UnloadedNode};
 #[derive(Default)]
 pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
 
-/// A range of shown keys that one redirect covers.
+/// A range of shown keys that maps to one range of stored keys, either through a redirect or unchanged.
 pub(super) struct KeyRegion {
     /// The shown key of the folder that contains the region.
     shown_folder: Bytes,
@@ -98,6 +98,7 @@ impl Redirects {
     /// Returns the region that starts at the shown key `start`, in a scan of the folder `within`.
     pub(super) fn region(&self, within: &Bytes, start: Bytes) -> KeyRegion {
         let redirected_folder = innermost_folder(&self.0, &start).map(|(folder, _)| folder);
+        // Use the redirected folder if it lies inside `within`, and otherwise `within` itself.
         let shown_folder = redirected_folder.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
         // The region ends at the next redirect or with its folder, whichever comes first.
         let next_redirect =
@@ -115,6 +116,9 @@ impl Redirects {
     }
 
     /// Finds out whether any entry is shown in a folder. `probe` returns the first stored key at or after its argument.
+    ///
+    /// The mount calls this under its lock, where it cannot wait for the network. So `probe` fails if it needs a page
+    /// of the tree that is not loaded, and the caller loads that page and calls again.
     pub(super) fn occupancy<E>(
         &self,
         folder: &Bytes,
@@ -136,8 +140,9 @@ impl Redirects {
 
     /// Applies a move to the tree that `probe` searches. After an error, nothing has changed.
     ///
-    /// If another device has created a folder at the target, that folder becomes a conflict copy. If the source is
-    /// gone, another device has probably made the same move, so nothing happens.
+    /// If another device has created a folder at the target, that folder is renamed to a conflict copy. If the source
+    /// is gone, another device has probably made the same move, so nothing happens. Where the occupancy is unknown, the
+    /// source counts as present and the target as free.
     pub(super) fn apply<E>(
         &mut self,
         folder_move: &FolderMove,
@@ -245,6 +250,7 @@ impl MovedTree {
     /// Whether a conflict copy of a file group can take this name, including the names of its journals.
     pub(super) async fn is_free(&self, key: &Bytes) -> Result<bool, SessionError> {
         let name = key.slice(..key.len() - usize::from(key.ends_with(b"/")));
+        // Any file could be a database, so check the names that its journals would have.
         for companion in FileGroup::Database(name.clone()).companions() {
             if self.get(&companion).await?.is_some() {
                 return Ok(false);

@@ -36,6 +36,7 @@ impl ShortageAdvisor {
         let mut last = self.last_estimate.lock().await;
         let is_outdated = last.as_ref().is_none_or(|last| last.created.elapsed() >= ESTIMATE_TTL);
         if is_outdated && volume.offline_reason().is_none() {
+            // The bytes that the running upload has sent so far.
             let uploading = volume.pending_changes().uploaded;
             let space = ReclaimableSpace::estimate(&volume.session, &volume.base().state, uploading).await;
             *last = Some(Estimate { created: Instant::now(), space });

@@ -3,6 +3,9 @@
 //!
 //! The *staging* is the log on the local disk that holds a mount's writes until an upload commits them. It has a size
 //! limit, and each upload frees the part that it has committed.
+//!
+//! An upload begins once the staging is half full, and the writer may then fill the other half only as fast as the
+//! upload proceeds. With a limit of 10 GB and an upload that has read 1 GB, writes are delayed once 6 GB are staged.
 
 use std::time::Duration;
 
@@ -66,13 +69,14 @@ pub(super) struct SpaceEstimate {
     /// The part of `node_space` that only stripes with fewer parity shards could use, because too few nodes have space.
     /// Writes may use it, but `df` omits it.
     reduced_parity_bytes: u64,
-    /// When `node_space` was first estimated from the member records, which lag. `None` once the nodes have been asked.
+    /// When `node_space` was first estimated from the member table, which lags. `None` once the nodes have been asked.
     initial_estimate_at: Option<Instant>,
 }
 
 impl SpaceEstimate {
     /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
     pub(super) async fn initial(session: &Session) -> Self {
+        // Without the nodes' status replies, the estimate comes from the member table.
         let node_space = session.capacity().free_file_bytes_with_reduced_parity(None);
         let space = Self {
             quota: None,
@@ -139,7 +143,7 @@ fn padded(bytes: u64) -> u64 {
 #[derive(PartialEq, Eq)]
 enum Admission {
     Accepted,
-    /// It fits, but the writer is ahead of the upload.
+    /// It fits, but the writer is ahead of the upload, or the nodes have yet to report their free space.
     Throttled,
     /// The staging is full.
     StagingFull,
@@ -251,7 +255,7 @@ impl SpaceMonitor<'_> {
         }
         // During an upload, the same bytes would count as stored and as staged, so wait until it has ended.
         let _upload_lock = self.volume.upload_lock.lock().await;
-        // Ask the nodes themselves, since the member records are too coarse to show that a large disk is full.
+        // Ask the nodes themselves, since the member table is too coarse to show that a large disk is full.
         let last_estimate = *self.volume.space.lock();
         let (nodes, space) = tokio::join!(
             self.volume.session.cluster().reports().status(),
@@ -276,7 +280,8 @@ impl SpaceMonitor<'_> {
         }
     }
 
-    /// Decides whether `len` bytes can be staged now. Also requests an upload once the staging is more than half full.
+    /// Decides whether `len` bytes can be staged now. Also wakes the task that syncs the log, and requests an upload
+    /// once the staging is more than half full.
     fn admit(&self, len: u64) -> Result<Admission, VolumeError> {
         let usage = self.volume.view().overlay.staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
         let StagingUsage { used, limit } = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;

@@ -5,6 +5,9 @@
 //! journal, and also serves as a logical clock. A *checkpoint* is a saved copy of all changes before one position,
 //! after which the segments without file data that is still needed can be deleted.
 //!
+//! A *put* stages one change at a *key*, a path in the vault. It removes the key or stores a *draft* there: an entry of
+//! the vault plus the ranges written over it.
+//!
 //! This file records changes; `requests` describes them. `freezing` copies them for an upload and drops them after its
 //! commit, and `recovery` reads them back when the folder is opened again. Slow disk work is returned as a closure (a
 //! job), so that the caller can run it without holding the file system's lock.
@@ -125,7 +128,8 @@ pub struct Staging {
     pub(super) folder: PathBuf,
     journal: Journal,
     changes: ChangeSet,
-    /// The versions that commits with an unknown outcome have sent. A retry must not take them for another device's.
+    /// The content hashes that commits with an unknown outcome have sent, by key. A retry must not take them for
+    /// another device's edits.
     sent_versions: SentVersions,
     /// The commits with an unknown outcome that contain folder renames. A retry must not apply those twice.
     rename_commits: MoveAttempts,
@@ -144,8 +148,8 @@ pub struct Staging {
     /// The bytes at the journal's end that recovery could not replay.
     torn_bytes: u64,
     checkpoints: Arc<Checkpoints>,
-    /// A recovery or a failed write has skipped the positions just before this one. A replay would stop at that *gap*,
-    /// so no frame may be written until a checkpoint has passed it.
+    /// A recovery or a failed write has skipped the positions just before this one. A replay would stop at that gap in
+    /// the journal, so no frame may be written until there is a checkpoint at or after this position.
     gap_end: u64,
 }
 
@@ -267,7 +271,8 @@ impl Staging {
                 unfinished,
             });
         } else if self.changes.keys_with_draft.contains(&key) {
-            // The draft is staged already. A second reference would make the edit copy it.
+            // The draft is staged already. Drop this second reference, or `Arc::make_mut` would copy the draft to edit
+            // it.
             drop(shown);
         } else {
             puts.push(StagedPut::update(key.clone(), shown));
@@ -283,6 +288,7 @@ impl Staging {
     pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: DraftEdit<'_>) -> io::Result<()> {
         let (record, bytes) = edit.into_record_and_data();
         let frame_position = self.journal.end;
+        // The bytes go to an unlinked scratch file instead of the journal.
         record.apply_to_draft(draft, frame_position, &self.journal.scratch(bytes)?);
         Ok(())
     }
@@ -290,7 +296,8 @@ impl Staging {
     /// Converts puts into records, which must come first in the next frame.
     fn records_for_puts(&self, puts: Vec<StagedPut>, now_ms: u64) -> Vec<(Bytes, JournalRecord)> {
         let frame_position = self.journal.end;
-        // Drafts get their IDs from the frame's positions. A frame has more bytes than drafts, so the IDs are unique.
+        // The nth new draft gets the ID `frame_position + n`. A frame has more bytes than drafts, so the IDs are
+        // unique.
         let mut next_id = frame_position;
         let mut records = Vec::with_capacity(puts.len() + 1);
         for StagedPut { key, previous_version, mut draft, mut unfinished } in puts {

@@ -4,14 +4,15 @@
 //!
 //! The mount's *view* (what it showed) is compared with its *base* (the old vault's state below its changes), and the
 //! differences are applied to the new vault. If a file has changed in the new vault too, that version stays, and the
-//! mount's becomes a conflict copy.
+//! mount's becomes a conflict copy. Each file of the view, changed or not, is a *draft*: an entry of the old vault (its
+//! origin) plus any ranges written over it.
 //!
 //! Content hashes (`ContentVersion`) depend on a vault's keys, so they are only compared within the old vault. Across
 //! the vaults, a file counts as unchanged if its size, times and attributes match, which a move preserves.
 //!
 //! Files are handled by *file group*: a database (the group's root) with its journals, a Git repository, or else a
-//! single file. A group's significant members are all but those that mere reading creates, such as SQLite's `-shm`
-//! file.
+//! single file. A group's files are its *members*. The significant ones are all but those that mere reading creates,
+//! such as SQLite's `-shm` file.
 
 mod contents;
 
@@ -77,6 +78,7 @@ pub struct Takeover {
 /// Whether two entries describe the same file, even if they are in different vaults.
 fn is_same_file_across_vaults(left: &Entry, right: &Entry) -> bool {
     let has_other_bytes = matches!((&left.content, &right.content), (Content::Inline(a), Content::Inline(b)) if a != b);
+    // References to chunks differ between vaults, so compare everything except those.
     !has_other_bytes && *left == Entry { content: left.content.clone(), ..right.clone() }
 }
 
@@ -134,6 +136,7 @@ fn entry_without_content(draft: &Draft) -> Entry {
 impl Takeover {
     /// Lists the changes in a staging, without contacting the cluster of the `old` vault.
     pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
+        // Find the state that the changes were made on. An unreadable one counts as unknown.
         let base = match staging.base_of_leftover_changes(old) {
             Some(heads) => old.offline().state_from_encoded_heads(&heads).await.unwrap_or_default(),
             None => None,
@@ -216,7 +219,8 @@ impl Takeover {
         }
         let TakeoverPlan { changes_to_apply, mut conflicts, .. } = plan;
 
-        // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
+        // Removals come first, because a file may take the name of a folder. They run in reverse order, so that a
+        // folder is removed after its contents.
         for (key, _) in changes_to_apply.iter().rev().filter(|(_, draft)| draft.is_none()) {
             remove(&mut writer, key).await?;
         }
@@ -332,8 +336,9 @@ impl TakeoverPlan<'_> {
         Ok(())
     }
 
-    /// Whether the staged members were made from the versions in `base`. They were not if another device has written a
-    /// member after the mount's change began.
+    /// Whether the staged members were made from the versions in `base`. Suppose that the mount began to edit version 1
+    /// of a file, and then switched to a base with another device's version 2. The change's `base_version` is still 1,
+    /// so the result is false.
     fn is_based_on(&self, base: &GroupVersion) -> bool {
         let view = self.takeover.volume.view();
         let staged = base.group.members_in(view.overlay.changes());

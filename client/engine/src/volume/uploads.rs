@@ -2,6 +2,9 @@
 //! are *staged* in a *journal* on the local disk. A *position* is an offset in that journal, and grows with every
 //! change.
 //!
+//! `sync` makes the changes durable on the local disk, and `flush` commits them to the cluster. `fsync` serves the
+//! system call: it always syncs, and also flushes if the settings ask for that.
+//!
 //! `scheduler` decides when to upload in the background, and `attempt` runs one upload. A change that an upload cannot
 //! store is *held*: it stays staged and is retried later, while the other changes are committed. So the position up to
 //! which changes have been *attempted* can be ahead of the one up to which all are committed.
@@ -76,10 +79,11 @@ impl UploadStatus {
     }
 
     /// Estimates how many bytes of files the running upload has sent. On a slow link, reading is minutes ahead of
-    /// sending.
+    /// sending. So this is the bytes read, times the fraction of their shards' bytes that has been sent.
     fn file_bytes_sent(&self, session: &Session) -> Option<u64> {
         let progress = self.running.upgrade()?;
         let scheme = session.scheme();
+        // `bytes_stored` is the new data after compression and encryption, without parity.
         let expected_shard_bytes =
             progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
         // Nodes acknowledge in large steps. The traffic counter is finer, but omits closed connections.
@@ -150,7 +154,8 @@ impl Volume {
         }
     }
 
-    /// Whether the last upload has failed only for other files than `ino`, or only outside it if it is a folder.
+    /// Whether the last upload has stored `ino` although it has failed for other files. For a folder, none of those may
+    /// be inside it.
     fn was_stored_despite_failure(&self, ino: u64) -> bool {
         let Some(key) = self.view().key(ino) else { return false };
         let is_folder = key.is_empty() || key.ends_with(b"/");
@@ -169,7 +174,8 @@ impl Volume {
         self.flush_scope(UploadScope::All).await
     }
 
-    /// Like `flush`, but `scope` can exclude file data, or allow zeros in the place of lost bytes.
+    /// Like `flush`, but `scope` can exclude file data (if there is no space for it), or allow zeros in the place of
+    /// lost bytes (for `--accept-loss`).
     pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
         let Some(position_at_call) = self.staged_position() else { return Ok(()) };
         // The upload lock also holds the position up to which all changes are committed.
@@ -209,7 +215,8 @@ impl Volume {
         self.view().overlay.staging.as_ref().is_some_and(Staging::has_unused_segments)
     }
 
-    /// Saves the list of staged changes (a checkpoint), and deletes the journal's files that no change refers to.
+    /// Saves the list of staged changes (a checkpoint), and deletes the journal's files (segments) that no change
+    /// refers to.
     pub(super) async fn checkpoint(&self) -> io::Result<()> {
         // The job owns the guard, because it keeps running if this future is dropped.
         let guard = self.state_file_lock.clone().lock_owned().await;

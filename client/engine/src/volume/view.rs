@@ -2,9 +2,11 @@
 //!
 //! The `overlay` merges the *staged* (uncommitted) changes with the *base*, a committed state of the vault, by *key* (a
 //! path in the vault). The view adds inodes, open files and directory handles. Each file is represented by a *draft*: a
-//! stored entry plus the ranges written over it. A draft's `original_version` is the hash of the content that it began
-//! with, and is `ContentVersion::FOLDER` for all folders. An inode belongs to one such version, so another device's
-//! edit gets a new inode. The old inode is then *detached* from its name, like a deleted file that is still open.
+//! stored entry plus the ranges written over it.
+//!
+//! The kernel caches a file's pages by inode, so another device's edit must get a new inode. Each inode therefore
+//! belongs to one `original_version`: the hash of the content that its draft began with, or `ContentVersion::FOLDER`.
+//! The old inode is *detached* from its name, like a deleted file that is still open.
 //!
 //! Every operation runs under one lock and never waits for the network. If it needs a tree node (a page of the vault's
 //! tree) that is not loaded, it returns an `Interruption` before changing anything. `Volume::with_view` then fetches
@@ -64,8 +66,8 @@ struct OpenFile {
     is_in_snapshot: bool,
     /// The file was created write-only. It bypasses the kernel's page cache until it is closed.
     is_write_only: bool,
-    /// The file is a database that was open for writing together with a journal, or is such a journal. It is committed
-    /// even while it is open after a truncation.
+    /// The file is a database that was open for writing together with a journal, or is such a journal. Other files are
+    /// left out of commits from a truncation until they are closed, but this one is not.
     is_database: bool,
 }
 
@@ -74,8 +76,9 @@ pub struct View {
     pub(super) overlay: Overlay,
     /// The conflict copies that the running operation has made.
     pub(super) conflicts: Vec<Conflict>,
-    /// Cache the new locations of chunks that a prune has moved. Reads and uploads look for different files.
+    /// Caches the new locations of chunks that a prune has moved, for reads.
     pub(super) read_search: Arc<ChunkSearch>,
+    /// The same for uploads, which look for other files than reads do.
     pub(super) upload_search: Arc<ChunkSearch>,
     settings: VolumeSettings,
     host: String,
@@ -83,8 +86,8 @@ pub struct View {
     open_files: HashMap<u64, OpenFile>,
     /// The positions of directory listings, by handle.
     cursors: HashMap<u64, ListCursor>,
-    /// How many more folders get a long first reply to `readdirplus`. Attributes make a listing slower, but save a
-    /// lookup for each name. So `lookup` refills this budget.
+    /// How many more folders get a full first reply to `readdirplus`, instead of a short one. Attributes make a listing
+    /// slower, but save a lookup for each name. So `lookup` resets this to `FULL_LISTINGS_AFTER_LOOKUP`.
     long_readdirplus_budget: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
     root: Arc<Draft>,

@@ -3,6 +3,7 @@
 //!
 //! One background task, the *driver*, does this for as long as any read waits. So a caller that stops polling does not
 //! hold up the other reads.
+//!
 //! A *ticket* identifies a read and gives its position in the queue. A *holder* is a node that may have a shard, and a
 //! *search* asks nodes which shards they hold.
 
@@ -90,7 +91,11 @@ impl Drop for WithdrawOnDrop<'_> {
 }
 
 impl StripeReader<'_> {
-    /// Makes one attempt to fetch enough shard bytes to decode a range of a stripe's data.
+    /// Makes one attempt to fetch enough shard bytes to decode a range of a stripe's data. It adds the read and the
+    /// stripe's holders to the schedule, starts the driver if none runs, and waits for the result.
+    ///
+    /// `attempt` says how far to search for further holders. Each `DataSegment` of the result is a range of a data
+    /// shard, or the bytes from which that range can be decoded.
     pub(super) async fn gather(
         self,
         ticket: ReadTicket,
@@ -105,18 +110,21 @@ impl StripeReader<'_> {
         let (result, finished) = oneshot::channel();
         let needs_driver = {
             let mut state = self.cluster.scheduler.state.lock();
-            // The schedule returns the segments at once if all their rows are cached.
+            // The schedule returns the segments at once if it has all their blocks in its cache.
             if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range, may_search }) {
                 return Ok(segments);
             }
+            // Give the holders that failed in the first attempt another chance.
             if attempt == ReadAttempt::Second {
                 state.schedule.start_over(&stripe);
             }
             let holders = if may_search { self.likely_holders(header) } else { self.known_holders(&stripe) };
+            // A long read should be spread over all holders, but the schedule prefers the connected ones.
             if is_long {
                 self.dial_holders(&holders);
             }
             state.schedule.add_holders(&stripe, holders);
+            // Nodes with a damaged shard are still of use as a last resort, since most of its blocks may be intact.
             state.schedule.add_damaged_holders(&stripe, self.keep_worth_asking(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             // The first waiting read starts the driver.

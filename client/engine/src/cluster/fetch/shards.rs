@@ -2,6 +2,9 @@
 //!
 //! A shard is verified in blocks of 64 KiB. The blocks at the same offset in all shards of a stripe form a *row*, so a
 //! reply lists its damaged blocks by their row numbers.
+//!
+//! A read begins with `likely_holders`, or with `known_holders` if it may not search. A search adds more holders
+//! through `search_holders`. The parent module `cluster` defines when a node is up, is down, or seems unreachable.
 
 use std::time::Duration;
 
@@ -63,8 +66,9 @@ impl<'c> StripeReader<'c> {
         known_holders.chain(guessed_holders).filter(is_usable).collect()
     }
 
-    /// Keeps the `holders` that are worth asking: those that are connected, or that are neither reported down nor seem
-    /// unreachable. Unlike `likely_holders`, it keeps a node whose last call has failed.
+    /// Keeps the `holders` that are worth asking: those that are connected, or that are neither down nor seem
+    /// unreachable. Unlike `likely_holders`, it does not require a node to be up, so one recently failed call does not
+    /// rule it out.
     pub(super) fn keep_worth_asking(self, holders: impl IntoIterator<Item = Holder>) -> Vec<Holder> {
         holders
             .into_iter()
@@ -224,6 +228,7 @@ fn nodes_in_scope(view: &ClusterView, header: &SignedHeader, scope: SearchScope)
             let up_nodes = view.ring.present(is_up);
             preference_list.among(&up_nodes).take(2 * header.scheme.n())
         }
+        // The whole preference list, and then the members that are leaving the ring but may still have shards.
         SearchScope::Up | SearchScope::All => {
             let leaving_nodes = view.all_members().into_iter().filter(|node| !view.ring.contains(node));
             preference_list

@@ -35,9 +35,11 @@ struct HistoryReply {
 }
 
 impl HeadClient<'_> {
-    /// Returns the vault's earlier heads, and the number of the newest live set whose deletion grace period has elapsed
-    /// (0 if there is none). The heads come oldest first, each with the time in milliseconds by which it had reached
-    /// the nodes.
+    /// Returns the vault's earlier heads, oldest first, each with the time in milliseconds by which it had reached the
+    /// nodes.
+    ///
+    /// Also returns the number of the newest live set (a prune's list of needed stripes) whose deletion grace period
+    /// has elapsed, or 0. A head that is older than that live set may have lost its data.
     pub(crate) async fn history(self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
         if let Some(history) = self.cluster.local_history().await {
             return (history, 0);
@@ -47,6 +49,7 @@ impl HeadClient<'_> {
         // In `delay_elapsed`, each node names the newest live set whose grace period has elapsed there.
         let mut expired_live_sets = Vec::from_iter(replies.iter().filter_map(|reply| reply.delay_elapsed));
         expired_live_sets.sort_unstable();
+        // Take the second highest number.
         let newest_expired_live_set = second_or_only(expired_live_sets.into_iter().rev()).unwrap_or(0);
 
         let histories = replies.into_iter().map(|reply| reply.history).filter(|history| !history.is_empty()).collect();

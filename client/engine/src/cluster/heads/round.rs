@@ -3,6 +3,8 @@
 //!
 //! The *replica list* is the set of nodes that keep the vault's heads. After it has changed, a replica that has not
 //! caught up yet names the *past lists*, and a write must reach those nodes too.
+//!
+//! A read that finds a head on less than a quorum must afterwards send it to the replicas. That is a *write-back*.
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -36,6 +38,7 @@ impl HeadRequest<'_> {
             Self::Write(head, stripes) => {
                 let head = head.bytes().clone();
                 let stripes = stripes.to_vec();
+                // `enrolls` says that this writer registers its new stripes in the inventory itself.
                 request::Kind::WriteHead(wire::WriteHead { vault, list, head, enrolls: true, stripes })
             }
         }
@@ -52,7 +55,8 @@ impl HeadRequest<'_> {
 
 impl HeadClient<'_> {
     /// Asks all replicas, and records their replies in `tally` until the result is decided, no node is left, or `until`
-    /// passes.
+    /// passes. The wait is shorter if only nodes that are down have yet to reply. Once the result is decided, the
+    /// others get `QUORUM_GRACE_PERIOD` at most, and a write may go on in the background.
     pub(super) async fn ask_replicas(
         self,
         vault: VaultId,
@@ -72,7 +76,8 @@ impl HeadClient<'_> {
             let Ok(Some((node, reply))) = tokio::time::timeout_at(wait_until, calls.next()).await else { break };
             tally.record(node, reply);
             if is_write {
-                // Also ask the nodes of past lists. The placeholder reply ensures that each is asked only once.
+                // Also ask the nodes of past lists. Each is recorded as unreachable until it replies, so that
+                // `more_to_ask` does not return it again.
                 for node in tally.more_to_ask() {
                     tally.record(node, ReplicaReply::Unreachable);
                     calls.push(ask(node));

@@ -1,11 +1,13 @@
 //! Gets a vault policy accepted by a quorum of the vault's head replicas. Every later read of the heads then finds it.
+//! The policy sets the deletion grace period, and names the devices that get the vault's keys.
 //!
 //! A policy has a *rank*, a version number, and the highest wins. Its upper 32 bits are the epoch of the vault's keys,
 //! so epoch 2 has the ranks from `2 << 32` on. A device that has the recovery phrase changes the policy in three
 //! *rounds* of calls to all replicas, much as in Paxos:
 //!
 //! 1. *Share:* make sure that a quorum has the current policy, and learn of any newer one.
-//! 2. *Reserve* a higher rank. The replicas store a signed *promise* for it.
+//! 2. *Reserve* a higher rank. The device signs a *promise* for it with the recovery phrase, and the replicas store
+//!    that.
 //! 3. *Publish* the new policy with that rank.
 //!
 //! There is no RPC for these rounds. A policy is a record in the member table, so an exchange of member tables delivers
@@ -44,7 +46,8 @@ pub(crate) enum PolicyRound<'a> {
     Reserve {
         promise: &'a PrepareRequest,
         /// A replica disagrees if it has already promised this rank or a higher one. It is usually the promise's own
-        /// rank. For a new epoch it is the epoch's lowest rank, so that two attempts never hand out the same new keys.
+        /// rank. For a new epoch it is the epoch's lowest rank. If two devices both try to begin epoch 3, only one can
+        /// then reserve a rank in it, so they never both hand out that epoch's keys.
         lowest_conflicting_rank: u64,
     },
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
@@ -133,6 +136,7 @@ fn round_request(vault: VaultId, round: PolicyRound<'_>, our_policy_rank: u64) -
     let vault = Bytes::copy_from_slice(vault.as_bytes());
     request::Kind::ReadHeads(wire::ReadHeads {
         vault,
+        // The request has only the policy's rank. A replica that has a newer policy replies with all of it.
         vault_policy: Some(our_policy_rank),
         promise,
         ..Default::default()
@@ -154,7 +158,8 @@ impl HeadClient<'_> {
         }
     }
 
-    /// Runs a round until its outcome is clear. A newer policy in any reply is merged into the member table.
+    /// Runs a round until its outcome is clear. A newer policy in any reply is merged into the member table. Fails with
+    /// `StaleReason::TooFew`, as a read of the heads would, if too few replicas reply.
     pub(crate) async fn vote_on_vault_policy(
         self,
         vault: VaultId,

@@ -24,7 +24,9 @@ use tokio::time::Instant;
 /// Most stripes that are at helpers at once. A writer keeps two more in flight, so the uplink never waits for a helper.
 const MAX_STRIPES_AT_HELPERS: usize = 4;
 
-/// A helper may take this many times as long as sending directly. Slower helpers would block the faster ones' slots.
+/// A helper may take this many times as long as sending directly. It helps even then, because the uplink is free for
+/// the next stripes meanwhile, but slower helpers would block the faster ones' slots. The factor bounds both the
+/// handover and the forwarding, and `helper_deadline` and `time_limit` are derived from it.
 const MAX_HELPER_SLOWDOWN: u32 = 3;
 
 /// A helper is skipped for a while if handing a stripe over to it has taken this many times as long as sending
@@ -92,7 +94,9 @@ pub(super) struct HelperOffer {
 /// Measures a link's rate over the time in which it was busy.
 #[derive(Debug, Default)]
 struct RateMeter {
+    /// The sum of the samples' bytes, in which older samples have less weight.
     bytes: f64,
+    /// The sum of the samples' durations, with the same weights.
     seconds: f64,
     /// The time that the link has been busy since the last stripe ended.
     busy_time: Duration,
@@ -190,8 +194,8 @@ struct ScheduledStripe {
     load: StripeLoad,
     stage: UploadStage,
     stage_began_at: Instant,
-    /// The uplink was idle when the stripe was added. The uplink is then not the bottleneck, so a helper would save no
-    /// time.
+    /// The uplink was idle when the stripe was added. The writer then produces stripes more slowly than the uplink
+    /// sends them, so a helper would save no time.
     was_uplink_idle: bool,
 }
 
@@ -302,7 +306,8 @@ impl WriteSchedule {
         HELPER_SLACK + slowest_acceptable * 3 / 2
     }
 
-    /// Recalls a stripe from its helper if the uplink is idle and would finish sooner. Returns whether it has done so.
+    /// Returns whether the caller should stop waiting for a stripe's helper, because the uplink is idle and would
+    /// finish sooner. Unless the helper is overdue, this also moves the stripe to the stage `RecalledEarly`.
     pub(super) fn recall_if_faster(&mut self, ticket: UploadTicket, now: Instant) -> bool {
         let Some(&ScheduledStripe { load, stage: UploadStage::AtHelper(assignment), .. }) = self.stripes.get(&ticket)
         else {
@@ -382,7 +387,8 @@ impl WriteSchedule {
         now: Instant,
     ) -> Option<Instant> {
         let deadline = handed_over_at + self.uplink.time_for(load.direct_bytes())? * MAX_HELPER_SLOWDOWN;
-        // If the job's last stripe is queued, a helper must also finish no later than the uplink alone would.
+        // If the job's last stripe is queued, a helper must also finish no later than the uplink alone would. So add up
+        // the bytes of this stripe and of the waiting ones, as far as that last stripe.
         let mut queued_bytes = 0;
         for (queued_ticket, stripe) in self.stripes.range(ticket..) {
             if *queued_ticket != ticket && stripe.stage != UploadStage::Waiting {

@@ -46,6 +46,7 @@ impl Members {
     pub fn planned_scheme(&self) -> Scheme {
         let model = self.capacity_model();
         let best_scheme = model.scheme();
+        // The count is `None` if no node is new.
         let Some(vetted_count) = model.vetted_node_count() else { return best_scheme };
         let vetted_without_inviter = vetted_count - 1;
         Scheme::new(best_scheme.k().min(vetted_without_inviter), best_scheme.m()).unwrap_or(best_scheme)

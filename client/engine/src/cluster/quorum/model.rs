@@ -11,6 +11,10 @@
 //!
 //! - No settled quorum of any list lacks an acknowledged head, unless it reports that it is behind.
 //! - No replica is behind if nodes only leave in an orderly way.
+//!
+//! The checker picks an `Action`, which changes the `ModelState`. That applies a `Transition` to each replica involved,
+//! and `MemoizedReplicas` computes its result with the real `Replica`. What this file calls behind is
+//! `Replica::has_lost_heads` there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -30,7 +34,7 @@ type NodeIndex = usize;
 /// A position in `Scenario::lists`.
 type ListIndex = usize;
 
-/// A position in `MemoizedReplicas::replicas`.
+/// Identifies one state that a replica can be in: a position in `MemoizedReplicas::replicas`.
 type ReplicaId = u16;
 
 /// A position in `MemoizedReplicas::answers`.
@@ -222,7 +226,8 @@ enum SettleOutcome {
 #[derive(Debug, Default)]
 struct MemoizedReplicas {
     lists: Vec<ReplicaList>,
-    /// Lists that the founders see after the first one. They pass too fast for any replica to settle.
+    /// Lists that the founders see after the first one. They pass too fast for any replica to settle. Only the test
+    /// with more list changes than a replica keeps has any.
     transient_lists: Vec<ReplicaList>,
     /// A founder's replica before the head was written. A rollback restores it.
     backed_up_replica: ReplicaId,

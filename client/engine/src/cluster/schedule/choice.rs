@@ -12,7 +12,7 @@ use potluck_proto::id::NodeId;
 /// A node on the LAN is preferred unless it would be this much later than a remote one.
 const LAN_PREFERENCE: Duration = Duration::from_secs(1);
 
-/// Extra bytes are fetched only if they halve the wait, and save this much time beyond that.
+/// Extra bytes are fetched only if the direct wait exceeds twice the wait for decoding by more than this.
 const MIN_SAVING_FOR_EXTRA_BYTES: Duration = Duration::from_millis(250);
 
 /// A set of a stripe's shards, with one bit for each index.
@@ -55,7 +55,7 @@ impl ShardOffer {
     }
 }
 
-/// What a row, or a band of like rows, still needs.
+/// What a row (the 64 KiB blocks at one offset in all shards) still needs. All rows of a band need the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RowNeed {
     pub(super) k: usize,
@@ -94,7 +94,8 @@ impl RowNeed {
         offers.sort_by_key(ShardOffer::rank);
         let direct =
             Vec::from_iter(offers.iter().copied().filter(|offer| has_shard(self.uncovered_wanted(), offer.index)));
-        // With too few offers to decode, only fetching directly can succeed.
+        // With too few offers to decode, only fetching directly can succeed. If that is not enough either, accept all
+        // offers, since they count towards k if more holders are found.
         let Some(for_decoding) = offers.get(..self.shards_short_of_k()) else {
             return if self.is_met_by(&direct) { direct } else { offers };
         };

@@ -1,5 +1,8 @@
 //! Tracks the *holders*, the nodes that may have a stripe's shards, during a read. If they are too few, a *search* asks
 //! more nodes which shards they have, and is widened step by step.
+//!
+//! The first holders are partly a guess: shard i is expected on the stripe's i-th home. All times are durations since
+//! the read schedule began.
 
 use std::time::Duration;
 
@@ -28,7 +31,7 @@ struct Holder {
     is_damaged: bool,
 }
 
-/// The possible holders of one stripe, shared by its current reads.
+/// The possible holders of one stripe and the progress of the search for more, shared by the stripe's current reads.
 #[derive(Debug, Default)]
 pub(super) struct HolderSearch {
     all: Vec<Holder>,
@@ -80,14 +83,16 @@ impl HolderSearch {
         }
     }
 
-    /// Begins a second attempt, in which every node can be found and asked again.
+    /// Begins a second attempt. It forgets the holders that have failed, so that a new search can add them again, and
+    /// lets that search reach nodes that seem to be down.
     pub(super) fn start_over(&mut self) {
         self.all.retain(|holder| !holder.has_failed);
         self.searched = None;
         self.asks_absent = true;
     }
 
-    /// Whether shards have moved, and no search has looked for them yet.
+    /// Whether a node has lacked its expected shard, which suggests that shards have moved, and no search has begun
+    /// yet.
     pub(super) fn are_outdated(&self) -> bool {
         self.guessed_wrong && self.searched.is_none()
     }

@@ -11,9 +11,10 @@
 //!   row 2    [block]   [block]   [block]
 //! ```
 //!
-//! The plan covers all waiting reads in their order, but only its first requests on each link are sent. So a slow link
-//! gets a band that is not needed until that link can deliver it, and near the end it gets none. A second holder is
-//! asked only for a request that is late: it takes far longer than predicted.
+//! The plan covers all waiting reads in their order, but only its first requests on each link are sent. If a slow link
+//! needs 5 s for a band, it gets one that the faster links would take longer than that to reach. Near the end there is
+//! no such band, so it gets none. A second holder is asked only for a request that is late: it takes far longer than
+//! predicted.
 //!
 //! If too few holders are known, a *search* asks nodes which shards they have. It widens step by step, from the nodes
 //! that the ring prefers for the stripe, to all that are up, and then to all members.
@@ -31,7 +32,8 @@ use super::{
     ConnectionInfo, Ending, ReadAction, ReadSchedule, ReadTicket, SentRequest, ShardRequest, Timeliness, TooFewShards,
 };
 
-/// A link gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
+/// A link gets requests until it has work for this long beyond its round trip. A new read that goes to the front of the
+/// queue waits about as long.
 const LINK_QUEUE_TIME: Duration = Duration::from_millis(300);
 
 /// Most requests to one node at a time. A node limits a client's concurrent calls, and other calls must still fit.
@@ -277,14 +279,16 @@ impl Planner<'_> {
         None
     }
 
-    /// Adds the links of a stripe's holders to this plan, and returns the number of rows per request for the stripe.
+    /// Adds the links of a stripe's holders to this plan, and updates the stripe's `is_data_on_lan`. Returns the number
+    /// of rows per request for the stripe.
     fn prepare_stripe(&mut self, id: StripeId) -> u64 {
         let holders = Vec::from_iter(self.schedule.stripes[&id].holders.usable());
         self.update_is_data_on_lan(id, &holders);
         self.rows_per_request(id, &holders)
     }
 
-    /// Records whether each data shard of a stripe has a holder on the LAN that is not stalled.
+    /// Records whether each data shard of a stripe has a holder on the LAN that is not stalled. The rows of long reads
+    /// are then not cached, because fetching them again is cheap.
     fn update_is_data_on_lan(&mut self, id: StripeId, holders: &[(usize, NodeId)]) {
         let scheme = self.schedule.stripes[&id].layout.scheme;
         let mut is_on_lan = vec![false; scheme.n()];
@@ -331,7 +335,8 @@ impl Planner<'_> {
         self.late.iter().filter(|late| late.stripe == band.stripe && overlap(&late.range, &band.span) > 0)
     }
 
-    /// Returns the best holder of each shard that a band lacks.
+    /// Returns the best holder of each shard that a band lacks, with its predicted delay. Omits the holders whose
+    /// blocks in this band are damaged or late.
     fn offers(&self, band: &Band) -> Vec<ShardOffer> {
         let mut offers: Vec<ShardOffer> = Vec::new();
         let stripe = &self.schedule.stripes[&band.stripe];

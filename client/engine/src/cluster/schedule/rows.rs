@@ -179,8 +179,8 @@ impl Row {
         (DataSegment::NeedsDecoding { index, other_shards }, end)
     }
 
-    /// Copies the row's bytes, `byte_range_of_rows` of each shard, out of the larger replies that hold them, so that
-    /// those can be freed. Returns their size.
+    /// Copies the row's bytes, which are the range `span` of each shard, out of the larger replies that hold them, so
+    /// that those can be freed. Returns the size of the row's bytes.
     pub(super) fn copy_out_of_replies(&mut self, span: &Range<u64>) -> usize {
         for slice in self.slices.iter_mut().filter(|slice| !slice.is_detached) {
             let bytes = Bytes::copy_from_slice(&slice.slice(span));

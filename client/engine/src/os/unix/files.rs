@@ -184,7 +184,7 @@ pub(crate) fn has_no_sync(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS))
 }
 
-/// Advises the kernel to begin writing these bytes to the disk.
+/// Advises the kernel to begin writing these bytes to the disk. On Linux, the advice `DontNeed` has that effect.
 pub(crate) fn write_behind(file: &File, offset: u64, len: u64) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, offset, len.try_into().ok(), rustix::fs::Advice::DontNeed);

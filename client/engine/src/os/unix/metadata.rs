@@ -82,7 +82,7 @@ impl FileMetadata for Metadata {
     }
 
     fn is_placeholder(&self) -> bool {
-        // SF_DATALESS.
+        // macOS sets the flag `SF_DATALESS` on a file whose contents are only in a cloud service.
         #[cfg(target_os = "macos")]
         return self.is_file() && std::os::macos::fs::MetadataExt::st_flags(self) & 0x4000_0000 != 0;
         #[cfg(not(target_os = "macos"))]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 /// Whether names that differ in case are usually the same.
 pub const IGNORES_CASE: bool = false;
 
+/// Converts stored bytes to a name. On Unix, any bytes are valid.
 pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     OsStr::from_bytes(bytes).into()
 }

@@ -61,6 +61,7 @@ fn gather<'a>(
         }
     }
 
+    // Those that may control access come before the `user.` attributes, and small ones before large ones.
     all.sort_by_key(|(name, value)| (name.starts_with(b"user."), name.len() + value.len()));
     let mut available = MAX_XATTR_BYTES;
     for (name, value) in all {
@@ -92,7 +93,8 @@ pub(crate) fn set_xattrs(path: &Path, attributes: &Attributes) -> io::Result<()>
     for (name, _) in existing.iter().filter(|(name, _)| is_removable(name) && !is_in_snapshot(name)) {
         result = result.and(rustix::fs::lremovexattr(path, &name[..]));
     }
-    // ACLs come last, because they may forbid setting the others.
+    // ACLs must come last, because they may forbid setting the others. The names are sorted, so the reverse order puts
+    // `system.` after `user.`.
     for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !existing.contains(xattr)) {
         result = result.and(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()));
     }

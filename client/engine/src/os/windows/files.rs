@@ -61,8 +61,8 @@ impl FileAt for File {
 
 /// Opens a regular file for reading, without following a symbolic link or downloading a cloud placeholder.
 ///
-/// It checks the path before and after opening it. The flag that refuses links would also bypass the drivers that
-/// supply a compressed or deduplicated file's bytes.
+/// It checks the path before and after opening it, instead of passing the flag that refuses links. That flag would also
+/// bypass the drivers that supply a compressed or deduplicated file's bytes.
 pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
     let existing = lstat(path)?;
     if existing.is_file() && !existing.is_placeholder() {
@@ -177,8 +177,8 @@ pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
     result
 }
 
-/// Ensures that closing the file will not change its modification time. A handle that has written does that, unless a
-/// time was set through it.
+/// Ensures that closing the file will not change its modification time. Windows updates that time when a handle that
+/// has written is closed, unless a time was set through the handle. So this sets one.
 pub(crate) fn end_writing(file: &File) {
     // Ignore an error here. It is reported when the real time is set.
     let _ = file.set_modified(SystemTime::now());

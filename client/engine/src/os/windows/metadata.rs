@@ -161,7 +161,7 @@ pub(crate) fn has_reliable_ctime(_: &Path) -> bool {
     false
 }
 
-/// Splits a device number from a Linux backup, as Linux has packed it.
+/// Splits a device number from a Linux backup into its major and minor parts, as Linux has packed them.
 pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     let bits = |from: u32| (device >> from) as u32;
     ((bits(8) & 0xfff) | (bits(32) & !0xfff), (bits(0) & 0xff) | (bits(12) & !0xff))

@@ -17,7 +17,7 @@ pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     str::from_utf8(bytes).map_or_else(|_| OsString::from_wide(&wide(bytes)).into(), |text| OsStr::new(text).into())
 }
 
-/// Escapes what Windows cannot hold in a stored name, or in several with slashes between them.
+/// Escapes each component of a slash-separated path, so that Windows can hold it. For example, `a:b` becomes `a%3Ab`.
 #[must_use]
 pub fn to_safe_name(names: &[u8]) -> Cow<'_, OsStr> {
     OsString::from_wide(&Vec::from_iter(names.split(|byte| *byte == b'/').map(safe)).join(&u16::from(b'/'))).into()
@@ -29,7 +29,8 @@ pub fn slashed(path: &Path) -> Cow<'_, [u8]> {
     path.as_os_str().as_encoded_bytes().iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect()
 }
 
-/// Returns a local path in the form that a snapshot stores. The drive or share becomes its first components.
+/// Returns a local path in the form that a snapshot stores. The drive, share or device becomes its first components:
+/// `\\nas\all\a` is stored as `/UNC/nas/all/a`, and `\\.\name` as `/DEV/name`.
 #[must_use]
 pub fn stored(path: &Path) -> Cow<'_, [u8]> {
     let all = slashed(path);
@@ -46,7 +47,8 @@ pub fn stored(path: &Path) -> Cow<'_, [u8]> {
     [&b"/"[..], &root, if rest == b"/" { &[] } else { rest }].concat().into()
 }
 
-/// Returns the local path of a snapshot's key or path, or `None` if it names neither a drive nor a share.
+/// Returns the local path for a stored path, with or without its leading slash. Returns `None` if it names neither a
+/// drive nor a share.
 #[must_use]
 pub fn local(key: &[u8]) -> Option<PathBuf> {
     let mut names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());

@@ -1,5 +1,6 @@
 //! The part of commit preparation that handles file groups: files that are only valid together, such as a SQLite
-//! database and its journals. A committed group is either the mount's version or another device's, never a mix.
+//! database and its journals, or a Git repository. A committed group is either the mount's version or another device's,
+//! never a mix.
 //!
 //! The group's files are its *members*, and its *root* is the database file or the repository's folder. A member is
 //! *significant* unless merely reading the group creates or changes it, as with SQLite's `-shm` file or an empty
@@ -7,7 +8,7 @@
 //!
 //! The *frozen* changes are the mount's changes that this commit uploads, by *key* (path). Each has a *draft*, the
 //! file's new state, unless it is a removal. Its `base_version` is the content hash that the vault had when the change
-//! began.
+//! began. A *step* says what the commit does at one key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ use crate::volume::staging::{ContentVersion, StagedChange};
 /// Whose version of a group keeps the original name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GroupOutcome {
-    /// No other device has changed the group. What one has left by reading it, such as an empty `-wal`, is replaced.
+    /// No other device has changed the group. Files that another device has created just by reading it, such as an
+    /// empty `-wal`, are replaced.
     Ours,
     /// Another device has changed the group, and the mount has only read or deleted it.
     Theirs,
@@ -40,7 +42,8 @@ impl CommitBuilder<'_> {
 
     /// Decides the outcome of every group that has a frozen change. Ordinary files get no outcome.
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
-        // A name such as `db-wal` implies a group, whereas `db` alone does not.
+        // Every file has a `FileGroup`, since any name could be a database's. Only a name such as `db-wal` suggests a
+        // real group, whereas `db` alone does not.
         let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_indicated_by_name(key));
         for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied_group)) {
             match self.decide_group(&group).await {
@@ -80,7 +83,8 @@ impl CommitBuilder<'_> {
         }))
     }
 
-    /// Whether the group's main file, staged or stored, has a size that a database can have.
+    /// Whether the group's root, staged or stored, could be a database, whose size is a multiple of SQLite's smallest
+    /// page. It is always true for a repository.
     async fn has_plausible_root(&self, group: &FileGroup) -> Result<bool, SessionError> {
         let FileGroup::Database(database) = group else { return Ok(true) };
         let staged = self.frozen.changes.get(database);

@@ -31,13 +31,15 @@ impl CommitBuilder<'_> {
                 continue;
             }
             pending_keys.extend(keys_blocked_by_file(frozen, key));
-            // The files of a group, such as a database and its journals, are only committed together.
+            // The files of a group, such as a database and its journals, are only committed together. Only such real
+            // groups are in `group_outcomes`.
             if let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group))
                 && held_groups.insert(group.clone())
             {
                 pending_keys.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
             }
-            // A renamed file must keep its old name until it is stored under the new one.
+            // A renamed file must keep its old name until it is stored under the new one. That name is the origin's
+            // key, to which `shown_key` applies the mount's folder renames.
             if let Some(draft) = &frozen.changes[key].draft
                 && let Some((old_key, _)) = frozen.changes.get_key_value(&self.vault_tree.shown_key(&draft.origin.key))
             {
@@ -64,6 +66,9 @@ impl CommitBuilder<'_> {
     }
 
     /// Chooses the `UploadError` that tells the user why a file cannot be stored.
+    ///
+    /// Another device may have pruned the chunks of the draft's origin. That is taken as certain only if a complete
+    /// search has not found them, or if all nodes are up. Otherwise they may just be on a node that is down.
     async fn error_for_user(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
         let may_be_pruned = match draft {
             Some(draft) => matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None)),
@@ -75,6 +80,7 @@ impl CommitBuilder<'_> {
         let are_all_nodes_up = || self.session.cluster().down_or_failed_nodes().is_empty();
         let path = human::name(key);
         match source {
+            // The source of the upload is the file's data on the local disk.
             SessionError::Source(source) => UploadError::Damaged { path, source },
             _ if may_be_pruned && (is_nowhere || are_all_nodes_up()) => UploadError::Pruned { path },
             source => UploadError::Unreadable { path, source },
@@ -87,8 +93,11 @@ fn concerns_one_file(error: &SessionError) -> bool {
     is_loss(error) || matches!(error, SessionError::Source(_))
 }
 
-/// Returns the keys of the drafts that cannot be stored while the vault has a file at `key`. If that is `a/b`, they are
-/// a file `a`, which would replace its parent folder, and everything in a folder `a/b/`, which would replace the file.
+/// Returns the keys of the drafts that cannot be stored while the vault has a file at `key`. For a file `a/b`, they
+/// are:
+///
+/// - a file `a`, which would replace its parent folder;
+/// - everything in a folder `a/b/`, which would replace the file.
 fn keys_blocked_by_file<'f>(frozen: &'f FrozenChanges, key: &Bytes) -> Vec<&'f Bytes> {
     let slashes = (0..key.len()).filter(|index| key[*index] == b'/');
     let changes_above = slashes.filter_map(|slash| frozen.changes.get_key_value(&key[..slash]));

@@ -1,12 +1,14 @@
 //! The part of commit preparation that handles files which the mount has renamed while another device has edited them
 //! under their old names.
 //!
-//! If the mount has only renamed the file, the edit moves to the new name. Otherwise the edit stays under the old name,
-//! and a conflict with both names is reported. A move into a desktop trash folder counts as a deletion, not a rename.
+//! Suppose that the mount has renamed `a` to `b`, and another device has edited `a`. If the mount has only renamed the
+//! file, the edit moves to `b`. Otherwise the edit stays at `a`, and a conflict with both names is reported. A move
+//! into a desktop trash folder counts as a deletion, not a rename.
 //!
 //! The mount records a rename as a removal at the old *key* (path) and a *draft* (the file's new state) at the new one.
-//! The draft's *origin* is the stored entry that it came from. A *version* is a content hash. The *frozen* changes are
-//! those that this commit uploads, and `steps` says what the commit does at each of their keys.
+//! The draft's *origin* is the stored entry that it came from. A *version* is a content hash, and a change's *base
+//! version* is what its key had when the change began. The *frozen* changes are those that this commit uploads, and
+//! `steps` says what the commit does at each of their keys.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +39,7 @@ impl CommitBuilder<'_> {
         let mut rename_candidates = Vec::new();
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };
-            // The origin's key is the vault's. `shown_key` applies the mount's folder renames to it.
+            // The origin's key is its path before the mount's folder renames, and `shown_key` applies those.
             let old_key = &self.vault_tree.shown_key(&draft.origin.key);
             let origin_version = ContentVersion::of(&draft.origin.entry);
             let can_follow = draft.has_original_content()
@@ -78,6 +80,7 @@ impl CommitBuilder<'_> {
     ) -> Result<BTreeMap<Bytes, ConcurrentEdit>, SessionError> {
         let mut edits = BTreeMap::new();
         for (key, step) in steps {
+            // A removal that has lost against another device's edit is planned as `NoChange`.
             if !matches!(step, CommitStep::NoChange) || key.ends_with(b"/") {
                 continue;
             }
@@ -86,6 +89,7 @@ impl CommitBuilder<'_> {
             };
             let Some(their_entry) = self.vault_tree.get(key).await? else { continue };
             let is_file_edited = ContentVersion::of(&their_entry) != base_version;
+            // The other device's version has won for the whole file group, such as a database with its journals.
             let is_group_edited = self.group_outcome_of(key) == Some(GroupOutcome::Theirs);
             if is_file_edited || is_group_edited {
                 edits.insert(key.clone(), ConcurrentEdit { base_version, their_entry });

@@ -7,6 +7,7 @@
 //!
 //! A *draft* is a changed file: a stored entry (its origin) plus the ranges written over it. A staged change can have
 //! two: `draft` is what a commit may show to other devices, and `unfinished` is what is still being written.
+//! The `frozen` changes are those that this commit uploads, by key (path).
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -29,7 +30,8 @@ pub(super) struct UploadedDraft {
 }
 
 impl CommitBuilder<'_> {
-    /// Returns the groups with an unfinished member. Committing part of one would publish a state that never existed.
+    /// Returns the file groups, such as a database with its journals, that have an unfinished file. Committing part of
+    /// one would publish a state that never existed.
     pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
         let mut groups = HashSet::new();
         for (key, change) in self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some()) {
@@ -37,7 +39,8 @@ impl CommitBuilder<'_> {
             let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group)) else {
                 continue;
             };
-            // A file that is open merely for reading the group, such as SQLite's `-shm`, holds nothing back.
+            // A file that is open merely for reading the group, such as SQLite's `-shm` or an empty journal, holds
+            // nothing back.
             if change.drafts().any(|draft| group.is_significant(key, draft.size)) {
                 groups.insert(group);
             }
@@ -97,8 +100,8 @@ impl CommitBuilder<'_> {
         };
         let version = ContentVersion::of(&entry);
         let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
-        // The staging remembers the record along with the files' new versions. `unpublished_key` adds a prefix that
-        // distinguishes it from a file.
+        // The staging remembers the record, so that a later commit can remove it. It is listed among the files' new
+        // versions, and `unpublished_key` adds a prefix that distinguishes it from a file.
         self.commit.versions_to_record_as_sent.push((unpublished_key(&record.key), version));
         self.commit.unpublished_record_keys.insert(record.key.clone());
         // The origin's path is from before the mount's folder renames, so apply those.

@@ -7,6 +7,8 @@
 //!
 //! `self.vault_tree` has the vault's files before this commit, and `self.writer` has them with the steps so far.
 //! `self.commit` collects the results: each key's version (content hash), and the conflicts.
+//! `self.frozen` has the changes that are being committed. One without a *draft*, the file's new state, is a removal.
+//! `storable_key` leaves a key as it is, unless a folder's rename has made it too long for the vault.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -39,8 +41,9 @@ impl CommitBuilder<'_> {
             if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?) {
                 self.writer.remove_entry(storable_key(key)).await?;
                 removed_keys.insert(key.clone());
-                // A missing journal counts as a change of its database. So a retry must recognize this removal as the
-                // mount's own, and the pseudo-version `ABSENT` is recorded as sent.
+                // If the mount crashes after this commit, its retry finds a database's journal missing from the
+                // vault, and would take that for another device's change. So the removal is recorded among what this
+                // commit sends, as the pseudo-version `ABSENT`.
                 let is_group_member = self.group_outcome_of(key).is_some();
                 if is_group_member {
                     self.commit.versions_to_record_as_sent.push((key.clone(), ContentVersion::ABSENT));
@@ -66,6 +69,8 @@ impl CommitBuilder<'_> {
             match step {
                 CommitStep::Put { entry, has_new_content, conflicting_entry } => {
                     self.commit.resulting_versions.insert(key.clone(), Some(ContentVersion::of(&entry)));
+                    // Without new content, the vault has the entry at this key already, so its parents were not
+                    // removed.
                     if has_new_content {
                         self.commit.versions_to_record_as_sent.push((key.clone(), ContentVersion::of(&entry)));
                         self.recreate_parents(&key, &mut checked_folders).await?;
@@ -77,7 +82,7 @@ impl CommitBuilder<'_> {
                     self.put_or_make_conflict_copy(&key, entry).await?;
                 }
                 // The mount has renamed a file that another device has edited, so that edit goes under the new name. It
-                // is not added to `versions`, because open files and later changes must not be based on it.
+                // is not added to `resulting_versions`, because open files and later changes must not be based on it.
                 CommitStep::FollowRename(their_entry) => self.put_or_make_conflict_copy(&key, their_entry).await?,
                 CommitStep::NoChange | CommitStep::Remove => {}
             }

@@ -3,11 +3,13 @@
 //!
 //! Suppose that a program has the SQLite database `db` open here, and another device commits a new `db` and `db-wal`.
 //! After the switch, the program would combine its old database with the new journal. To prevent that, the whole *file
-//! group* is *pinned*: the main file (the group's root) and its journals keep their state from the old base.
+//! group* is *pinned*: the main file (the group's root) and its journals keep their state from the old base. A *pin* is
+//! a request to record one file's state, or its absence, among the uncommitted (*staged*) changes.
 //!
-//! Every file has a `FileGroup`, since any name could be a database's. It is a *real group* only if the root has a size
-//! that a database can have, and some member is named like a journal. A group needs pins if it is real, the mount is
-//! using it, and another device has changed it.
+//! Every file has a `FileGroup`, since any name could be a database's. It is a *real group* only if it is a Git
+//! repository, or if the root has a size that a database can have and some member is named like a journal. A group
+//! needs pins if it is real and another device has changed it. The caller passes only the groups that the mount is
+//! using.
 //!
 //! The comparison also reports the files that were edited here and that another device has renamed.
 
@@ -147,7 +149,7 @@ impl Comparison<'_> {
     }
 
     /// Whether the staged members may form a real group: one is named like a journal (`db-wal`), or has a size that a
-    /// database can have.
+    /// database can have. Either sign is enough, because this is used when the stored members cannot be read.
     pub(super) fn may_be_database_or_repository(&self, group: &FileGroup) -> bool {
         group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
             group.is_indicated_by_name(key) || change.drafts().any(|root| group.allows_root_size(root.size))
@@ -190,6 +192,7 @@ impl Comparison<'_> {
         loop {
             match differences.next().await {
                 Ok(Some(difference)) => {
+                    // The old base is on the left, so this matches the files that the new base has added.
                     if let (None, Some(added_keys)) = (&difference.left, &difference.right)
                         && added_keys.kind != EntryKind::Dir
                     {

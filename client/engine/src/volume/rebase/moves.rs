@@ -5,7 +5,8 @@
 //! The other device's changes normally follow the move. There are two exceptions:
 //!
 //! - If that device has removed all files in the folder, they are kept, because a move counts as a change.
-//! - If the folder was moved into a desktop's trash folder, that device's edits also stay under their old names.
+//! - If the folder was moved into a desktop's trash folder, that device's edits also stay under their old names,
+//!   because emptying the trash would otherwise destroy them.
 //!
 //! Both are done by *pinning*: the file is added to the mount's uncommitted changes as it is, so that the next commit
 //! stores it again. Nothing can be pinned if the old base is unknown or unreadable.
@@ -46,9 +47,9 @@ impl<'a> ComparedBase<'a> {
         if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
     }
 
-    /// Returns the pins that restore a moved folder which the `new` base has emptied. For example, this base has `a/x`
-    /// and `a/y`, and the mount has moved `a/` to `b/`. If `new` lacks both, they are pinned at `b/x` and `b/y`. If
-    /// `new` still has either, there are no pins.
+    /// Called on the old base. Returns the pins that restore a moved folder which the `new` base has emptied. For
+    /// example, the old base has `a/x` and `a/y`, and the mount has moved `a/` to `b/`. If `new` lacks both, they are
+    /// pinned at `b/x` and `b/y`. If `new` still has either, there are no pins.
     async fn pins_if_emptied(
         &self,
         new: &ComparedBase<'_>,
@@ -71,6 +72,7 @@ impl<'a> ComparedBase<'a> {
             if !is_in_new_base {
                 pins.push(self.staged_put_for(item.key, item.entry));
             } else if item.entry.kind != EntryKind::Dir {
+                // A file survives in the new base, so the folder has not been emptied.
                 return Ok(Vec::new());
             }
         }

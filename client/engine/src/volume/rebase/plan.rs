@@ -20,8 +20,8 @@ pub(in crate::volume) struct RebasePlan {
     pub(super) pins: BTreeMap<FileGroup, Vec<StagedPut>>,
     /// The groups that could not be compared. The commit treats them as conflicts.
     pub(super) uncertain_groups: BTreeSet<FileGroup>,
-    /// Pins for files that a folder's rename would lose, for example because another device has deleted the folder
-    /// under its old name. They are always staged.
+    /// Pins for files that the mount's rename of a folder would lose, for example because another device has deleted
+    /// the folder under its old name. They are always staged.
     pub(super) pins_for_moved_folders: Vec<StagedPut>,
     /// The keys in this plan reflect all folder renames before this offset in the log of staged changes.
     pub(super) position: u64,
@@ -54,8 +54,8 @@ impl RebasePlan {
     /// Carries the plan out.
     ///
     /// A group's pins are staged if the group has staged changes, retained if it is an open database, and otherwise
-    /// dropped, since the mount no longer uses the group. The rescued files are staged, and the uncertain groups are
-    /// marked as conflicts.
+    /// dropped, since the mount no longer uses the group. The `pins_for_moved_folders` are staged, and the uncertain
+    /// groups are marked as conflicts.
     pub(in crate::volume) fn apply(mut self, view: &mut View, now_ms: u64) -> io::Result<()> {
         let Some(staging) = &view.overlay.staging else { return Ok(()) };
         self.follow_moves(staging);

@@ -18,7 +18,7 @@ use super::folder_move::FolderMove;
 use super::journal::JournalData;
 use crate::file_group::FileGroup;
 
-/// The approximate memory that a change, a draft and an extent use, in bytes.
+/// The approximate memory that a change, a draft and an extent (one written range) use, in bytes.
 const CHANGE_COST: usize = 200;
 const DRAFT_COST: usize = 500;
 const EXTENT_COST: usize = 80;
@@ -118,7 +118,7 @@ impl JournalRecord {
     }
 }
 
-/// A record does not fit the staged changes: the file that it edits or finishes is not staged.
+/// A record cannot be applied: the file that it edits or finishes is not staged, or an edit's frame was not written.
 pub(super) struct NotStagedError;
 
 /// All staged changes, with indexes and totals.
@@ -129,7 +129,7 @@ pub(super) struct ChangeSet {
     pub(super) keys_with_draft: BTreeSet<Bytes>,
     /// The keys of the unfinished files.
     pub(super) unfinished: BTreeSet<Bytes>,
-    /// The folder moves, in order. The keys of all changes are those after the last one.
+    /// The folder moves, in order. The keys of the changes have all these moves applied.
     pub(super) moves: Vec<FolderMove>,
     /// The staged bytes of file content.
     pub(super) bytes: u64,

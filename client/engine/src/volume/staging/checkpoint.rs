@@ -4,9 +4,10 @@
 //! offset in it. A *checkpoint* saves the list of all changes before one position, so that a recovery need not replay
 //! that part. The segments that hold no change's data can then be deleted, which is how the staging frees disk space.
 //!
-//! Two other kinds of files describe commits whose outcome is unknown, and a checkpoint deletes them once they are
-//! obsolete. The file `sent` lists the content hashes that such commits have sent, so that a retry does not take them
-//! for another device's edits. Further files record their folder renames, so that none is applied twice.
+//! After a crash or a timeout, it is unknown whether the vault has the last commit. Two other kinds of files describe
+//! such commits, and a checkpoint deletes them once they are obsolete. The file `sent` lists the content hashes that
+//! they have sent, so that a retry does not take those for another device's edits. Further files record their folder
+//! renames, so that none is applied twice.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,8 @@ use crate::local::home::is_full;
 /// The file with the last checkpoint.
 pub(super) const CHECKPOINT_FILE: &str = "state";
 
-/// If the disk is too full for a checkpoint that has no changes, an empty file `POSITION.done` stands for it.
+/// If the disk is too full for a checkpoint that has no changes, an empty file `POSITION.done` stands for it. That file
+/// says that no change before this position is still staged.
 const DONE_SUFFIX: &str = ".done";
 
 /// State that the staging shares with the jobs that write its checkpoints.
@@ -42,7 +44,7 @@ struct PendingCheckpoint {
     done_file: Option<String>,
     /// The contents of the file `sent`; `None` if it would be empty.
     sent_file_contents: Option<Vec<u8>>,
-    /// The recovery could not replay the journal to its end.
+    /// The crash recovery could not replay the journal to its end.
     was_journal_truncated: bool,
     /// The files that record commits of folder renames, and that are no longer needed.
     obsolete_rename_files: Vec<String>,
@@ -56,8 +58,8 @@ impl Staging {
     /// `sent`.
     pub(in crate::volume) fn checkpoint_job(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused_segments = self.journal.close_unused_segments();
-        // A checkpoint without changes does not say which state of the vault they are based on, so the next
-        // operation must record that again.
+        // A checkpoint without changes omits the base, the vault's state that changes are made on. So the next
+        // operation must record the base again.
         if self.changes().is_empty() {
             self.has_base_record = false;
         }
@@ -78,8 +80,8 @@ impl Staging {
         move || checkpoint.write(&*disk, &checkpoints, sync_journal)
     }
 
-    /// Writes a checkpoint if the journal has a *gap* that no checkpoint has passed yet. A gap is a range of positions
-    /// that a recovery or a failed write has skipped. A replay would stop there, and miss all later operations.
+    /// Writes a checkpoint if the journal has a *gap* after the last one. A gap is a range of positions that a crash
+    /// recovery or a failed write has skipped. A replay would stop there, and miss all later operations.
     pub(super) fn checkpoint_after_gap(&mut self) -> io::Result<()> {
         if self.checkpoints.last_position.load(Ordering::Acquire) < self.gap_end {
             let write_checkpoint = self.checkpoint_job();
@@ -110,7 +112,8 @@ impl PendingCheckpoint {
             return Ok(Vec::new());
         }
         sync_journal()?;
-        // Only a recovery truncates the journal, so the first checkpoint after it puts the file `sent` right.
+        // A recovery that could not replay the whole journal has forgotten the versions that were sent after that
+        // point. The first checkpoint removes them from the file `sent` too.
         let is_first_checkpoint = last_position == 0;
         if self.was_journal_truncated && is_first_checkpoint {
             self.rewrite_sent_file(disk)?;
@@ -144,7 +147,7 @@ impl PendingCheckpoint {
             // Space is only freed by deleting the segments afterwards, but an empty file needs none.
             (Err(error), Some(done_file)) if is_full(&error) => {
                 disk.replace(done_file, &[])?;
-                // The names are positions with a fixed number of digits, so this keeps the older files.
+                // The names are positions with a fixed number of digits, so only the older files remain to be deleted.
                 superseded_files.retain(|name| name < done_file);
             }
             (result, _) => result?,

@@ -61,8 +61,8 @@ pub(in crate::volume) struct DraftOrigin {
     /// The entry's path in the vault. After a prune has moved the chunks, the entry at this path has their new
     /// location.
     pub(in crate::volume) key: Bytes,
-    /// The digest of the vault's live set when the entry was read. If it is still the same, no prune has moved the
-    /// chunks.
+    /// The digest of the vault's live set (the last prune's list of needed stripes) when the entry was read. If it is
+    /// still the same, no prune has moved the chunks.
     pub(in crate::volume) live_set: Option<Digest>,
     pub(in crate::volume) entry: Entry,
 }
@@ -120,8 +120,8 @@ pub(super) struct Extent {
 pub(in crate::volume) struct Draft {
     /// Identifies the draft across renames. It is `UNSTAGED_ID` until the draft is staged.
     pub(in crate::volume) id: u64,
-    /// The version that the draft began with. A file gets a new inode when its version changes, so that the kernel
-    /// drops its cached pages. Local writes go through that cache, and so leave the version as it is.
+    /// The version that the draft began with, which local writes leave as it is. The mount compares it with an inode's
+    /// version to detect another device's edit.
     pub(in crate::volume) original_version: ContentVersion,
     pub(in crate::volume) origin: Arc<DraftOrigin>,
     pub(in crate::volume) metadata: DraftMetadata,

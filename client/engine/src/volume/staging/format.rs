@@ -284,12 +284,14 @@ fn decode_update(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
 }
 
 fn encode_entry(out: &mut Encoder, entry: &Entry) {
-    // This cannot fail, because `PlaceholderTarget` has an id for every stripe that an entry may refer to.
+    // An entry is encoded for the stripe that will hold it, and here there is none. This cannot fail, because
+    // `PlaceholderTarget` has an id for every stripe that an entry may refer to.
     out.bytes(&entry.encode(&PlaceholderTarget).unwrap_or_default());
 }
 
 fn decode_entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
-    // New times and an owner can take a stored entry past its limit. `Open(0)` stands in for the entry's own stripe.
+    // New times and an owner can take a stored entry past `ENTRY_LIMIT`. The decoder also needs the stripe that holds
+    // the entry, and `Open(0)` is a placeholder for it.
     Entry::decode(input.bytes("entry", 2 * ENTRY_LIMIT)?, StripeRef::Open(0))
 }
 

@@ -44,14 +44,16 @@ pub(in crate::volume) struct CommitOutcome {
     pub(in crate::volume) versions: BTreeMap<Bytes, Option<ContentVersion>>,
     /// The drafts as the vault now stores them, by their IDs in the staging.
     pub(in crate::volume) drafts: HashMap<u64, Arc<Draft>>,
-    /// The keys whose changes the commit has left out. They stay staged.
+    /// The keys whose changes the commit has left out, because they have failed, depend on one that has, or wait for a
+    /// file to be closed. They stay staged.
     pub(in crate::volume) held_keys: BTreeSet<Bytes>,
     /// The file groups whose changes were dropped in favour of another device's.
     pub(in crate::volume) groups_won_by_other_device: BTreeSet<FileGroup>,
     /// The keys of databases that a program has open, and for which another device's version has won. Their changes are
     /// dropped, but the mount shows its own version from memory until the database is closed.
     pub(in crate::volume) open_database_keys: BTreeSet<Bytes>,
-    /// The keys of the hidden records in the vault that keep the uploaded data of this mount's unfinished files.
+    /// The keys of the hidden records in the vault that protect the uploaded data of this mount's unfinished files from
+    /// pruning.
     pub(in crate::volume) unpublished_record_keys: BTreeSet<Bytes>,
 }
 
@@ -64,12 +66,14 @@ impl CommitOutcome {
             self.groups_won_by_other_device.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 
-    /// Updates a change that went on during the commit, so that what remains of it applies to the committed version.
+    /// Updates a change that a program has edited further during the commit, so that what remains of it applies to the
+    /// committed version.
     fn base_on_committed_version(&self, key: &Bytes, change: &mut StagedChange, frozen: &FrozenChanges) {
         if let Some(committed_version) = self.versions.get(key) {
             change.base_version = *committed_version;
         }
-        // Everything before the freeze is committed, except for an unfinished file, which has been waiting all along.
+        // What remains was staged after the freeze, so its age counts from then. An unfinished file keeps its age,
+        // since none of it has been published.
         if change.unfinished.is_none() {
             change.since_ms = change.since_ms.max(frozen.time_ms);
         }
@@ -105,7 +109,7 @@ impl Staging {
             is_useful.then(|| ChangesBeforeLargeFile { changes: changes.clone(), position, growing_key: key.clone() });
     }
 
-    /// Whether changes were remembered before a file that has since grown to at least `min_bytes`.
+    /// Whether a growing file has reached `min_bytes`, and the changes before it can be committed ahead of it.
     pub(in crate::volume) fn has_changes_before_file_of_size(&self, min_bytes: u64) -> bool {
         let growing_file =
             self.changes_before_large_file.as_ref().and_then(|snapshot| self.changes().get(&snapshot.growing_key));

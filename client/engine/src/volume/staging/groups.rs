@@ -34,7 +34,8 @@ impl Staging {
         keys
     }
 
-    /// Stages members of a group unchanged, so that another device's commit does not replace them in this mount.
+    /// Stages members of a group unchanged. A staged file hides the vault's, so another device's commit then does not
+    /// replace them in this mount.
     pub(in crate::volume) fn pin(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if pins.is_empty() {
             return Ok(());
@@ -44,14 +45,15 @@ impl Staging {
     }
 
     /// Makes the commit keep the vault's version of a group as a conflict copy, if the mount has changed the group's
-    /// data. It marks only one member, because a commit decides a conflict for the whole group.
+    /// data. A rebase calls this for a group that it could not compare. It marks only one member, because a commit
+    /// decides a conflict for the whole group.
     pub(in crate::volume) fn force_conflict(&mut self, group: &FileGroup) -> io::Result<()> {
         let members = group.members_in(self.changes());
         let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters_group(group, key)) else {
             return Ok(());
         };
-        // A commit sees a conflict if the vault's version is not the one that a change is based on. None equals
-        // `UNKNOWN`.
+        // A commit sees a conflict if the vault's version is not the one that a change is based on. No real version
+        // equals `UNKNOWN`.
         let marked_change = StagedChange { base_version: Some(ContentVersion::UNKNOWN), ..change.clone() };
         let record = (key.clone(), JournalRecord::Set(marked_change));
         self.forbid_partial_commit();
@@ -59,8 +61,9 @@ impl Staging {
         self.append(vec![record], file_data)
     }
 
-    /// Discards the copy of the changes that would be committed ahead of a large file. It lacks the protection that is
-    /// about to be staged, so committing it could tear a group apart.
+    /// Discards the earlier copy of the changes that would be committed ahead of a large file (see `freezing`). That
+    /// copy lacks the pins or the forced conflict that are about to be staged, so committing it could mix two versions
+    /// of a group.
     fn forbid_partial_commit(&mut self) {
         self.changes_before_large_file = None;
     }

@@ -1,5 +1,6 @@
-//! The write-ahead log of a mount's uncommitted changes: an append-only sequence of *frames*, each with one operation's
-//! records and written data.
+//! The write-ahead log of a mount's uncommitted changes: an append-only sequence of *frames*, one for each operation. A
+//! frame has a header, the encoded records that describe the operation (see `format`), and any data that it has
+//! written.
 //!
 //! A *position* is a byte offset since the journal was created. Positions are never reused, so they also order events.
 //! The journal is split into *segment* files, each named by its first position. Layout: LOCAL-STATE.md, "Staging".
@@ -151,9 +152,10 @@ impl Journal {
         Ok((rest.at + lengths(&header).iter().sum::<u64>() <= rest.segment.end()).then_some((header, rest)))
     }
 
-    /// Keeps the segments with data after `at`, where the replay ended, under a second name for manual recovery. Disk
-    /// corruption looks like a power failure, and the data after it may be someone's only copy. A tail that is just one
-    /// partial frame, as a killed process leaves it, is not kept.
+    /// Keeps the segments with data after `at` under a second name, for manual recovery. `at` is the position at which
+    /// reading the journal back has found no valid frame. Disk corruption looks like a power failure, and the data
+    /// after it may be someone's only copy. A tail that is just one partial frame, as a killed process leaves it, is
+    /// not kept.
     pub(super) fn preserve_tail(&self, at: u64) -> io::Result<()> {
         // Only a tail that is no longer than one write can be a single partial frame.
         if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
@@ -193,7 +195,8 @@ impl Journal {
         Ok(JournalData { segment, at })
     }
 
-    /// Stores bytes that need not survive a crash. They go into an unlinked file, so that they keep no segment alive.
+    /// Stores bytes that need not survive a crash: those written to a file that was removed but is still open. They go
+    /// into an unlinked file, so that they keep no segment alive.
     pub(super) fn scratch(&mut self, data: &[u8]) -> io::Result<JournalData> {
         let segment = match self.scratch.upgrade().filter(|segment| segment.len() < MAX_SCRATCH_LEN) {
             Some(segment) => segment,

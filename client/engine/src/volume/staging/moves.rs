@@ -23,7 +23,7 @@ const ATTEMPT_SUFFIX: &str = ".moved";
 #[derive(Debug, Clone, Copy)]
 struct MoveAttempt {
     position: u64,
-    /// Identifies the commit: by the `number` of its writer, and that writer's `counter` of commits.
+    /// Identifies the commit: by its `writer_id`, and that writer's `counter` of commits.
     commit: CommitStamp,
 }
 
@@ -72,8 +72,8 @@ impl Staging {
         &moves[moves.partition_point(|folder_move| folder_move.position < position)..]
     }
 
-    /// Returns the journal position from which on the staged moves must still be applied to `state`. The earlier moves
-    /// are part of a commit that `state` includes.
+    /// Returns the journal position of the first staged move that may still have to be applied to `state`. The moves
+    /// before that position are part of a commit that `state` includes.
     pub(in crate::volume) fn first_move_missing_in(&self, state: &State) -> u64 {
         let attempts = self.rename_commits.0.lock();
         attempts
@@ -90,7 +90,8 @@ impl Staging {
         self.changes.moves.is_empty() || self.rename_commits.last_position().is_some()
     }
 
-    /// Whether the vault may already have changes that are still staged, because a commit's outcome is unknown.
+    /// Whether the vault may already have changes that are still staged, because a commit's outcome is unknown. A move
+    /// must then assume that its folder has stored entries.
     pub(in crate::volume) fn may_be_committed(&self) -> bool {
         self.has_unsettled_commit
     }
@@ -109,9 +110,9 @@ impl Staging {
         );
         self.append(records, &[])?;
         for folder_move in &moves {
-            // `sent` lists, by path, the contents that earlier commits have sent.
+            // `sent_versions` lists, by path, the contents that earlier commits have sent.
             folder_move.rekey(&mut self.sent_versions);
-            // `changes_before_large_file`, an earlier copy of the changes, has the paths from before the move.
+            // The copy of the changes that would be committed ahead of a large file has the paths from before the move.
             self.changes_before_large_file = None;
         }
         Ok(())

@@ -32,7 +32,7 @@ impl Staging {
 
     /// Recovers the staging whose files are on `disk`. `path` is its folder.
     pub(super) fn recover(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StagingError> {
-        // Segments have no size limit until `set_limit` is called.
+        // The journal's files have no size limit until `set_limit` is called.
         let segment_len = u64::MAX;
         let mut journal = Journal::open(disk.clone(), segment_len).map_err(io_error(path))?;
         let (replay_end, changes) = load_changes(&journal, path)?;
@@ -46,8 +46,9 @@ impl Staging {
 
         let torn_bytes = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
-        // Continue after every position that a commit has seen, so that no position is used twice. That can leave a gap
-        // in the journal, where a replay would stop. So a checkpoint must precede the next frame.
+        // If damage has truncated the journal, the recorded commits may name positions beyond its end. Continue after
+        // all of those, so that no position is used twice. That can leave a gap in the journal, where a replay would
+        // stop. So a checkpoint must precede the next frame.
         let commit_positions = sent_versions.values().flatten().map(|sent_version| sent_version.commit_position);
         journal.resume_after(commit_positions.chain(rename_commits.last_position()).fold(replay_end, u64::max));
         forget_versions_sent_after(&mut sent_versions, replay_end);
@@ -67,7 +68,7 @@ impl Staging {
             torn_bytes,
             checkpoints: Arc::default(),
         };
-        // The file has the paths as they were when it was written, so apply the later folder renames.
+        // The file `sent` has the paths as they were when it was written, so apply the later folder renames.
         staging.apply_moves_to_sent_since(moves_applied_until);
         // A full disk must not prevent the upload that frees space. The next write tries the checkpoint again.
         match staging.checkpoint_after_gap() {
@@ -92,8 +93,8 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
     let checkpoint = journal.disk.read(CHECKPOINT_FILE).map_err(io_error(path))?;
     let checkpoint_position =
         checkpoint.as_deref().map(format::decode_checkpoint_position).transpose().map_err(damage_error(path))?;
-    // If the disk was too full for a checkpoint without changes, an empty `.done` file stands for it, as that needs no
-    // space. It counts unless it is older.
+    // If the disk was too full for a checkpoint without changes, an empty `.done` file was written instead. That file
+    // counts unless the checkpoint is newer.
     let last_done_position = done_files(&*journal.disk).map_err(io_error(path))?.into_keys().next_back();
     if let Some(done_position) = last_done_position
         && Some(done_position) >= checkpoint_position
@@ -107,9 +108,9 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
     }
 }
 
-/// Forgets the versions that were sent after `replay_end`. There are some only if damage has truncated the journal.
-/// They are newer than the recovered changes. Once they are forgotten, the next commit takes them for another device's,
-/// and so saves them as conflict copies instead of overwriting them.
+/// Forgets the versions that were sent after `replay_end`. There are some only if damage has truncated the journal. The
+/// vault may then have newer contents than the recovered changes. Once those versions are forgotten, the next commit
+/// takes them for another device's edits, and saves them as conflict copies instead of overwriting them.
 fn forget_versions_sent_after(sent: &mut SentVersions, replay_end: u64) {
     sent.retain(|_, versions| {
         versions.retain(|sent_version| sent_version.commit_position <= replay_end);

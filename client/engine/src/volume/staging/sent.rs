@@ -6,9 +6,9 @@
 //! (content hashes) that were sent for it, as in `"a.txt" -> [(version 1, 100), (version 2, 250)]`. The number is the
 //! *position* (offset in the journal) at which that commit took its copy of the changes, the `FrozenChanges`.
 //!
-//! The same map lists this mount's *unpublished uploads*: hidden records in the vault that keep the data of files which
-//! are still being written. They share the map because they too must be on disk before the commit is sent, and a later
-//! commit must know them in order to remove them.
+//! The same map lists this mount's *unpublished uploads*: hidden records in the vault that keep a prune from deleting
+//! the data of files which are still being written. They share the map because they too must be on disk before the
+//! commit is sent, and a later commit must know them in order to remove them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -86,7 +86,9 @@ impl Staging {
                     .push(SentVersion { version, commit_position: frozen.position });
             }
         }
-        // The file gets those old paths with their position, from which a recovery applies the later folder renames.
+        // If a program has run `mv a b` since the commit began, the file gets `a/x` and the map in memory `b/x`. The
+        // file also has the commit's position, so that a restart after a crash can apply the later renames in the same
+        // way.
         let bytes = format::encode_sent(frozen.position, &self.sent_versions);
         self.apply_moves_to_sent_since(frozen.position);
         let disk = self.journal.disk.clone();
@@ -105,8 +107,8 @@ impl Staging {
         self.sent_versions = sent;
     }
 
-    /// Called after a commit. Forgets all versions, except those of the changes that the commit has left out, and of
-    /// the unpublished uploads that the vault still has.
+    /// Called after a commit. Forgets all versions, except those of the changes that the commit has left out (for
+    /// example because their upload has failed), and of the unpublished uploads that the vault still has.
     pub(super) fn forget_sent_after_commit(
         &mut self,
         left_out_keys: &BTreeSet<Bytes>,

@@ -16,8 +16,8 @@ pub struct PendingChanges {
     pub since_ms: Option<u64>,
     /// The first 100 changed paths.
     pub paths: Vec<PendingPath>,
-    /// The first new or truncated files that are still open, and the databases or repositories that cannot be committed
-    /// until then.
+    /// The first new or truncated files that are still open, and the databases or repositories whose commit waits for
+    /// those files to be closed.
     #[serde(default)]
     pub open_files: Vec<String>,
     /// An upload is running.

@@ -1,9 +1,9 @@
 //! Uploads the content of a changed file during a *takeover*. `potluck vault move` has copied an old vault's committed
 //! files to a new vault, and the takeover adds the changes that a mount had not committed yet.
 //!
-//! The changed file is a *draft*: an entry of the old vault (its *origin*) plus the ranges written over it. Only the
-//! written ranges are on the local disk, and the old vault is unreachable. So the other ranges come from the new
-//! vault's copy of the origin, or else from this computer's read cache.
+//! The changed file is a *draft*: an entry of the old vault (its *origin*) plus the ranges written over it. If 1 KB of
+//! a 10 MB file was written, only that 1 KB is on the local disk, and the old vault is unreachable. So the rest comes
+//! from the new vault's copy of the origin, or else from this computer's read cache.
 //!
 //! `splice` builds the file's new content from such ranges (*spans*): it uploads the local ones, and refers to the
 //! chunks of a stored entry for the others. The *base* is the old vault's state that the mount showed.
@@ -69,8 +69,8 @@ impl<'a> ContentUploader<'a> {
         }
     }
 
-    /// Uploads a draft and returns its entry. Returns `None` for a file that the mount has only renamed, and that
-    /// another device has changed or removed since.
+    /// Uploads the draft at the path `key`, and returns its entry. Returns `None` for a file that the mount has only
+    /// renamed, and that another device has changed or removed since.
     pub(super) async fn store(
         &mut self,
         writer: &mut Writer,
@@ -121,7 +121,8 @@ impl<'a> ContentUploader<'a> {
 
     /// Whether `key` is an ordinary file, and not part of a changed database with journals or of a Git repository.
     fn is_single_file(&self, key: &Bytes) -> bool {
-        // An ordinary file is the main and only member of its file group.
+        // A file group is a set of files that are only valid together. An ordinary file is the main and only member of
+        // its group, and a folder outside a repository has no group.
         let Some(group) = FileGroup::of(key) else { return false };
         let changed_members = group.members_in(&self.takeover.differences);
         group.root() == key && changed_members.len() == 1
@@ -136,8 +137,8 @@ impl<'a> ContentUploader<'a> {
         let version = ContentVersion::of(&origin.entry);
         let base = self.takeover.volume.base();
         for key in self.old_keys_by_content.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
-            // Files are recognized across vaults by their metadata. The origin's may include the mount's changes, so
-            // compare the base's entry instead.
+            // Files are recognized across vaults by their metadata. The origin's metadata may include the mount's
+            // changes, so compare the base's entry instead.
             if let Some(base_entry) =
                 base.reader.get(key).await?.filter(|base_entry| ContentVersion::of(base_entry) == version)
                 && let Some(copy) =

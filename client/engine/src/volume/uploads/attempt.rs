@@ -1,4 +1,5 @@
 //! One attempt to upload and commit a mount's *staged* changes, which wait in a *journal* on the local disk.
+//! `UploadAttempt::upload` has these steps:
 //!
 //! 1. Freeze the changes: take a copy, so that programs can keep writing.
 //! 2. Upload their data, and sync the journal.
@@ -133,8 +134,8 @@ impl UploadAttempt<'_> {
     }
 
     /// Freezes a batch of changes for a commit onto `commit_parent`. If another device has changed a file group there
-    /// (such as a database with its journals), this mount's version of the whole group is staged first. Returns `None`
-    /// for a read-only mount.
+    /// (such as a database with its journals), this mount's version of the whole group is staged first, so that the
+    /// commit does not mix the two. Returns `None` for a read-only mount.
     async fn freeze_for(&self, commit_parent: &State, batch: Batch) -> Result<Option<FrozenChanges>, UploadError> {
         let _guard = self.volume.rebase_lock.lock().await;
         let shown_base = self.volume.base();
@@ -181,6 +182,7 @@ impl UploadAttempt<'_> {
                 return Ok(UploadOutcome::default());
             };
             self.record_renames_before_sending(&mut writer, &frozen);
+            // `files_id` identifies the tree of live files, so equal ids mean that no other device has changed a file.
             let is_on_shown_base = writer.base().files_id() == self.volume.base().state.files_id();
             let frozen_bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
             if frozen_bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
@@ -263,7 +265,8 @@ impl UploadAttempt<'_> {
     }
 
     /// Shows the `base` that follows the commit, and drops the committed changes. If it also has another device's
-    /// commit, it is first compared with the shown base, to find the databases that must keep their old files.
+    /// commit, it is first compared with the shown base. A database that is in use here must keep its old files, or it
+    /// would be mixed with that device's.
     async fn switch_base(
         &self,
         frozen: FrozenChanges,

@@ -116,6 +116,7 @@ impl BaseState {
             virtual_folders = Arc::new(virtual_folders_of(session, &snapshots));
             listed_snapshot_tree = if unlisted.lost_entries == 0 { state.snapshots.clone() } else { None };
         }
+        // A new list of snapshots lacks the history's folders, so add them.
         if !virtual_folders.contains_key(HISTORY_KEY) {
             replace_history_folders(Arc::make_mut(&mut virtual_folders), history.as_deref(), state.committed_ms);
         }
@@ -143,8 +144,9 @@ impl BaseState {
         }
     }
 
-    /// For a mount of one snapshot, whose `state.root` is that snapshot's tree: goes back to the `previous` base. Only
-    /// the list of snapshots is new, and the location of that tree, which a prune may have moved.
+    /// Makes a new base go on showing the same snapshot as `previous`, in a mount of one snapshot. It keeps its own
+    /// list of snapshots, and takes the rest of the state from `previous`. The snapshot's tree (`state.root`) is looked
+    /// up in the new list, because a prune may have moved it.
     pub(in crate::volume) fn keep_showing_snapshot_of(&mut self, previous: &Self) {
         let root = self.current_location_of(&previous.state.root).clone();
         let snapshots = self.state.snapshots.take();
@@ -163,8 +165,9 @@ impl BaseState {
     }
 
     /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The virtual
-    /// folders, without their contents, count as one tree. The result also has the entry's key, and the live set that
-    /// protects its chunks. `detail` says whether the whole entry is needed, or only its kind.
+    /// folders, without their contents, count as one tree. The result also has the entry's key, and the current live
+    /// set, by which a later read or commit can tell whether a prune has run since. `detail` says whether the whole
+    /// entry is needed, or only its kind.
     pub(super) fn seek(
         &self,
         nodes: &mut TreeNodes,

@@ -1,10 +1,11 @@
 //! A mount's operations on file contents: open, close, write, truncate, allocate, and locating the bytes for a read.
 //!
 //! A file is a *draft*: a stored entry (its *origin*) plus the ranges written over it. An edit is *staged*: appended to
-//! the local journal of uncommitted changes, under the file's *key* (its path).
+//! the local journal of uncommitted changes, under the file's *key* (its path). `resolve_or_detach` returns an inode's
+//! key and draft. There is no key if the file was removed or replaced while it was open.
 //!
-//! An edit changes a draft in place only if nothing else refers to it, and copies it otherwise (`Arc::make_mut`). So an
-//! `OpenFile` keeps a draft only while that draft is not staged.
+//! An edit changes a draft in place only if nothing else refers to it, and copies it otherwise (`Arc::make_mut`). An
+//! `OpenFile` therefore keeps a draft only while that draft is not staged, or each write would copy it.
 //!
 //! Operations return an `Interruption` if they fail, or if a part of the vault's tree must be fetched before a retry.
 
@@ -81,7 +82,7 @@ impl View {
         Ok(bypasses_cache)
     }
 
-    /// Returns whether a file that is being opened should be read without the kernel's read-ahead.
+    /// Returns whether a file that is being opened should be *streamed*: read without the kernel's read-ahead.
     ///
     /// Most files are read once, or only at their start, and the read-ahead would then fetch a second chunk. So a large
     /// file is streamed until a program opens it for writing, or has read beyond its first chunk.
@@ -147,8 +148,8 @@ impl View {
             return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make_edit(self, &draft)? else { return Ok(()) };
-        // While another device's version of an open database is in the vault, this mount shows its own from memory.
-        // Those files must be staged before one of them changes.
+        // While another device's version of an open database is in the vault, this mount retains its own version in
+        // memory. Those files must be staged before one of them changes.
         if let Some(current_key) = &key
             && self.overlay.stage_retained(current_key)?
         {
@@ -183,7 +184,7 @@ impl View {
                 self.open_files.entry(ino).and_modify(|open_file| open_file.draft = None);
             }
             (None, edit) => {
-                // The file has no name, so only its open handles see the edit.
+                // The file has no name, so only its open handles see the edit. Drop this reference to avoid a copy.
                 drop(draft);
                 let open_draft = self.open_files.get_mut(&ino).and_then(|open_file| open_file.draft.as_mut());
                 staging.edit_unnamed(Arc::make_mut(open_draft.ok_or(VolumeError::Stale)?), edit)?;

@@ -6,7 +6,8 @@
 //! old versions, from memory. As soon as a program changes one of them, all are *staged* (recorded for the next
 //! commit).
 //!
-//! `Overlay::retained` has each such file as a `StagedPut`, the request that will stage it if that becomes necessary.
+//! `Overlay::retained` has each such file by its key (path), as a `StagedPut`: the request that will stage it if that
+//! becomes necessary.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,6 +29,7 @@ impl View {
         let keys = writable_files.filter_map(|(ino, _)| self.key(*ino));
         let mut groups = BTreeSet::new();
         for key in keys {
+            // A journal's group is named after its database, so only a possible database passes this test.
             if let Some(group) = FileGroup::of(&key)
                 && group == FileGroup::Database(key)
             {
@@ -107,6 +109,7 @@ impl Overlay {
         let Some(group) = FileGroup::of(key).filter(|group| self.retains(group)) else { return Ok(false) };
         let members = Vec::from_iter(group.members_in(&self.retained).into_iter().map(|(_, member)| member.clone()));
         let now_ms = self.now_ms();
+        // `pin` stages the files as they are.
         if let Some(staging) = &mut self.staging {
             staging.pin(members, now_ms)?;
         }

@@ -19,8 +19,8 @@ impl View {
 
     /// Revokes the open files that are at `path`, or were there until they were removed or replaced.
     pub(in crate::volume) fn revoke_open_files(&mut self, path: &LivePath) {
-        // `retained` has the in-memory versions of open databases and their journals. Erase the journals with the
-        // database.
+        // The overlay retains the in-memory versions of open databases and their journals, which form a `FileGroup`.
+        // Erase the journals with the database.
         let is_erased =
             |key: &Bytes| path.covers(key) || FileGroup::of(key).is_some_and(|group| path.covers(group.root()));
         let retained: BTreeSet<Bytes> = self.overlay.retained.keys().filter(|key| is_erased(key)).cloned().collect();

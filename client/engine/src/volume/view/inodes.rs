@@ -61,10 +61,12 @@ impl Deref for Name {
 pub(super) struct Inode {
     pub(super) parent: u64,
     pub(super) name: Name,
-    /// The content that the kernel's cached pages belong to. Different content gets a different inode.
+    /// The hash of the content that the kernel's cached pages belong to, or `ContentVersion::FOLDER` for a folder.
+    /// Different content gets a different inode.
     pub(super) version: ContentVersion,
     pub(super) name_status: NameStatus,
-    /// The file was opened for writing, or read beyond its first chunk.
+    /// The file was opened for writing, or read beyond its first chunk. Later handles then use the kernel's page cache
+    /// and read-ahead, which a large file otherwise bypasses.
     pub(super) needs_kernel_cache: bool,
     /// The kernel's lookup count. Once it saturates, the inode is never freed.
     lookups: u32,
@@ -109,7 +111,8 @@ impl Inodes {
         names.try_fold(ROOT, |parent, name| self.named(parent, name))
     }
 
-    /// Returns an inode's key, prefixed by `top`. `None` if the inode or one of its parents has lost its name.
+    /// Returns an inode's key, given `top`, the key of the mount's root folder. Returns `None` if the inode or one of
+    /// its parents has lost its name.
     pub(super) fn key(&self, top: &[u8], mut number: u64) -> Option<Bytes> {
         let mut parts: Vec<&[u8]> = Vec::new();
         while number != ROOT {
@@ -118,6 +121,7 @@ impl Inodes {
             if inode.name_status != NameStatus::Named || parts.len() > 2 * PATH_LIMIT {
                 return None;
             }
+            // The parts are reversed at the end, so a folder's slash goes before its name.
             parts.extend([if inode.version == ContentVersion::FOLDER { &b"/"[..] } else { b"" }, &inode.name]);
             number = inode.parent;
         }
@@ -170,6 +174,7 @@ impl Inodes {
 
     /// Gives an inode a name. An inode that had this name counts as superseded.
     pub(super) fn rename(&mut self, number: u64, parent: u64, name: &[u8]) {
+        // Detach both the inode that has the new name, and this inode from its old name.
         for old in self.named(parent, name).into_iter().chain([number]) {
             self.detach_name(old, NameStatus::Superseded);
         }

@@ -26,8 +26,8 @@ const OFFSET_AFTER_DOTS: u64 = 2;
 /// The maximum number of names in one reply.
 const MAX_NAMES_PER_REPLY: u64 = 1024;
 
-/// The kernel asks for each folder's first names with their attributes, which takes twice as long as names alone. That
-/// is wasted on `ls`, so that reply is cut to this many names.
+/// Most names in a folder's first reply, unless a program has recently looked up a file. The kernel asks for those
+/// names with their attributes, which takes twice as long as names alone, and plain `ls` does not use them.
 const SHORT_REPLY_NAMES: u64 = 32;
 
 /// A program that looks up the files that it lists, as `ls -l` does, needs the attributes. So after a lookup, this many
@@ -164,12 +164,14 @@ impl View {
         let detail = if with_attributes { EntryDetail::Whole } else { EntryDetail::Kind };
         loop {
             cursor.remember(&point, start_offset);
+            // This advances `point.key` past the child. `point.offset` follows below.
             let Some((key, item)) =
                 self.overlay.next_child(folder, &mut point.key, &mut cursor.is_incomplete, detail)?
             else {
                 return if cursor.is_incomplete { Err(VolumeError::Failed.into()) } else { Ok(()) };
             };
             point.offset += 1;
+            // The search may have begun before the requested offset, so skip the names that were already returned.
             if point.offset <= returned_offset {
                 continue;
             }

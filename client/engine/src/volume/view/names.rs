@@ -8,7 +8,8 @@
 //! - `draft` is what commits publish to other devices.
 //! - `unfinished` is new content that a program is still writing. Only this mount shows it, until the file is closed.
 //!
-//! An `Interruption` is an error, or a request to fetch a part of the vault's tree and call again.
+//! The `Overlay` lays the staged changes over the vault's committed files. An `Interruption` is an error, or a request
+//! to fetch a part of the vault's tree and call again.
 
 use std::sync::Arc;
 
@@ -66,8 +67,8 @@ impl View {
     ) -> Result<(), Interruption> {
         let root_draft = self.touch_folders(&mut puts, folders);
         for put in &puts {
-            // If another device has changed a SQLite database that is open here, the mount shows the old database and
-            // its journals from memory. They are only valid together, so all must be staged before one of them changes.
+            // If another device has changed a SQLite database that is open here, the mount retains the old database and
+            // its journals in memory. They are only valid together, so all must be staged before one of them changes.
             self.overlay.stage_retained(&put.key)?;
             // The key gets a file, so it must leave the cache of key ranges that are known to have no entries.
             if !self.overlay.ranges_without_entries.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
@@ -94,7 +95,7 @@ impl View {
         root_draft
     }
 
-    /// Creates a file, folder, symlink, pipe or socket, and increments its lookup count.
+    /// Creates a file, folder, symlink, pipe or socket, and increments its lookup count (FUSE's reference count).
     pub fn create(&mut self, new: &NewEntry) -> Result<Stat, Interruption> {
         self.create_with(new, StagedPut::creation)
     }
@@ -158,7 +159,9 @@ impl View {
     /// Keeps a removed draft for programs that have it open, until the kernel forgets its inode.
     fn keep_for_open_handles(&mut self, parent: u64, (key, mut draft): KeyedDraft) {
         let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
+        // The inode lives on without a name.
         self.inodes.detach_name(ino, NameStatus::Removed);
+        // If the content hashes differ, the inode belongs to an older file of this name, and not to the removed one.
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.original_version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.overlay.now_ns;
             let open_file = self.open_files.entry(ino).or_default();

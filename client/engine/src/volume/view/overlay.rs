@@ -126,8 +126,8 @@ impl Overlay {
         }
     }
 
-    /// Discards what was derived from the staged changes, because a commit is about to drop some of them. The moves
-    /// that remain are newer than the commit, so all of them apply to its base.
+    /// Discards what was derived from the staged changes, because a commit is about to drop some of them. It drops all
+    /// moves that the new base contains, so the remaining ones are applied from the first.
     pub(super) fn reset_caches(&mut self) {
         self.moves = AppliedMoves::default();
         self.ranges_without_entries = EmptyRanges::default();
@@ -235,8 +235,8 @@ impl Overlay {
                     return Ok(Some(draft));
                 }
                 Ok(Some(_)) => return Ok(Some(implied_folder())),
-                // Nothing readable was found after skipping a lost tree node. It is unknown whether the folder exists,
-                // and there is no key to resume from.
+                // `from` has advanced, so a lost tree node was skipped, and nothing readable follows it. It is unknown
+                // whether the folder exists, and there is no key to resume from.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
                 // The virtual folder of snapshots exists even if it is empty.
                 Ok(None) if key == SNAPSHOTS_KEY => return Ok(Some(implied_folder())),
@@ -257,7 +257,7 @@ impl Overlay {
     pub(super) fn find(&mut self, folder: &[u8], name: &[u8]) -> Result<Option<KeyedDraft>, Interruption> {
         let file_key = Bytes::from([folder, name].concat());
         let folder_key = path::dir_of(&file_key);
-        // Try the file first, unless this mount has staged a folder of that name.
+        // Try the file first, unless this mount has staged a folder of that name, which hides another device's file.
         let keys = if self.has_staged(&folder_key) { [folder_key, file_key] } else { [file_key, folder_key] };
         let mut loss = None;
         for key in keys {
@@ -274,8 +274,8 @@ impl Overlay {
         loss.map_or(Ok(None), Err)
     }
 
-    /// Stages the old files of a database that another device has changed (pins), so that a new base does not replace
-    /// some of them.
+    /// Stages `pins`: files as the mount shows them now, such as those of a database that another device has changed.
+    /// The next base then cannot replace them. Unlike retained files, they go into the next commit.
     pub(in crate::volume) fn stage_pins(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if !pins.is_empty() {
             self.ranges_without_entries = EmptyRanges::default();

@@ -168,7 +168,7 @@ impl View {
         }
     }
 
-    /// Returns an inode's attributes.
+    /// Returns an inode's attributes. If its name now leads to another file, the inode loses that name.
     pub fn stat(&mut self, ino: u64) -> Result<Stat, Interruption> {
         let (key, draft) = self.resolve_or_detach(ino)?;
         Ok(self.stat_of(ino, key.as_deref(), &draft))
@@ -194,7 +194,8 @@ impl View {
         if let Some(size) = set.size {
             self.truncate(ino, size)?;
         }
-        // The kernel sends an empty request when it only wants the setuid and setgid bits cleared.
+        // The kernel sends an empty request when it only wants the setuid and setgid bits cleared. A change of the
+        // owner clears them too, so it need not be excluded here.
         let is_empty_request = set.mode.is_none() && set.size.is_none() && set.atime.or(set.mtime).is_none();
         if is_chown || is_empty_request || (set.size.is_some() && caller.uid != 0) {
             self.drop_privileges(ino)?;

@@ -1,8 +1,8 @@
 //! Decides when other computers may see a file that is being written in a mount.
 //!
 //! A new or truncated file is *unfinished* until its last writer closes it or calls `fsync`. Until then, commits
-//! publish its previous version, so that no other computer sees a partial file.
-//! To *finish* a file lets the next commit publish its current content.
+//! publish its previous version, so that no other computer sees a partial file. To *finish* a file lets the next commit
+//! publish its current content.
 //!
 //! The *staging* holds the mount's uncommitted changes by *key* (path). For an unfinished file, a change has both the
 //! previous version (`draft`) and the new one (`unfinished`).
@@ -25,10 +25,10 @@ use crate::volume::staging::StagedPut;
 const PUBLISHED_AFTER_MS: u64 = 50 * 60_000;
 
 impl View {
-    /// Whether truncating a file begins a new version, which a program has yet to complete.
+    /// Whether a file is open for writing, so that truncating it begins a new version which a program has yet to
+    /// complete.
     ///
-    /// It does not for SQLite's files. SQLite need not sync them after shrinking them, and they are valid at every
-    /// moment.
+    /// SQLite's files never count. SQLite need not sync them after shrinking them, and they are valid at every moment.
     pub(super) fn is_open_for_rewriting(&self, ino: u64) -> bool {
         self.open_files.get(&ino).is_some_and(|open_file| open_file.writers > 0 && !open_file.is_database)
     }
@@ -44,8 +44,9 @@ impl View {
         }
     }
 
-    /// Resolves the unfinished files that no program will complete. If such a file would replace a previous version, it
-    /// becomes a conflict copy instead.
+    /// Resolves all unfinished files. Call it only when no program can complete them: when a mount ends, or starts
+    /// after a crash. A file that would replace a previous version is renamed to a conflict copy, and any other is
+    /// finished.
     pub(in crate::volume) fn resolve_unfinished(&mut self) -> Result<(), Interruption> {
         while let Some(key) = self.overlay.staging.as_ref().and_then(|staging| staging.unfinished().first().cloned()) {
             let change = self.overlay.changes()[&key].clone();
@@ -90,6 +91,7 @@ impl View {
         let mut number = 0;
         loop {
             number += 1;
+            // An entry without a modification time makes the name use the current date.
             let copy = copy_name(key, &Entry::dir(), &author, number);
             match self.overlay.find(path::parent(&copy), path::name(&copy)) {
                 Ok(Some(_)) => {}

@@ -23,7 +23,8 @@ pub(in crate::volume) struct FileHistory {
     /// Some versions could not be read.
     pub(super) lacks_some: bool,
     fetched: Instant,
-    /// The IDs of the live files and of the live set when the list was fetched.
+    /// The IDs of the live files and of the live set when the list was fetched. A new live set means that a prune has
+    /// run, which may have deleted versions.
     fetched_for: (Option<ChunkId>, Option<Digest>),
 }
 

@@ -61,7 +61,8 @@ fn to_probe_result(found: Result<Option<DraftOrigin>, Interruption>) -> Result<P
 }
 
 impl Overlay {
-    /// Brings the redirects up to date. If it stops to fetch a part of the tree, the next call continues from there.
+    /// Brings the redirects up to date. Each move searches the base, to see whether its source still exists and its
+    /// target is free. If it stops to fetch a part of the tree, the next call continues from there.
     fn apply_moves(&mut self) -> Result<(), Interruption> {
         let Some(staging) = &self.staging else { return Ok(()) };
         for staged_move in &staging.moves_since(self.moves.first_position)[self.moves.applied_count..] {
@@ -85,6 +86,7 @@ impl Overlay {
         // Moves do not apply to the virtual folder of snapshots.
         let no_redirects = Redirects::default();
         let redirects = if from.starts_with(SNAPSHOTS_KEY) { &no_redirects } else { &self.moves.redirects };
+        // The search is not limited to any folder.
         let root_folder = Bytes::new();
         let region = redirects.region(&root_folder, from.clone());
         // A region without a stored start is a folder that was moved away.
@@ -97,6 +99,7 @@ impl Overlay {
                 }
                 Ok(None) => {}
                 Err(Interruption::LostTreeNode(stored_resume_key)) => {
+                    // The error has the stored key at which a search can resume, and the caller needs the shown one.
                     let shown_resume_key = stored_resume_key.and_then(|key| region.shown_key(&key)).or(region.end);
                     return Err(Interruption::LostTreeNode(shown_resume_key));
                 }
@@ -117,7 +120,7 @@ impl Overlay {
         mut puts: Vec<StagedPut>,
     ) -> Result<(), Interruption> {
         self.check_path_lengths(&source, &target)?;
-        // The mount may show an old version of an open database from memory. It must be staged, so that it moves too.
+        // The mount may retain an old version of an open database in memory. It must be staged, so that it moves too.
         self.stage_retained_in(&source)?;
         let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
@@ -134,11 +137,12 @@ impl Overlay {
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
     }
 
-    /// Returns the move that clears the target of `staged_move`, if a folder has been there.
+    /// Returns an additional move that clears the target of `staged_move`, if a folder has been there. The caller
+    /// stages it.
     ///
     /// After `rm b/x; mv a b`, the staged removal of `b/x` must not hide the former `a/x`. So the old `b/`, with its
-    /// removals, first moves to an unused name for a conflict copy. It is empty, so nothing appears there. But if
-    /// another device has meanwhile added `b/y`, that file survives under the new name.
+    /// removals, is first renamed to an unused name for a conflict copy. Normally all its files are removed, and no
+    /// such folder appears. But if another device has meanwhile added `b/y`, that file survives under the new name.
     fn move_old_target_aside(
         &mut self,
         staged_move: &FolderMove,
@@ -153,7 +157,8 @@ impl Overlay {
         self.folder_move(target.clone(), conflict_name).map(Some)
     }
 
-    /// Builds the record of a move. The journal fills in its position.
+    /// Builds the record of a move, which says whether any entries of the vault must move along. The journal fills in
+    /// its position.
     fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Interruption> {
         self.apply_moves()?;
         let mut seek = |key: &[u8]| to_probe_result(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
