@@ -3,6 +3,9 @@
 //! `join` holds the steps of a setup, `node` controls the local node, and `os` has the code for each service manager.
 //! `operations` decides when these steps run. Nothing here reads from a terminal or prints. The *home* is the folder
 //! that holds this user's vaults.
+//!
+//! `host` defines the context and the events of a setup. `job` renders a scheduled backup for systemd, cron or launchd.
+//! `awake` keeps the computer from sleeping during a long job, and `metered` detects a metered internet connection.
 
 pub(crate) mod agent;
 pub(crate) mod agent_folder;

@@ -4,7 +4,8 @@
 //!
 //! A writable mount has one server for its whole life. So does a command that uploads the changes which a mount has
 //! left. A server that only uploads *yields* when a new mount asks for its staging folder: it stops and releases the
-//! lock, and the new mount continues the upload.
+//! lock, and the new mount continues the upload. It grants that request by closing the connection without a reply. Any
+//! reply means that it keeps the lock.
 
 use std::io;
 use std::pin::pin;
@@ -178,10 +179,11 @@ impl StagingServer {
 async fn upload_until_empty(volume: &Volume, scope: UploadScope) -> Result<(), MountError> {
     // The computer may be shutting down, so sync first. `finish` syncs again and reports a failure.
     let _ = volume.sync().await;
-    // After a forced unmount, programs can still write to the files that they have open.
+    // After a forced unmount, programs can still write to the files that they have open, so wait until they close them.
     volume.await_closes().await;
     while volume.pending_changes().changes > 0 {
-        // A file that was never closed becomes a conflict copy, so that it does not replace a complete version.
+        // A file that was never closed becomes a conflict copy, a second file beside the old version, so that it does
+        // not replace a complete version.
         volume.resolve_unfinished_files().await.map_err(|error| MountError::System(io::Error::other(error)))?;
         volume.flush_scope(scope).await?;
     }
@@ -234,7 +236,7 @@ impl ServerState {
                 Some(_) = callers.join_next() => {}
                 accepted = listener.accept(), if callers.len() < MAX_CALLERS => match accepted {
                     Ok((stream, _)) => _ = callers.spawn(self.clone().serve_caller(ControlConnection::new(stream))),
-                    // The process has too many open files.
+                    // The process has too many open files, so wait before accepting again.
                     Err(_) => sleep(REPORT_INTERVAL).await,
                 },
             }

@@ -222,6 +222,7 @@ impl StagingFolder {
         let vault = self.path.ancestors().nth(2).unwrap_or(&self.path);
         let parent = anchor::staging_root(vault)?;
         let parent_lock = open_or_create_folder(&parent).map_err(MountError::at(&parent))?;
+        // If the parent is on another disk, mark it, so that its absence is noticed later.
         anchor::create_if_needed(vault).map_err(MountError::at(&parent))?;
         // The shared lock on the parent keeps `discard` from removing a folder that is about to be locked.
         if let Err(fs::TryLockError::WouldBlock) = parent_lock.try_lock_shared() {

@@ -43,8 +43,8 @@ pub(crate) struct EraseOperation<'a> {
     /// The absolute path as the user gave it, with unresolved symlinks, in the form in which snapshots store it.
     pub(crate) path: Vec<u8>,
     erasure: Erasure,
-    /// The computer whose backups lose the path. `None` erases this computer's files from the backups of all computers.
-    /// A different file that another computer has at the same path then stays.
+    /// If set, the path is erased only from the backups of this host. With `None`, the files that the local computer
+    /// has at the path are erased from every host's backups, but a different file that another host has there stays.
     pub(crate) host: Option<String>,
     pub(crate) preview: ErasePreview,
     /// Other paths with the same contents, which stay in the backups.
@@ -117,9 +117,10 @@ impl<'a> EraseOperation<'a> {
     /// Saves the profile without the path, and records the exclusion. Returns whether the profile was affected.
     fn exclude_from_nightly_backup(&self) -> anyhow::Result<bool> {
         let Some(profile) = self.edited_profile()? else { return Ok(false) };
-        // If the erase is undone, the exclusion is found by the path that the backups have. The preview lists the given
-        // path first, and then its aliases through symlinks, which are what a backup records.
+        // Undoing the erase looks the exclusion up by the path that the backups have. That is the last one in the
+        // preview, which lists the given path first and then its aliases through symlinks.
         let backed_up_path = self.preview.paths.last().unwrap_or(&self.path);
+        // This also saves the profile.
         exclusions::exclude_erased(self.session, backed_up_path, &profile)?;
         Ok(true)
     }
@@ -181,7 +182,8 @@ impl<'a> EraseOperation<'a> {
 /// Fails while a recovery is unfinished, because it still restores files from the backups.
 fn refuse_during_recovery(vault: &VaultFolder) -> anyhow::Result<()> {
     let Some(recovery) = Recovery::unfinished(vault) else { return Ok(()) };
-    // A provisional recovery still waits for a newer backup that may appear.
+    // A gap is a file that the recovery could not restore. A provisional recovery still waits for a newer backup that
+    // may appear.
     let has_only_gaps_left = recovery.ended_ms.is_some() && !recovery.is_provisional();
     let advice = if has_only_gaps_left {
         "If you can do without the files that 'potluck gaps' lists, accept those gaps, and try again"

@@ -30,7 +30,7 @@ pub(crate) struct ClusterAdmin<'a> {
 pub(crate) struct RemovalPlan {
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) vaults: Vec<VaultId>,
-    /// At least one of the nodes is online or is removed permanently, so that it can never rejoin.
+    /// Whether some node will be evicted and can never rejoin, because it is online or the removal is permanent.
     pub(crate) is_final: bool,
     /// False only in a cluster of two, where the surviving node may declare the other one lost without the cluster key.
     pub(crate) needs_key: bool,

@@ -29,8 +29,9 @@ impl<'a> Inviter<'a> {
         Ok(Self { node, node_info: node.require_running()? })
     }
 
-    /// Returns the existing member with this name, if any. An invite under that name adds to that member's nodes and
-    /// share.
+    /// Returns the stored spelling of the existing member with this name, if any. A member is found by a vault that has
+    /// not ended, or else by a node. An invite under that name adds to the member's nodes and to the space they may
+    /// use.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
         let table = self.node_info.member_table()?;
         let zone = table.admin_records().zone_of(strip_blanks_and_quotes(name));

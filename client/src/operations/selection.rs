@@ -36,7 +36,8 @@ pub(crate) struct BackupSelection {
     download: String,
 }
 
-/// Converts an absolute path from the web UI, which uses the snapshot form of paths, to a local path.
+/// Converts an absolute path from the web UI, which uses the snapshot form of paths, to a local path. On Windows, for
+/// example, `/C/data` becomes `C:\data`.
 pub(crate) fn to_local_path(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
@@ -48,8 +49,9 @@ fn to_local_paths(paths: &[String]) -> Vec<PathBuf> {
 
 /// Makes the nightly backup include files that it lacks at `path`, and returns the added paths.
 ///
-/// If `path` is excluded because it was erased, or because of its kind (such as a cache or a mount point), adds
-/// `path` itself. Otherwise adds the targets of the symlinks at or below it that lead out of the backed-up folders.
+/// - If `path` is excluded because it was erased from the backups, ends that exclusion and returns `path`.
+/// - If it is omitted because of its kind, such as a cache or a mount point, adds `path` itself.
+/// - Otherwise adds the targets of the symlinks at or below it that lead out of the backed-up folders.
 pub(crate) fn include_missing_path(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
@@ -59,6 +61,7 @@ pub(crate) fn include_missing_path(vault: &VaultFolder, path: &Path) -> anyhow::
         // Its exclusion is lifted now, so nothing else needs to be added.
         return Ok(vec![path]);
     }
+    // Exclude mount points, so that `omitted_mounts` lists them.
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
     let additions = if is_omitted_by_kind(vault, &source, &path) { vec![path] } else { link_targets(&source, &path)? };
     add_folders(vault, &additions)?;
@@ -125,7 +128,7 @@ impl BackupSelection {
         self.validate(&added_folders)?;
 
         let mut profile = Profile::nightly(vault)?;
-        // A profile that selects nothing yet still needs a device key that works without a passphrase.
+        // On the first save, give the profile a device key that works without a passphrase.
         if !profile.backup()?.has_files() {
             let nightly_device = unattended_key_folder(vault)?;
             profile.use_device(&nightly_device)?;

@@ -7,8 +7,9 @@
 //! and an interrupted run can be repeated.
 //!
 //! A `LocalSetup` holds what an inspection (*survey*) of this computer has found, and has the methods that set it up.
-//! An `Admission` says how its node gets into the cluster: by founding it, by an invite, or by none, if the computer is
-//! already a member or gets no node. A node's *zone* is the name of its member.
+//! An `Admission` says how its node gets into the cluster: by founding it, by an invite, by succeeding the member's
+//! lost node, or not at all, if the computer is already a member or gets no node. A node's *zone* is the name of its
+//! member.
 
 mod execution;
 mod existing_vault;
@@ -79,7 +80,7 @@ pub(crate) enum SetupMode {
     NewKey,
 }
 
-/// The code that `potluck device add` prints.
+/// The code that `potluck device add` prints. A long code contains the keys, and a short one says where to fetch them.
 pub(crate) enum DeviceCode {
     Short(ShortToken),
     Long(Box<DeviceToken>),
@@ -274,6 +275,7 @@ fn resolve_mode<P: Prompter>(
     options: &SetupOptions,
     mode: SetupMode,
 ) -> Result<SetupMode, P::Error> {
+    // A survey that assumes membership fails with `NotInvited` if this computer belongs to no cluster.
     let has_no_cluster = || matches!(survey(host, options, Admission::AlreadyMember), Err(SystemError::NotInvited));
     match mode {
         SetupMode::Auto if has_no_cluster() && !host.has_vault() => choose_mode(wizard, options),
@@ -304,8 +306,8 @@ async fn prepare_join<'a, P: Prompter>(
     Ok(surveyed?)
 }
 
-/// Returns what an invited person without a vault may see of the cluster. A non-interactive run needs that only if it
-/// creates no node, because it otherwise learns the same from its node.
+/// Returns what an invited person without a vault may see of the cluster. A non-interactive run needs this preview only
+/// if it creates no node. Otherwise its new node provides the same information.
 async fn preview_cluster(
     join: &LocalSetup<'_>,
     token: &ShortToken,
@@ -355,6 +357,7 @@ async fn run_mode_specific_steps<P: Prompter>(
         }
         SetupMode::Invited(token) if is_recovery_begun => (Admission::Invited(token), Some(recover().await?)),
         SetupMode::Auto if is_recovery_begun => (Admission::AlreadyMember, Some(recover().await?)),
+        // `resolve_mode` has already replaced `Ask`.
         SetupMode::Auto | SetupMode::Ask => (Admission::AlreadyMember, None),
         SetupMode::FoundCluster => (Admission::Founding, None),
         SetupMode::Invited(token) => (Admission::Invited(token), None),

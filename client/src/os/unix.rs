@@ -70,7 +70,8 @@ pub(crate) fn leave_terminal() {
 /// Returns whether the loopback connection from `caller` to `port` belongs to this user.
 ///
 /// Other users can see the login code in a browser's arguments, and might use it first. Only Linux reveals a socket's
-/// owner. Root is accepted too, because some SSH servers open their tunnels as root.
+/// owner, so this returns true on a system without `/proc`. Root is accepted too, because some SSH servers open their
+/// tunnels as root.
 pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let SocketAddr::V4(caller) = caller else { return false };
@@ -144,6 +145,7 @@ pub(crate) fn has_command_line(pid: u32, words: &str) -> bool {
 
 /// A low-priority process with all its descendants. They are killed when this is dropped, or this process dies.
 pub(crate) struct Group {
+    /// The process that runs the program. On Unix it is the watchdog that leads the process group.
     pub(crate) leader: Child,
     /// A shell that kills the group once its standard input is closed. That works even if the leader hangs.
     watchdog: Child,

@@ -15,7 +15,7 @@ use windows_sys::Win32::System::Threading::{BELOW_NORMAL_PRIORITY_CLASS, CREATE_
 
 pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
 
-/// Whether the system may have systemd timers, with which old releases scheduled their backups.
+/// Whether `potluck schedule` supports a scheduler on this system.
 pub(crate) const HAS_TIMERS: bool = false;
 pub(crate) const HOME_VARIABLE: &str = "USERPROFILE";
 
@@ -126,7 +126,8 @@ pub(crate) fn exec_replacing(command: &mut Command) -> io::Error {
     command.spawn().map_or_else(|error| error, |_| std::process::exit(0))
 }
 
-/// Always true: it does not matter if the process id was reused, because other programs ignore Potluck's stop request.
+/// On Unix, this checks a process's command line to detect a reused process id. Here it always returns true, because
+/// other programs ignore Potluck's stop request.
 pub(crate) fn has_command_line(_: u32, _: &str) -> bool {
     true
 }

@@ -129,6 +129,7 @@ impl AgentFolder {
         self.write(RENEWING, &now_ms())
     }
 
+    /// Removes the marker that `begin_reexec` has written.
     pub(crate) fn end_reexec(&self) {
         // If the removal fails, the marker expires by itself.
         let _ = fs::remove_file(self.path(RENEWING));
@@ -151,8 +152,8 @@ impl AgentFolder {
         self.read(PAUSE).unwrap_or(0)
     }
 
-    /// Pauses backups and repairs for `time`; zero resumes them. Returns the end of the pause, and the error if the
-    /// local node could not be paused.
+    /// Pauses backups and repairs for `time`; zero resumes them. Returns the end of the pause in milliseconds since
+    /// 1970, and the error if the local node could not be paused.
     pub(crate) fn pause(&self, time: Duration) -> io::Result<(u64, Option<io::Error>)> {
         let until_ms = if time.is_zero() { 0 } else { now_ms().saturating_add(time.as_millis() as u64) };
         durable::make_folder(&self.0)?;
@@ -198,6 +199,7 @@ impl AgentFolder {
     /// Creates a one-time login code for the vault's web UI, and invalidates any earlier code.
     pub(crate) fn new_code(&self, vault: &VaultFolder) -> io::Result<String> {
         let code = random_token();
+        // The file holds the code, the vault's name, and the time at which the code was created.
         self.write(CODE, &(&code, vault.name(), now_ms())).map(|()| code)
     }
 

@@ -97,6 +97,7 @@ impl AgentReport {
 
     /// Returns the start time, outcome and description of each finished run, newest first.
     pub(crate) fn history(&self) -> impl Iterator<Item = (u64, RunOutcome, Vec<&str>)> {
+        // The journal already lists a run that is still in progress, so skip that one.
         let ended = self
             .journal
             .runs

@@ -135,7 +135,8 @@ pub(crate) fn due_copies(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
         if status.is_due(backup_ms, now_ms) {
             return is_available(path, None);
         }
-        // Several disks may be rotated through one mount point, and another one may be there now.
+        // Several disks may be rotated through one mount point, and another one may be there now. The disk that was
+        // last used is not due, so it is ignored.
         let is_other_disk_due = status.other_disks.iter().any(|disk| disk.is_due(backup_ms, now_ms));
         is_other_disk_due && status.failure.is_none() && is_available(path, status.disk_id)
     });

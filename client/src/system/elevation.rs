@@ -1,7 +1,8 @@
 //! Gets root rights through the desktop (pkexec), for the web UI, which has no terminal for sudo's prompt.
 //!
 //! To ask for the password only once, a *root helper* process stays alive. It runs an allow-list of commands for the
-//! node's service, until its parent exits or it has been idle for too long.
+//! node's service, until its parent exits or it has been idle for too long. One of them is `potluck service call`,
+//! which `execute_request` implements.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -58,6 +59,7 @@ pub(super) fn uses_desktop_prompt() -> bool {
 /// Runs this program as root through the helper, which is started if necessary.
 pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput, SystemError> {
     let mut cached = HELPER.lock();
+    // Forget a helper that has exited.
     cached.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
     let (mut helper, mut replies) =
         cached.take().map_or_else(start_helper, Ok).map_err(SystemError::ElevationDenied)?;

@@ -1,9 +1,13 @@
 //! Sets up and removes a vault's nightly backup, which consists of a profile for the agent and a *nightly device*.
 //!
-//! The *profile* is the backup's TOML configuration file. Nobody can type a passphrase at night, so the nightly device
-//! has a key without one, which can add and read but not delete. A *locked* computer, from which the recovery phrase
-//! was removed, uses its own key instead if that has no passphrase. A `ProfileRecord` holds the results of a profile's
-//! runs, in the folder of the device that makes them.
+//! The *profile* is the backup's TOML configuration file. Nobody can type a passphrase at night, so the backup uses one
+//! of two keys:
+//!
+//! - The nightly device has a key without a passphrase, which can add and read but not delete.
+//! - A *locked* computer, from which the recovery phrase was removed, uses its own key if that has no passphrase.
+//!
+//! A `ProfileRecord` holds the results of a profile's runs. It is kept in the nightly device's folder in the first
+//! case, and in the vault's folder in the second.
 //!
 //! The `SelectionLog` records changes of the backed-up folders, from which the agent learns that a backup is due.
 
@@ -52,6 +56,7 @@ fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) 
 
     let caches_to_exclude = caches.iter().filter(|cache| secrets.contains(cache) || !contains_selected_folder(cache));
     let new_exclusions = Vec::from_iter(caches_to_exclude.chain(secrets).cloned());
+    // This adds only the exclusions that lie inside one of `folders`.
     profile.exclude(&new_exclusions, folders)
 }
 
@@ -77,8 +82,8 @@ impl NightlyBackup {
         self.device_folder.is_set_up()
     }
 
-    /// Returns whether the backup is scheduled with the computer's own key. Only then is its record in the vault's
-    /// folder.
+    /// Returns whether the backup is scheduled with the computer's own key. There is no separate flag for that: it is
+    /// the case exactly if the vault's folder has the profile's record.
     pub(super) fn uses_computer_key(&self) -> bool {
         ProfileRecord::exists(&self.vault, &self.profile_path)
     }
@@ -89,7 +94,8 @@ impl NightlyBackup {
         records.into_iter().any(|record| record.profile == self.profile_path && record.succeeded_ms.is_some())
     }
 
-    /// Writes a profile with these settings and folders, replacing one that has never run.
+    /// Writes a new profile with these settings and folders. It overwrites any existing profile without checking,
+    /// whereas `write_profile` edits it.
     pub(crate) fn initialize_profile(&self, settings: Table, folders: &[PathBuf]) -> Result<(), SystemError> {
         let mut profile = Profile::new(&self.vault, settings)?;
         profile.set_paths("paths", folders)?;
@@ -136,7 +142,8 @@ impl NightlyBackup {
         Ok(self.load_profile()?.map(|profile| profile.folders()).transpose()?)
     }
 
-    /// Like `folders`, but fails for a profile with several backups, which must not be replaced.
+    /// Like `folders`, but fails for a profile that the user has edited to define several backups, because the setup
+    /// must not replace those.
     pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
         Ok(self.load_profile()?.map(|profile| profile.paths("paths")).transpose()?)
     }

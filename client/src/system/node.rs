@@ -97,7 +97,12 @@ impl<'a> LocalNode<'a> {
         })
     }
 
-    /// Like `find`, but chooses the location for a new node. It is a service only if that is wanted and possible.
+    /// Like `find`, but chooses the location for a new node. It takes the first of these that applies:
+    ///
+    /// - the named folder, or the one that a join has set up (it fails if those two differ);
+    /// - the folder in which a container has offered to run a node;
+    /// - the home's `NODE_ENTRY`, if a system service is unwanted or unavailable;
+    /// - the data directory of the system service.
     pub(crate) fn choose(
         host: HostContext<'a>,
         named_data_dir: Option<PathBuf>,
@@ -148,7 +153,8 @@ impl<'a> LocalNode<'a> {
         Ok(data_dirs::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
-    /// Returns a command that runs this program, through sudo if `as_root` requires that.
+    /// Returns a command that runs this program. It goes through sudo if `as_root` is set, the platform uses sudo, and
+    /// the user is not root already.
     fn command_for_this_program(as_root: bool) -> Result<Command, SystemError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
         if !as_root || !service::USES_SUDO || is_root() {
@@ -258,6 +264,8 @@ impl<'a> LocalNode<'a> {
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
         let folder = if self.has_known_data_dir { self.data.clone() } else { self.home.join(NODE_ENTRY) };
+        // Starting a background node writes the PID file, and only erasing the node removes it. So it proves that there
+        // was a node, even if the data directory is gone.
         let was_set_up = self.has_known_data_dir || self.home.join(PID_FILE).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }

@@ -4,8 +4,8 @@
 //! that the agent runs from `nightly.toml`; other jobs run from systemd timers. A `ProfileRecord` holds the results of
 //! a job's runs.
 //!
-//! The *nightly device* is a separate key without a passphrase that the nightly backup may use. It has its own folder,
-//! with its own records.
+//! The nightly backup may use a *nightly device*, which is a separate key that has no passphrase. That device has its
+//! own folder, with its own records.
 
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};

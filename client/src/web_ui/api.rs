@@ -2,7 +2,7 @@
 //!
 //! A *source* is a snapshot or the vault's live files, and a *key* (as `HexPath`) is a path within one. A *copy* is a
 //! replica of the vault in a local folder. An *action* is a sequence of forms that a child process runs. A *gap* is a
-//! file that a backup should have but lacks.
+//! file that a backup should have but lacks. The *dialogue* is the child process of the setup wizard or of an action.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -87,7 +87,9 @@ pub(super) enum ApiCall {
     /// Returns the output of `potluck status`.
     #[serde(rename = "verdict")]
     Status,
+    /// Asks the agent to start a backup now.
     BackUp,
+    /// Pauses backups and repairs. Zero resumes them.
     Pause {
         minutes: u16,
     },
@@ -114,6 +116,7 @@ pub(super) enum ApiCall {
         folder: PathBuf,
         keep: bool,
     },
+    /// Lists the sources, after reading the list of snapshots again.
     Sources,
     /// Lists one page of the folder `key`, starting after the entry `after`.
     List {
@@ -128,6 +131,7 @@ pub(super) enum ApiCall {
         below: HexPath,
         deleted: bool,
     },
+    /// Lists the versions of a file across the snapshots.
     Versions {
         item: SnapshotItem,
     },
@@ -141,7 +145,8 @@ pub(super) enum ApiCall {
     HasConflict {
         items: Vec<SnapshotItem>,
     },
-    /// Starts a restore.
+    /// Starts restoring `items` to their original paths, or `into` a folder. With `replace`, a different file at an
+    /// original path is replaced. Otherwise both are kept.
     #[serde(rename = "put-back")]
     StartRestore {
         items: Vec<SnapshotItem>,
@@ -162,12 +167,16 @@ pub(super) enum ApiCall {
     FolderSize {
         path: PathBuf,
     },
+    /// Returns the agent's settings and the backup selection.
     Settings,
+    /// Saves the agent's settings, and the backup selection if one is given.
     Save {
         settings: Box<AgentSettings>,
         selection: Option<BackupSelection>,
     },
+    /// Sends a test notification on each configured channel.
     TestNotices,
+    /// Lists the vault's devices.
     Devices,
     /// Adds a device. Here and in `Revoke`, `words` is the recovery phrase.
     AddDevice {
@@ -217,6 +226,7 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
             tokio::task::spawn_blocking(move || choose_copy(&vault, &folder, keep)).await??
         }
         ApiCall::LargestEntries { folder } => {
+            // The view opens at its top level, so read the list of snapshots again only there.
             let is_top_level = folder.is_none();
             let opened =
                 if is_top_level { ui_session.open_refreshed().await? } else { ui_session.open_cached().await? };
@@ -296,7 +306,7 @@ async fn test_reachability(
     dialogue::run_to_completion(child_target(ui_session), &args, &cluster_key).await
 }
 
-/// Pauses the agent and the local node's repairs. Returns when the pause ends.
+/// Pauses the agent and the local node's repairs. Returns the time at which the pause ends.
 fn pause(agent_folder: &AgentFolder, minutes: u16) -> anyhow::Result<Value> {
     let (until_ms, node_error) = agent_folder.pause(Duration::from_secs(60) * minutes.into())?;
     if let Some(why) = node_error {
@@ -334,6 +344,7 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
         RegisteredCopies::forget(vault, &folder)?;
     }
     let mut copy_statuses = copies::status_json(vault, now_ms());
+    // Tell the web UI if the chosen folder is on the same drive as the backed-up files, so that it can warn the user.
     for chosen in
         copy_statuses.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str())
     {

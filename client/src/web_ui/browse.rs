@@ -63,7 +63,7 @@ pub(super) fn sources(opened: &OpenVault) -> Value {
     opened.sources().iter().map(|source| source_json(&opened.session, source)).collect()
 }
 
-/// Lists one page of the folder `wanted`, starting after the entry `after`. If the source lacks that folder, lists its
+/// Lists one page of `requested_folder`, starting after the entry `after`. If the source lacks that folder, lists its
 /// top folder. The result's `trail` has the folders from the top down to the listed one.
 pub(super) async fn list(
     source: &BrowseSource,

@@ -41,8 +41,8 @@ pub(super) async fn since_last_backup(
                 .symlink_metadata()
                 .is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
     };
-    // The query's flag `deleted` selects files that a later backup lacks. These are the latest backups, so search all
-    // their files, and check the disk instead.
+    // `only_deleted` selects files that a later backup lacks. These are the latest backups, so search all their files,
+    // and check the disk instead.
     let mut all_files = query.clone();
     all_files.only_deleted = false;
     let mut hit_count = 0;

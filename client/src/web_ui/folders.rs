@@ -22,6 +22,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// never backed up, and names that are not UTF-8, which a profile cannot hold.
 pub(super) fn list(path: Option<PathBuf>, potluck_home: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
+    // On Windows, the root above the drives has no local path, so list the drives.
     let Some(path) = to_local_path(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
     let entries = fs::read_dir(&path)
         .with_context(|| Message::plain(format!("{} cannot be read", potluck_engine::human::path(&path))))?

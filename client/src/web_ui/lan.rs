@@ -52,6 +52,7 @@ impl LanAccess {
         if !chain.exists() {
             let own = rcgen::generate_simple_self_signed(["potluck".into()]).map_err(io::Error::other)?;
             durable::make_folder(&chain.with_file_name(""))?;
+            // The marker lets a backup recognize this file as a secret key.
             let marked = format!("{}\n{}", SecretKind::GATEWAY_MARKER, own.signing_key.serialize_pem());
             durable::replace(&key, marked.as_bytes())?;
             durable::replace(&chain, own.cert.pem().as_bytes())?;

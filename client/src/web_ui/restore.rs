@@ -31,6 +31,7 @@ pub(super) fn start(
     replace: bool,
     into: Option<PathBuf>,
 ) -> anyhow::Result<()> {
+    // The browser sends the path in its snapshot form.
     let into = into.map(|folder| crate::operations::selection::to_local_path(&folder).unwrap_or(folder));
     ensure!(
         into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()),
@@ -77,7 +78,7 @@ pub(super) async fn has_conflict(ui_session: &UiSession, items: &[SnapshotItem])
     tokio::time::timeout(COMPARE_TIMEOUT, compare).await.unwrap_or(Ok(true))
 }
 
-/// Returns the message for `error`, prefixed with the name of the affected file.
+/// Returns the message for `error`, with the name of the affected file before its wording for the web UI (`plain`).
 fn file_error(name: &str, error: &anyhow::Error) -> Message {
     let mut message = explain::message_for_anyhow(error);
     message.plain = if message.plain.is_empty() { format!("{name}.") } else { format!("{name}: {}", message.plain) };
@@ -115,6 +116,7 @@ async fn restore_all(
             update_progress(ui_session, |it| it.total += bytes);
             if *placement == RestorePlacement::Replace {
                 let task = SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
+                // An item without a valid target adds nothing here, and is reported in the second pass too.
                 targets.extend(task.target(&key, &entry).await);
             }
         }
@@ -133,6 +135,7 @@ async fn restore_all(
     Ok(())
 }
 
+/// Restores one item, and records its progress, its problems and its totals in the session.
 async fn restore_one(
     ui_session: &UiSession,
     opened: &OpenVault,
@@ -156,6 +159,7 @@ async fn restore_one(
             let folders = displacer.displaced().folders;
             update_progress(ui_session, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
         }
+        // A restore never overwrites secret keys that are in use on this computer.
         Event::Protected(why) => record_failure(ui_session, 0, Message::plain(why)),
         Event::Unavailable { files, .. } => record_failure(
             ui_session,

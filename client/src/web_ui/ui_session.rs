@@ -50,8 +50,8 @@ pub(super) struct UiSession {
 pub(super) struct OpenVault {
     pub(super) session: Session,
     sources: BrowseSources,
-    /// The deleted snapshots that are still readable. They are loaded lazily, because only a search needs them, and
-    /// finding them reads the vault's history.
+    /// The *forgotten* snapshots, which are deleted but still readable. They are loaded lazily, because only a search
+    /// needs them, and finding them reads the vault's history.
     forgotten: OnceCell<Vec<BrowseSource>>,
 }
 
@@ -146,7 +146,8 @@ impl UiSession {
             Some(old) => old.session.clone(),
             None => self.open_engine_session().await?,
         };
-        // The status view reports an unreadable recovery file.
+        // If this computer was recovered from a lost one, map that one's paths to the local ones, so that its backups
+        // appear in this computer's history. The status view reports an unreadable recovery file.
         let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.locations.recovered_paths());
         let sources = Box::pin(BrowseSources::read(&session, recovered.as_ref())).await?;
         Ok(opened.insert(Arc::new(OpenVault { session, sources, forgotten: OnceCell::new() })).clone())

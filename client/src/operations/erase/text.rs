@@ -1,7 +1,9 @@
-//! The sentences that describe an erase to the user: before it, for the confirmation, and after it.
+//! The sentences that describe an *erase*, the removal of a path from all backups, to the user: before it, for the
+//! confirmation, and after it.
 //!
 //! `Message::new` takes the web UI's wording and then the terminal's. `Message::plain` is the same in both, and the web
-//! UI shows `Message::details_only` collapsed. A *gift* is a set of files shared with another member.
+//! UI shows `Message::details_only` collapsed. A *gift* is a set of files shared with another member. A *staging* holds
+//! a mount's changes that are not uploaded yet.
 
 use potluck_engine::human;
 use potluck_engine::message::Message;
@@ -34,7 +36,7 @@ impl EraseOperation<'_> {
         })
     }
 
-    /// Describes what `run` would do, for the user to confirm.
+    /// Describes what `EraseOperation::run` would do, for the user to confirm.
     pub(crate) fn describe(&self) -> anyhow::Result<Vec<String>> {
         let ErasePreview { emptied_count: emptied_backup_count, journal_suffixes, in_live_files, bytes, .. } =
             &self.preview;
@@ -64,6 +66,7 @@ impl EraseOperation<'_> {
         sentences.extend(self.preview.other_gifts.iter().map(|gift| format!("That may end {gift} too.")));
         sentences.push(format!("That frees about {}, unless other files have the same contents.", human::size(*bytes)));
         sentences.extend(self.describe_duplicates());
+        // There is an edited profile only if the path will be excluded from the nightly backup.
         sentences.push(match self.edited_profile()? {
             Some(_) => "The files on your disks stay, but this computer will no longer back them up.".into(),
             None => "The files on your disks stay.".into(),
@@ -81,7 +84,8 @@ impl EraseOperation<'_> {
         Some(format!("{name} goes out of {backups} of {hosts}, {when}."))
     }
 
-    /// Builds the messages of `run`. `is_excluded` is set if the path was excluded from the nightly backup.
+    /// Builds the messages of `EraseOperation::run`. `is_excluded` is set if the path was excluded from the nightly
+    /// backup.
     pub(super) fn describe_outcome(
         &self,
         erased: &EraseResult,

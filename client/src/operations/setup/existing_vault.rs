@@ -1,8 +1,8 @@
 //! Connects this computer to an existing vault, with its recovery phrase or with a code from another computer.
 //!
 //! The phrase does not say where the cluster is. Its address comes from the user, from the recovery sheet, or from a
-//! search of BitTorrent's public DHT if the user agrees to one. A *passphrase* is something else than the phrase: it
-//! encrypts the key file on this computer.
+//! search of BitTorrent's public DHT if the user agrees to one. A *passphrase* is not the recovery phrase: it encrypts
+//! the key file on this computer.
 //!
 //! The *recovery sheet* is the printed page with the phrase and some nodes' addresses. It has two formats: the one that
 //! a terminal shows parses as a `RecoverySheet`, and the one that the web UI prints is prose with a list of addresses.
@@ -110,7 +110,9 @@ impl DhtConsent {
     }
 }
 
-/// Asks for the recovery phrase, and opens its vault. `default_address` is used if the user gives none.
+/// Asks for the recovery phrase, and opens its vault. The cluster's address is the one that the user types, or else the
+/// one in the environment, `default_address`, or those on the sheet. If no node answers, the DHT is searched, provided
+/// that the user agrees.
 ///
 /// If the vault's newest state is unreadable, this returns an earlier one.
 pub(super) async fn open<P: Prompter>(
@@ -146,8 +148,8 @@ pub(super) async fn open<P: Prompter>(
         }
         let rejection = match result {
             Ok(Some(opened)) => break opened,
-            // There was no address to try. A user is simply asked for one. Without a user, asking fails with this
-            // error.
+            // There was no address to try. An interactive run asks for one without showing an error. In a
+            // non-interactive run, the question fails with `NoAddress`.
             Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
             Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
                 let corrected = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
@@ -182,8 +184,8 @@ fn ask_passphrase<P: Prompter>(wizard: &Wizard<'_, P>, vault: &VaultFolder) -> R
     wizard.prompter.passphrase(purpose, vault, may_choose_new)
 }
 
-/// Turns `error` into the reason to show when asking for another address. If another address would not help, `error` is
-/// returned as the failure instead.
+/// Returns `Ok` with the reason to show when asking for another address, or `Err` with the error that ends the setup if
+/// another address would not help.
 fn address_rejection(error: SessionError) -> Result<SystemError, SystemError> {
     match error {
         SessionError::Join(JoinError::Unreachable { last, .. }) => Ok(SystemError::Unreachable(Message::new(

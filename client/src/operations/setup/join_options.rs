@@ -4,8 +4,8 @@
 //! The inputs are the flags (`SetupOptions`), the answers so far (`EarlyAnswers`), and what was found on this computer
 //! (`LocalSetup`). The output is the final choices (`JoinOptions`).
 //!
-//! To *lock* a vault is to remove its recovery phrase from this computer. A *passphrase* is something else: it encrypts
-//! the local key file.
+//! To *lock* a vault is to remove its recovery phrase from this computer. The *sheet* is the paper with that phrase. A
+//! *passphrase* is something else: it encrypts the local key file.
 
 use std::path::PathBuf;
 
@@ -33,6 +33,7 @@ pub(super) fn complete_options<P: Prompter>(
     let folders = review_folders(wizard, options, join, folders, &excluded_paths)?;
 
     // A founder whose node would share a disk with the files may choose to back up only once a second node has joined.
+    // The founder may also choose another disk, which is added to `disks`.
     let awaits_second_node = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
     let space = match options.space {
         Some(flag_value) => check_space_flag(join, &disks, flag_value)?,
@@ -112,6 +113,7 @@ fn choose_name_and_folders<P: Prompter>(
     join: &LocalSetup<'_>,
     answers: &mut EarlyAnswers,
 ) -> Result<FolderChoice, P::Error> {
+    // An invite's zone is the name of the invited member.
     let is_invite_anonymous = answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
     let has_name_flag = options.settings.iter().any(|(setting, _)| *setting == Setting::Name);
     let asks_name = (join.is_founding() || is_invite_anonymous) && !has_name_flag;

@@ -154,7 +154,11 @@ pub(super) fn recovery_marker(vault: &VaultFolder) -> PathBuf {
     vault.path().join("recovery.begun")
 }
 
-/// Runs the part of `recover` that needs the open vault.
+/// Runs the part of `recover` that needs the open vault, and stores the results in `opened_vault`.
+///
+/// It uploads the backups that only copies have, identifies the lost computer, and locks the thief out if that was
+/// stolen. It then has the user approve the plan, and saves it. Unless there was a theft, it finally reports the lost
+/// computer's node and revokes its devices.
 async fn plan_recovery<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
@@ -167,6 +171,7 @@ async fn plan_recovery<P: Prompter>(
     record_recovery_begun(vault, &options.recovery)?;
     let cluster_lacks_backups = upload_from_copies(host, session, &mut state).await?;
     let computers = find_candidates(host, session, &state, &options.recovery).await?;
+    // `loss_report` is `options.recovery`, completed with the user's answers.
     let (mut lost, loss_report) = identify_lost_computer(wizard, &computers, &options.recovery, vault)?;
     let mut is_trusted = true;
     if loss_report.is_stolen {
@@ -204,6 +209,7 @@ async fn plan_recovery<P: Prompter>(
         Some(_) if awaits_last_backup(vault) => None,
         // Nodes would reject a copy's backups if they came from a revoked device.
         Some(lost) if cluster_lacks_backups => {
+            // The error in this event tells the user that nothing was revoked.
             host.listener
                 .report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::LastBackupUnreadable) });
             None
@@ -293,7 +299,8 @@ async fn save_approval(
     recovery.write(vault).map_err(step("the plan cannot be saved"))?;
     recovery.plan.save_known_disks(vault, lost).map_err(step("the list of disks is not saved"))?;
     let folders = inherited.apply(host, vault, allows_commands)?;
-    // Gaps that were accepted in an earlier recovery must not keep this one from fetching those files.
+    // Gaps are files that a recovery could not restore. Those that the user accepted in an earlier recovery must not
+    // keep this one from fetching the files.
     UserChoices::change(vault, |choices| choices.accepted_gaps.retain(|(kind, _)| *kind != GapKind::Unrecovered))
         .map_err(step("the choices are not saved"))?;
     Ok(Some(folders))
@@ -322,7 +329,8 @@ fn awaits_last_backup(vault: &VaultFolder) -> bool {
 }
 
 /// Locks the thief out, and drops from `stolen` the backups that were made after `since_ms`. Returns the vault's new
-/// state, and whether that computer's remaining backups can be trusted.
+/// state, and whether that computer's remaining backups can be trusted. If not, the settings in them may be the
+/// thief's.
 async fn lock_thief_out(
     host: HostContext<'_>,
     session: &Session,

@@ -2,8 +2,8 @@
 //!
 //! A node behind a home router needs an *external address* before remote friends can join. The wizard offers port
 //! mapping (the node asks the router to forward a port), publishing on BitTorrent's public DHT, and an address that the
-//! user types. The *bootstrap addresses* are those that an invite contains. The parameter `join` describes this
-//! computer as it was before the setup.
+//! user types. The *bootstrap addresses* are those that an invite contains. The parameter `join` holds what was found
+//! on this computer before the setup, and has the methods that change the node's settings.
 
 use std::net::SocketAddr;
 
@@ -117,7 +117,8 @@ pub(super) fn ask_external_address<P: Prompter>(
     let Some(table) = node_info.member_table().filter(|table| table.members().count() == 1) else {
         return Ok(node_info);
     };
-    // A lone node has no other members that could be online.
+    // These are the addresses of an invite that this node would issue. A lone node has no other members that could be
+    // online.
     let is_online = |_: &_| false;
     let bootstrap_addresses = table.routes().bootstrap_addresses(node_info.node.parse().ok(), is_online);
     if let Some(address) = bootstrap_addresses.into_iter().map(|(_, address)| address).find(is_widely_reachable) {
@@ -164,7 +165,8 @@ pub(crate) fn has_external_address(node_info: &NodeInfo) -> bool {
 pub(crate) fn could_become_second_public_node(node_info: &NodeInfo) -> bool {
     let Some((table, local_node)) = node_info.member_table().zip(node_info.node.parse().ok()) else { return false };
     let is_on_home_network = is_behind_router() && node_info.listen.ip().is_unspecified();
-    // A cluster within one LAN or private network needs no forwarded port.
+    // A cluster within one LAN or VPN needs no forwarded port. Look only at the other nodes, by treating this one as
+    // offline.
     let peer_addresses = table.routes().bootstrap_addresses(None, |node| *node != local_node);
     let spans_lans = peer_addresses.iter().any(|(_, address)| !address.is_lan_only());
     let is_port_closed =

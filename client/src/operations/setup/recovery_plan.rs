@@ -4,7 +4,8 @@
 //!
 //! A recovery's *plan* says which backup of the lost computer goes to which folders here. A `Recovery` is a plan
 //! together with its progress. Files that cannot go to their own paths are put *aside*, into a separate folder. A
-//! *twin* is another computer with the same device key.
+//! *twin* is another computer with the same device key. A plan's `losses` are mass deletions, points in the backup
+//! history at which many files vanished. They have nothing to do with the loss of the computer.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -146,12 +147,17 @@ pub(super) struct RecoveryPlanner<'a> {
     pub(super) lost: &'a BackedUpComputer,
     /// What the user has said about the loss, such as whether and when the computer was stolen.
     pub(super) options: &'a RecoveryOptions,
-    /// Whether a thief may have made the computer's last backups.
+    /// Whether a thief may have made the computer's last backups. A stolen computer is still trusted if its backups
+    /// from before the theft could be told apart.
     pub(super) is_untrusted: bool,
 }
 
 impl RecoveryPlanner<'_> {
-    /// Shows plans until the user approves one. Resumes an unfinished recovery of the same computer and target.
+    /// Shows plans until the user approves one. Each plan is one of three kinds:
+    ///
+    /// - An unfinished recovery of the same computer into the same target is resumed with its saved plan.
+    /// - If the user has chosen a backup, or the saved plan is no longer valid, a new plan continues that recovery.
+    /// - Otherwise a new recovery begins.
     pub(super) async fn get_approval<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
         let vault = self.session.folder();
         let previous = PreviousRecoveries::read(vault, self.lost);

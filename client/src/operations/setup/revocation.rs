@@ -1,4 +1,5 @@
-//! Revokes the devices of a lost or stolen computer during a recovery, and locks the vault on the new computer.
+//! Revokes the devices of a lost or stolen computer during a recovery, and locks the new computer. In a cluster of two,
+//! it also retires the lost computer's node.
 //!
 //! To *lock* a computer is to remove the recovery phrase from it, which leaves only its own revocable device key. A
 //! `PendingRevocation` is a file that records an unfinished revocation, so that the agent can complete it.
@@ -71,6 +72,7 @@ pub(super) async fn revoke_lost_computer(
     if should_lock {
         remove_recovery_phrase(host, session, passphrase, LossKind::Lost).await?;
     }
+    // If the phrase is still here, locking has failed. The record then stays, so that the agent locks the computer.
     let agent_must_lock = should_lock && agent_can_use_phrase();
     if is_revoked && !agent_must_lock {
         PendingRevocation::clear(vault).map_err(step(CANNOT_SAVE_PENDING))?;

@@ -140,6 +140,7 @@ pub(super) fn choose<P: Prompter>(
     excluded: &[PathBuf],
     answers: &EarlyAnswers,
 ) -> Result<ByteSize, P::Error> {
+    // The default is based on the free space. The largest offer also counts what the node already stores.
     let free_bytes = join.free_space(disks)?;
     let mut default = base_offer(join, free_bytes);
     let max_offer = space::largest_offer(join, disks)?;
@@ -155,6 +156,7 @@ pub(super) fn choose<P: Prompter>(
     let cluster = if has_node { None } else { answers.cluster.as_ref() };
     let suggestions = match cluster {
         Some(ClusterPreview { table, zone, quota }) => {
+            // The invite's zone is the member's name, unless the user has typed one.
             let member_name = answers.name.as_ref().unwrap_or(zone);
             let estimate = |offer| OfferEstimate::of(table, member_name, *quota, offer);
             default = offer_for_two_failures(estimate, default, free_bytes);

@@ -3,6 +3,9 @@
 //! The successor is admitted by an invite that another node issues automatically, or else by the *cluster key*, the
 //! founder's 24 words that administer the cluster. To *prepare a join* is to obtain such an admission and inspect the
 //! computer. The resulting `LocalSetup` has not changed anything yet.
+//!
+//! The entry points are `create_successor`, during a recovery, and `prepare_join_after_recovery`, in a later run. Both
+//! open the vault and call `prepare_join`, which chooses between the invite and the cluster key.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::BackedUpComputer;
@@ -92,8 +95,8 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         let token = waiting(self.host.observer, "a machine that can invite", request).await?;
         let mut join = survey(self.host, self.options, Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
-        // The cluster assigns each vault to the node whose space earns its share. If that is not the lost node, the new
-        // node must not take its place.
+        // The cluster assigns each vault to one node, whose offered space earns the vault its share of the storage. If
+        // that is not the lost node, the vault must stay assigned to it, and not move to the new node.
         join.is_additional_node =
             table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost_node));
         join.former_capacity = Some(capacity);

@@ -126,6 +126,7 @@ fn execute(verb: &str, file: &OsStr, line: &str, window: i32) -> io::Result<Opti
     }
 }
 
+/// Opens the URL `address` in the user's default browser.
 pub(super) fn open(address: &str) -> io::Result<()> {
     execute("open", address.as_ref(), "", SW_SHOWNORMAL).map(drop)
 }

@@ -1,8 +1,8 @@
 //! The part of a join that creates or reconfigures the local node, and starts it.
 //!
-//! `node_before` is the state of the computer's node before the setup, if it had one. A new node is admitted in one of
-//! three ways: it founds the cluster, it redeems an invite, or a founder who has lost a node readmits it with the
-//! *cluster key*, which administers the cluster.
+//! `self.node` is the handle that controls the local node. `node_before` is that node's state before the setup, if the
+//! computer had one. A new node is admitted in one of three ways: it founds the cluster, it redeems an invite, or a
+//! founder who has lost a node readmits it with the *cluster key*, which administers the cluster.
 
 use std::net::Ipv4Addr;
 
@@ -25,7 +25,8 @@ impl LocalSetup<'_> {
         if is_new_node && space.0 == 0 {
             return Ok(None);
         }
-        // In the agent's container, the node would face the internet as root, next to the vault's keys.
+        // Without a container of its own, the node would run in the agent's, and face the internet as root, next to the
+        // vault's keys. The user can allow that with `--no-service`.
         let would_run_in_agent_container = is_new_node && container::is_for_agent() && !self.node.is_in_container();
         if would_run_in_agent_container && !self.no_service {
             return Err(SystemError::NoContainer);
@@ -59,6 +60,7 @@ impl LocalSetup<'_> {
 
     /// Returns the addresses of other nodes that this one should contact when it starts.
     fn peer_addresses(&self) -> Vec<Address> {
+        // `environment.node` is the address of a node that the user has named, if any.
         let mut addresses = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::hosts).cloned());
         // A member that has lost contact with the others can use the addresses in a new invite.
         if let Some(node_info) = &self.node_before
@@ -101,7 +103,7 @@ impl LocalSetup<'_> {
         Ok(())
     }
 
-    /// Warns if the node reaches no other member, or too few of them to create the vault.
+    /// Warns if the node reaches no other member, or lacks the majority that is needed to create the vault.
     fn warn_about_unreachable_members(&self, node_info: &NodeInfo) {
         // Both counts include this node.
         let Some((reachable_count, member_count)) = node_info.member_counts else { return };
@@ -131,7 +133,8 @@ impl LocalSetup<'_> {
         Ok(node_info)
     }
 
-    /// Notifies the inviter that the new node replaces the vault's former one.
+    /// Asks the inviter to assign the vault to the new node instead of the former one, which then counts as lost. Does
+    /// nothing without an invite, or if the vault must stay assigned to another node.
     pub(super) async fn announce_replacement(&self, session: &Session) {
         if let Admission::Invited(token) = &self.admission
             && !self.is_additional_node

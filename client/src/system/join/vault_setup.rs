@@ -1,4 +1,5 @@
-//! The part of a join that sets up the vault, the nightly backup and the agent, after the node has started.
+//! The part of a join that sets up the vault, the nightly backup and the agent, after the node has started. A *join* is
+//! a run of `potluck join`, which may also found a cluster or only change settings.
 //!
 //! Every step checks what already exists, so a join can be interrupted anywhere and repeated. `node_before` is the
 //! local node's state before the join, and `node_now` its present state; each is `None` without a node.
@@ -212,7 +213,7 @@ impl LocalSetup<'_> {
             RevocationCause::Join
         };
         let settings = self.start_agent(options.time)?;
-        // A cancelled leave may also have left a device to revoke.
+        // An interrupted `potluck leave` may also have left a device to revoke.
         self.nightly.revocations.revoke(self.host, &options.passphrase, cause).await;
         Ok(settings)
     }
@@ -267,7 +268,8 @@ impl LocalSetup<'_> {
         Ok(settings)
     }
 
-    /// Removes the recovery phrase from this computer, as far as `locking` asks for that.
+    /// Removes the recovery phrase from this computer, unless `locking` is `No`. A failure is an error with `Yes`, and
+    /// only a warning with `IfPhraseSaved`.
     async fn lock(
         &self,
         session: &Session,
@@ -319,8 +321,8 @@ impl LocalSetup<'_> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            // A computer without the recovery phrase may go on only if the vault was locked (its keys have been
-            // rotated), and this device may delete.
+            // `is_owner` means that the session has the recovery phrase. A computer without it may go on only if the
+            // vault's keys have been rotated, as they are by locking a computer, and if this device may delete.
             let is_locked = session.access().lock_status().epoch > 0 && session.require_prune_right().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }

@@ -14,7 +14,8 @@ use crate::os::dbus::{BusConnection, BusObject, runtime_folder};
 
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
-/// The delay before the first request. On macOS, checking the power supply starts a program, which short jobs skip.
+/// How long `awake` waits before its first request. It checks the power supply first, which starts a program on macOS,
+/// so the delay spares short jobs that cost.
 pub(crate) const INITIAL_DELAY: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
 
 const WHO: &str = "Potluck";
@@ -45,7 +46,8 @@ const DESKTOPS: [(BusObject, &[Argument]); 2] =
 /// A request to stay awake. It ends when this is dropped or the process is killed.
 pub(crate) enum Inhibitor {
     Desktop(DesktopRequest),
-    /// No desktop has answered. The fallback program starts only at the next poll, so short commands never pay for it.
+    /// No desktop has answered. The fallback program (`systemd-inhibit` or `caffeinate`) starts only at the next
+    /// `renew`, so short commands never pay for it.
     Pending,
     Program(InhibitorProcess),
     /// No request is made, because it would disable this desktop's screen lock.
@@ -61,6 +63,9 @@ impl Inhibitor {
     }
 
     /// Repeats the request if it has lapsed. A job can outlast a login session, or begin before one.
+    ///
+    /// It asks the desktop first. If none accepts, it makes no request on a Linux system with a display, and otherwise
+    /// starts the fallback program, unless that is running or has already failed.
     pub(crate) fn renew(&mut self) {
         if let Self::Desktop(request) = self
             && request.holds()

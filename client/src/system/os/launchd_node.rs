@@ -97,8 +97,8 @@ fn restart_daemon() -> Result<(), SystemError> {
     poll_until(NODE_TIMEOUT, || (pid() != Some(old_pid)).then_some(())).ok_or(SystemError::DoesNotStop(old_pid))
 }
 
-/// Runs `script` as root, with `plist_text`. The web UI asks for the password in a dialog, a terminal by
-/// sudo.
+/// Runs `script` as root, with the plist's path, its label and `plist_text` as arguments. The password is asked for in
+/// a dialog under the web UI, and otherwise by sudo.
 fn as_administrator(script: &str, plist_text: &str) -> Result<(), SystemError> {
     let (program, prompt_arguments) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])

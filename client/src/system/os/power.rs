@@ -38,6 +38,7 @@ fn is_discharging(supplies: &Path) -> bool {
         std::fs::read_to_string(supply.join(file)).is_ok_and(|text| text.trim() == word)
     };
     let is_plugged_in = |supply: &PathBuf| {
+        // The kernel reports 1 for a supply with a fixed voltage, and 2 for a programmable one.
         let online = ["1", "2"].iter().any(|online| has_value(supply, "online", online));
         online && !has_value(supply, "type", "Battery")
     };

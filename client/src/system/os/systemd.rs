@@ -17,11 +17,13 @@ use crate::system::service::{ServiceNotice, erase_node, executable_if_different,
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
 const OUR_SYSCTL: &str = "/etc/sysctl.d/60-potluck.conf";
+/// The drop-in file that makes the node's folders on additional disks visible to the service.
 const OUR_DISKS: &str = "/etc/systemd/system/potluck-node.service.d/disks.conf";
 
 /// Lists the ids of the users for whom Potluck has enabled lingering (user services without a login), one on a line.
 const OUR_LINGERERS: &str = "/var/lib/potluck-lingerers";
 
+/// The folders in which a package installs its units.
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// Where the unit expects the program. The service cannot see home folders.
@@ -142,7 +144,8 @@ fn grant_disk(disk: &Path) -> Result<(), SystemError> {
     append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{folder}\""))
 }
 
-/// Creates the node's user, data directory and unit, and gives it access to the additional `disks`.
+/// Creates the node's user, data directory and unit, and gives it access to the additional `disks`. It writes no unit
+/// if a package or the administrator has provided one.
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     run(Command::new("systemd-sysusers").arg("-"), include_str!("systemd/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
@@ -168,7 +171,8 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
     call("systemctl", &["daemon-reload"])
 }
 
-/// Enables and starts the service; `restart` restarts a running one. Lets the services of `user` run without a login.
+/// Enables and starts the service; `restart` restarts a running one. Also lets the services of `user` run without a
+/// login, so that the agent makes its backups while the user is logged out.
 pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     share_pause_file(user)?;
     call("systemctl", &["enable", UNIT])?;
@@ -184,7 +188,8 @@ pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) ->
     Ok(())
 }
 
-/// A file that the user owns and the service reads, so that pausing needs no sudo.
+/// The file with the time until which the node's repairs are paused, in milliseconds since 1970. The user owns it and
+/// the service reads it, so that pausing needs no sudo.
 const PAUSE_FILE: &str = "/var/lib/potluck.pause";
 
 pub(crate) fn pause_file() -> PathBuf {

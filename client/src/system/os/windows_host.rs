@@ -83,6 +83,7 @@ async fn serve() -> io::Result<()> {
     tokio::select! {
         // The log task ends when the node closes its standard error, that is, when it exits.
         _ = &mut logged => match node.leader.wait().await? {
+            // `RUNS_ELSEWHERE` means that this node is already running, so Windows must not restart the service.
             status if status.success() || status.code() == Some(RUNS_ELSEWHERE.into()) => {}
             status => return Err(io::Error::other(format!("the node has ended with {status}"))),
         },

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::os::windows::calls::stay_awake;
 
+/// The delay before the first request. Checking the power supply is cheap on Windows, so there is none.
 pub(crate) const INITIAL_DELAY: Duration = Duration::ZERO;
 
 pub(crate) struct Inhibitor {

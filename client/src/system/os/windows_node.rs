@@ -72,7 +72,8 @@ fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let config = open_node_service(ServiceAccess::QUERY_CONFIG | ServiceAccess::START)
         .and_then(|service| service.query_config());
-    // `executable_unless_downgrade` returns this program's bytes if the installed copy has to be replaced.
+    // `executable_unless_downgrade` returns this program's bytes if the installed copy has to be replaced. Additional
+    // disks always need the elevated step, which gives the service's account access to a folder on each.
     let is_up_to_date = executable_unless_downgrade(&program(), &report)?.is_none()
         && config.is_ok_and(|config| config.start_type == ServiceStartType::AutoStart)
         && disks.is_empty()
@@ -81,6 +82,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
     if is_up_to_date {
         return Ok(());
     }
+    // The arguments are the user's security identifier, followed by the disks.
     run_elevated("install", &[&[access::user()?.into()], disks].concat())
         .map_err(step("the node's service is not installed ('--no-service' does without)"))
 }

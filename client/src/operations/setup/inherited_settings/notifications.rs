@@ -45,7 +45,8 @@ async fn try_copy_notification_targets(
         let Some(AgentSettings { notify, .. }) = recorded_agent_settings(computer) else { continue };
         // The setup enables the agent once it is complete.
         let mut new_settings = AgentSettings { enabled: false, notify, ..AgentSettings::default() };
-        // Pings from this computer would hide that the other one has stopped.
+        // A ping is a heartbeat to a monitoring service. Pings from this computer would hide that the other one has
+        // stopped.
         new_settings.notify.ping.clear();
         agent::save_settings(vault, &new_settings, (host.environment.clock)())?;
         return Ok(Some((computer.host().to_owned(), describe_targets(&new_settings))));

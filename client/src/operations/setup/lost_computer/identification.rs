@@ -27,6 +27,7 @@ pub(super) async fn list_computers(
 ) -> Result<Vec<BackedUpComputer>, SystemError> {
     let listing = Box::pin(async {
         let existing = readable_snapshots(session, state, host.observer).await?;
+        // A snapshot that a guest device made counts for that device.
         let device_of = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
         // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
@@ -60,6 +61,7 @@ pub(super) async fn before_theft(
             is_trusted = true;
         }
     }
+    // The computers are grouped again from the remaining snapshots, so the stolen one has to be found again.
     let is_stolen_computer = |computer: &BackedUpComputer| {
         // A shared key does not tell twins apart, so a twin is recognized by its backups alone.
         let has_stolen_key = !computer.devices.is_disjoint(&stolen.devices) && !computer.has_twin;
@@ -136,6 +138,8 @@ impl ComputerChoice {
 }
 
 /// Determines which computer is lost, if any, and completes `options` with the user's answers about a theft.
+///
+/// It asks only in an interactive run, and only what `options` leaves open. A replacement is never asked about a theft.
 pub(super) fn identify_lost_computer<P: Prompter>(
     wizard: &Wizard<'_, P>,
     computers: &[BackedUpComputer],
