@@ -324,8 +324,8 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-fn decode(limit_bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
-    let mut decoder = Decoder::new(limit_bytes);
+fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
+    let mut decoder = Decoder::new(bytes);
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", MAX_INVITES)? {

@@ -9,7 +9,7 @@ use potluck_proto::human::{Address, NODE_PORT, ParseValueError};
 
 use super::{DataDirArgs, EXIT_OK};
 
-/// Options of `contact_member`.
+/// Options of `meet`.
 #[derive(Debug, Args)]
 pub(crate) struct MeetArgs {
     #[command(flatten)]
