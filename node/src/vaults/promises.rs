@@ -50,17 +50,47 @@ impl Promises {
     /// Records `promise` if its rank is the highest so far. Blocks on the disk.
     pub(crate) fn record(&self, promise: PrepareRequest, membership: &Membership) -> io::Result<PromiseOutcome> {
         let mut highest = self.highest.lock();
-        let previous = highest.get(&promise.vault);
-        let previous_rank = previous.map_or(0, |previous| previous.rank);
-        let previous = previous.map(|previous| previous.bytes.clone());
-        if previous_rank < promise.rank {
-            highest.insert(promise.vault, promise);
-            durable::replace(
-                &self.path,
-                &Vec::from_iter(highest.values().flat_map(|promise| promise.bytes.iter().copied())),
-            )?;
-        }
+        let previous = highest.get(&promise.vault).map(|previous| previous.bytes.clone());
+        save_if_highest(&self.path, &mut highest, promise)?;
         // The lock is still held, so no later promise can come between.
         Ok(PromiseOutcome { previous, view: membership.view() })
+    }
+}
+
+/// Adds `promise` to the file at `path`, and then to `highest`, unless its vault has one of at least that rank.
+///
+/// A promise that could not be saved must not be in memory. A retry would find it there and succeed without a write.
+fn save_if_highest(
+    path: &Path,
+    highest: &mut BTreeMap<VaultId, PrepareRequest>,
+    promise: PrepareRequest,
+) -> io::Result<()> {
+    let previous_rank = highest.get(&promise.vault).map_or(0, |previous| previous.rank);
+    if promise.rank <= previous_rank {
+        return Ok(());
+    }
+    let mut updated = highest.clone();
+    updated.insert(promise.vault, promise);
+    durable::replace(path, &Vec::from_iter(updated.values().flat_map(|promise| promise.bytes.iter().copied())))?;
+    *highest = updated;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retry_after_a_failed_write_saves_the_promise() {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path().join("data");
+        let path = data.join(FILE);
+        let promise = PrepareRequest { vault: VaultId([1; 32]), rank: 1, bytes: Bytes::from_static(b"signed") };
+        let mut highest = BTreeMap::new();
+        save_if_highest(&path, &mut highest, promise.clone()).unwrap_err();
+
+        std::fs::create_dir(&data).unwrap();
+        save_if_highest(&path, &mut highest, promise).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"signed");
     }
 }
