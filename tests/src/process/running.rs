@@ -240,7 +240,7 @@ impl RunningProcess {
     }
 }
 
-/// Slows a process until dropped: see [`Processes::slow_down`](super::Processes::slow_down).
+/// Slows a process until dropped: see [`ProcessCluster::slow_down`](super::ProcessCluster::slow_down).
 #[derive(Debug)]
 pub struct SlowdownGuard(Option<(Sender<()>, JoinHandle<()>)>);
 
