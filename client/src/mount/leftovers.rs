@@ -12,6 +12,7 @@ use potluck_engine::session::Session;
 use potluck_engine::volume::settings::VolumeSettings;
 use potluck_engine::volume::staging::{Staging, UploadScope};
 use potluck_engine::volume::takeover::Takeover;
+use potluck_proto::backoff::Backoff;
 use tokio::sync::mpsc;
 
 use super::control::ControlRequest;
@@ -83,9 +84,9 @@ pub(crate) async fn upload_to_successor(
 
 /// Uploads every staging folder that no process holds, and removes the empty ones. Retries until all are done.
 pub(super) async fn upload_all(session: Session, event_sender: mpsc::Sender<MountEvent>) {
-    let mut retry_delay = MIN_RETRY_DELAY;
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
-        let is_retry = retry_delay > MIN_RETRY_DELAY;
+        let is_retry = backoff.taken() > 0;
         let notify = |event| match event {
             MountEvent::Progress(_) => {}
             // Announce each folder only on the first attempt.
@@ -100,8 +101,7 @@ pub(super) async fn upload_all(session: Session, event_sender: mpsc::Sender<Moun
         for error in &failures {
             notify(MountEvent::LeftoverUploadFailed(error.to_string()));
         }
-        session.cluster().back_off(retry_delay).await;
-        retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+        session.cluster().back_off(backoff.next_delay()).await;
     }
 }
 

@@ -45,10 +45,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of nodes that one loop calls at once.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// The pause after a failed call is this, doubled for each consecutive failure up to `MAX_BACKOFF_DOUBLINGS` times.
-const BASE_BACKOFF_MS: u64 = 125;
-const MAX_BACKOFF_DOUBLINGS: u32 = 6;
-
 /// The handle of the tasks that keep the inventory current.
 pub(crate) struct InventorySync {
     pub(crate) ctx: Arc<NodeContext>,
@@ -180,9 +176,4 @@ async fn for_each_due<'a>(
             () = sleep(CHECK_INTERVAL) => {}
         }
     }
-}
-
-/// Returns the pause after this many consecutive failed calls.
-fn backoff(failures: u32) -> Duration {
-    Duration::from_millis(BASE_BACKOFF_MS << failures.min(MAX_BACKOFF_DOUBLINGS))
 }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use potluck_proto::backoff::{Backoff, with_jitter};
 use tokio::time::Instant;
 
 /// The wait before the first repeat. It doubles with each further one.
@@ -16,7 +17,7 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The backoff state of one action.
 #[derive(Debug)]
-pub(crate) struct Backoff {
+pub(crate) struct ReactionBackoff {
     /// The backoff resets after this long without an action, or twice the last wait if that is longer.
     quiet_period: Duration,
     /// Actions since the last reset.
@@ -25,7 +26,7 @@ pub(crate) struct Backoff {
     last: Option<(Instant, Duration)>,
 }
 
-impl Backoff {
+impl ReactionBackoff {
     pub(crate) fn new(quiet_period: Duration) -> Self {
         Self { quiet_period, attempts: 0, last: None }
     }
@@ -37,11 +38,10 @@ impl Backoff {
         if self.last.is_none_or(is_quiet) {
             self.attempts = 0;
         }
-        let full_wait = match self.attempts {
+        let wait = match self.attempts {
             0 => Duration::ZERO,
-            attempts => MIN_WAIT.saturating_mul(1 << (attempts - 1).min(16)).min(MAX_WAIT),
+            attempts => with_jitter(Backoff::new(MIN_WAIT, MAX_WAIT).delay_after(attempts), jitter),
         };
-        let wait = full_wait.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
         self.attempts = self.attempts.saturating_add(1);
         self.last = Some((now + wait, wait));
         wait
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn at_once_then_at_growing_intervals_until_it_was_quiet() {
-        let mut pace = Backoff::new(Duration::from_secs(10));
+        let mut pace = ReactionBackoff::new(Duration::from_secs(10));
         let mut now = Instant::now();
         for expected in [0, 1, 2, 4, 8, 16, 32, 60, 60] {
             let wait = pace.wait(now, 1.0);

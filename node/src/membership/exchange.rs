@@ -22,6 +22,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use potluck_net::{CallError, Endpoint};
+use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::peer::Peer;
 use potluck_proto::member::{MemberStatus, TableRequester};
@@ -402,25 +403,23 @@ pub(crate) async fn contact_unknown_senders(
 /// The growing pauses between exchanges. A small fan-out misses some nodes, so a node exchanges more often after a
 /// change and after its own start.
 struct ExchangeSchedule {
-    next: Duration,
+    pauses: Backoff,
 }
 
 impl ExchangeSchedule {
     fn new() -> Self {
-        Self { next: MIN_INTERVAL }
+        Self { pauses: Backoff::new(MIN_INTERVAL, MAX_INTERVAL) }
     }
 
     /// Returns the pause after a round. `is_isolated` means that no peer was up, or that this node was catching up.
     fn next_pause(&mut self, has_table_changed: bool, is_isolated: bool) -> Duration {
         if has_table_changed {
-            self.next = MIN_INTERVAL;
+            self.pauses.reset();
         }
         if is_isolated {
             return ISOLATED_INTERVAL;
         }
-        let pause = self.next;
-        self.next = (2 * pause).min(MAX_INTERVAL);
-        pause
+        self.pauses.next_delay()
     }
 }
 

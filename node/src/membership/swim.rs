@@ -38,7 +38,7 @@ pub use self::identity::GossipIdentity;
 use self::identity::is_plausible_incarnation;
 use self::probe::{ProbeTask, Suspects};
 use super::Membership;
-use super::backoff::Backoff;
+use super::backoff::ReactionBackoff;
 use super::handle::{SwimHandle, SwimInput, SwimQueue};
 
 /// The largest gossip datagram.
@@ -118,7 +118,7 @@ pub(crate) struct Swim {
     /// When to refute that this node is down; `None` if there is no need.
     refute_at: Option<Instant>,
     /// Spaces out repeated refutations.
-    refutation_backoff: Backoff,
+    refutation_backoff: ReactionBackoff,
     refutations: IntCounter,
     rng: StdRng,
 }
@@ -167,7 +167,7 @@ impl Swim {
             effects: Effects::default(),
             size: 1,
             refute_at: None,
-            refutation_backoff: Backoff::new(REFUTATION_QUIET_PERIOD),
+            refutation_backoff: ReactionBackoff::new(REFUTATION_QUIET_PERIOD),
             refutations,
             rng,
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_net::dht::{Announcer, Dht};
+use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::records::advertisement::{is_global, is_global_ipv4};
 use potluck_sys::durable;
@@ -144,7 +145,7 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
 async fn keep_announcing(network: &Network) {
     let mut last_attempt: Option<(Instant, Announcement)> = None;
     let mut has_last_attempt_failed = false;
-    let mut retry_interval = CHECK_INTERVAL;
+    let mut backoff = Backoff::new(CHECK_INTERVAL, MAX_ANNOUNCE_RETRY_INTERVAL);
     let mut announcer = Announcer::default();
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -154,9 +155,9 @@ async fn keep_announcing(network: &Network) {
         // A node behind a router cannot see its address change. It only notices that no peer from outside is connected,
         // and then announces more often.
         let interval = if has_last_attempt_failed || !has_peer_outside_lan(network, &view) {
-            retry_interval
+            backoff.peek()
         } else {
-            retry_interval = CHECK_INTERVAL;
+            backoff.reset();
             ANNOUNCE_INTERVAL
         };
         if let Some((attempted_at, last_announcement)) = &last_attempt
@@ -177,7 +178,7 @@ async fn keep_announcing(network: &Network) {
         }
         has_last_attempt_failed = result.is_err();
         last_attempt = Some((Instant::now(), announcement));
-        retry_interval = MAX_ANNOUNCE_RETRY_INTERVAL.min(2 * retry_interval);
+        backoff.next_delay();
     }
 }
 
@@ -223,15 +224,14 @@ impl Announcement {
 
 /// Searches the DHT at growing intervals, for as long as this node is cut off.
 async fn keep_searching(network: &Network) {
-    let mut retry_interval = CHECK_INTERVAL;
+    let mut backoff = Backoff::new(CHECK_INTERVAL, MAX_SEARCH_RETRY_INTERVAL);
     loop {
-        sleep(retry_interval).await;
+        sleep(backoff.next_delay()).await;
         let view = network.membership.view();
         if view.table.routes().uses_dht() && is_cut_off(&view) {
-            retry_interval = MAX_SEARCH_RETRY_INTERVAL.min(2 * retry_interval);
             search(network, &view).await;
         } else {
-            retry_interval = CHECK_INTERVAL;
+            backoff.reset();
         }
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_net::ReachabilityTest;
+use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::peer::Peer;
 use potluck_proto::records::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Reachability, is_global};
@@ -147,19 +148,18 @@ impl TestTriggers {
 /// Repeats the test at growing intervals, and starts over whenever the `TestTriggers` change.
 async fn test_periodically(network: &Arc<Network>) {
     let mut last_triggers = None;
-    let mut interval = MIN_TEST_INTERVAL;
+    let mut intervals = Backoff::new(MIN_TEST_INTERVAL, MAX_TEST_INTERVAL);
     let mut next_test_at = Instant::now();
     loop {
         let triggers = TestTriggers::current(network);
         if last_triggers.as_ref() != Some(&triggers) {
             last_triggers = Some(triggers);
-            interval = MIN_TEST_INTERVAL;
+            intervals.reset();
             next_test_at = Instant::now();
         }
         if Instant::now() >= next_test_at {
             test_now(network).await;
-            next_test_at = Instant::now() + interval;
-            interval = (2 * interval).min(MAX_TEST_INTERVAL);
+            next_test_at = Instant::now() + intervals.next_delay();
         }
         sleep(CHECK_INTERVAL).await;
     }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::Network;
 use crate::context::StopReason;
-use crate::membership::backoff::Backoff;
+use crate::membership::backoff::ReactionBackoff;
 use crate::membership::own_record::Renewal;
 use crate::vaults::heads::HeadReplicas;
 
@@ -44,7 +44,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
 pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut stop: watch::Receiver<bool>) {
     let mut views = network.membership.watch();
-    let mut backoff = Backoff::new(QUIET_PERIOD);
+    let mut backoff = ReactionBackoff::new(QUIET_PERIOD);
     let mut rng = network.ctx.rng();
     let mut last_logged = None;
     loop {

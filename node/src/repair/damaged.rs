@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_proto::backoff::Backoff;
 use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
@@ -104,7 +105,7 @@ fn has_k_intact(shard_info: &ShardInfo, sources: &[Source]) -> bool {
 impl DamagedShardRepair<'_> {
     /// Runs a pass when the damaged bytes or the nodes that are up have changed, and otherwise after a growing pause.
     async fn run(&mut self) {
-        let mut pause = MIN_PAUSE;
+        let mut pauses = Backoff::new(MIN_PAUSE, MAX_PAUSE);
         let mut next_pass = Instant::now();
         let mut last_seen = None;
         loop {
@@ -116,7 +117,7 @@ impl DamagedShardRepair<'_> {
             }
             let seen = Some((damaged_bytes, self.repair.membership.view().up.clone()));
             if seen != last_seen {
-                pause = MIN_PAUSE;
+                pauses.reset();
             } else if Instant::now() < next_pass {
                 continue;
             }
@@ -124,8 +125,7 @@ impl DamagedShardRepair<'_> {
             if let Err(error) = self.pass().await {
                 tracing::error!(%error, "a damaged shard can be neither replaced nor deleted");
             }
-            next_pass = Instant::now() + pause;
-            pause = MAX_PAUSE.min(2 * pause);
+            next_pass = Instant::now() + pauses.next_delay();
         }
     }
 

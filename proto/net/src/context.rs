@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use potluck_proto::backoff::{Backoff, with_jitter};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::peer::RouteHints;
 use potluck_proto::sync::Mutex;
@@ -26,7 +27,7 @@ use super::limits::{CLOSE_POLL_INTERVAL, CLOSE_TIMEOUT, MAX_WAITING_DATAGRAMS, S
 use super::{CallError, EndpointLimits, Gate, Service};
 use crate::link::budget::{Budget, Shares};
 use crate::link::pool::Pool;
-use crate::link::{AdmittedConnection, ConnectionPermits, Direction, Link, PeerLimits, backoff};
+use crate::link::{AdmittedConnection, ConnectionPermits, Direction, Link, PeerLimits};
 use crate::nat::demux::Demux;
 use crate::quic;
 use crate::udp::token_bucket::TokenBucket;
@@ -242,7 +243,8 @@ impl EndpointContext {
     /// Returns how long to wait after this many failed dials in a row.
     pub(crate) fn backoff(&self, failures: u32) -> Duration {
         let jitter = self.rng.lock().random_range(0.0..1.0);
-        backoff::wait(failures, self.limits.backoff, jitter)
+        let (shortest, longest) = self.limits.backoff;
+        with_jitter(Backoff::new(shortest, longest).delay_after(failures), jitter)
     }
 
     /// Removes idle links, expired circuits and rate limits that have refilled.

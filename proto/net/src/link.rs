@@ -5,7 +5,6 @@
 //! timestamps that the peer's congestion controller needs. The submodules hold the pool of links and each link's flow
 //! control.
 
-pub(crate) mod backoff;
 pub(crate) mod budget;
 pub(crate) mod pool;
 pub(crate) mod scheduler;

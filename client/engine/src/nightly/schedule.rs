@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use potluck_proto::backoff::Backoff;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
 use serde::{Deserialize, Serialize};
 
@@ -193,8 +194,8 @@ fn due_ms(
 
 /// Returns when to retry a run that failed at `failed_ms`. The delay doubles with each failure, up to `max_delay_ms`.
 fn retry_time_ms(failed_ms: u64, failure_count: u32, max_delay_ms: u64) -> u64 {
-    let doublings = failure_count.saturating_sub(1).min(10);
-    let delay_ms = (FIRST_RETRY_MS << doublings).min(max_delay_ms);
+    let backoff = Backoff::new(Duration::from_millis(FIRST_RETRY_MS), Duration::from_millis(max_delay_ms));
+    let delay_ms = backoff.delay_after(failure_count).as_millis() as u64;
     // Add up to a quarter as jitter, because other members wait for the same nodes. The milliseconds of the failure's
     // time serve as the random number.
     let jitter_ms = delay_ms * (failed_ms % 1000) / 4000;

@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_proto::backoff::Backoff;
 
 use super::rebase::IfUnreadable;
 use super::{BaseState, Staging, Volume, VolumeContent};
@@ -84,17 +85,16 @@ impl Volume {
         // Turn off the session's own background caching of the tree, which this task replaces.
         self.session.offline().leave_fetching_to_mount();
         let mut newest = self.newest.subscribe();
-        let mut retry_delay = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             match self.cache_tree().await {
                 Ok(()) => {
-                    retry_delay = MIN_RETRY_DELAY;
+                    backoff.reset();
                     tokio::time::sleep(MIN_FETCH_INTERVAL).await;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "not all names are on this computer yet");
-                    tokio::time::sleep(retry_delay).await;
-                    retry_delay = MAX_RETRY_DELAY.min(2 * retry_delay);
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
             // This cannot fail, as the volume owns the sender. While the cluster is unreachable, no new state arrives.

@@ -13,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
 use potluck_proto::wire::{HoldingsReply, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CALL_TIMEOUT, InventorySync, backoff, for_each_due, serve};
+use super::{CALL_TIMEOUT, InventorySync, for_each_due, serve};
 use crate::context::Subsystem;
 use crate::inventory::holdings;
 use crate::inventory::holdings::{MAX_STRIPES_PER_REPLY, range_bounds};
@@ -27,6 +28,9 @@ use crate::inventory::sources::{Cursor, Poll, PollResult};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
 use crate::store::VaultTag;
+
+/// The pauses after consecutive failed calls to one node.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// A node is polled at least this often. That finds changes whose notification was lost, and nodes that do not answer.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -57,7 +61,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
 async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
     // The node may have gone down or left the cluster since it was due. Pause, so that this causes no busy loop.
-    let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
+    let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(BACKOFF.delay_after(1)).await };
     let poller = Poller { sync, view: &view, node, vaults: sync.inventory.tracked_vaults() };
     let mut views = sync.membership.watch();
     let result = tokio::select! {
@@ -68,7 +72,7 @@ async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     };
     let failure_count = sync.inventory.end_poll(&node, &poll, result);
     if failure_count > 0 {
-        sleep(backoff(failure_count)).await;
+        sleep(BACKOFF.delay_after(failure_count)).await;
     }
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_proto::backoff::Backoff;
 use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -47,7 +48,7 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
     }
     let port = network.ctx.endpoint.local_address().port();
     let mut held_lease = None;
-    let mut retry_delay = MIN_RETRY_DELAY;
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut rng = network.ctx.rng();
     // A request that the router has refused by PCP is not repeated while that error lasts.
     let mut error_cache = PcpErrorCache::default();
@@ -67,22 +68,18 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
         };
         let (state, pause) = match result {
             Ok(lease) => {
-                retry_delay = MIN_RETRY_DELAY;
+                backoff.reset();
                 let lease = held_lease.insert(lease);
                 (lease.state(), lease.time_until_renewal(Instant::now()))
             }
-            Err(why) => {
-                let pause = retry_delay;
-                retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
-                (State::Failed { why }, pause)
-            }
+            Err(why) => (State::Failed { why }, backoff.next_delay()),
         };
         publish(network, family, state).await;
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
             () = sleep(pause.mul_f64(rng.random_range(0.8..1.0))) => {}
-            () = route_changed(family, route) => retry_delay = MIN_RETRY_DELAY,
+            () = route_changed(family, route) => backoff.reset(),
         }
     }
     if let Some(lease) = held_lease {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use potluck_proto::backoff::Backoff;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, MemberTable};
@@ -121,7 +122,7 @@ impl RefusingNodes {
 /// Returns the exponential backoff after `times` failed attempts.
 #[must_use]
 pub(crate) fn backoff(first: Duration, times: u32) -> Duration {
-    first.saturating_mul(1 << times.saturating_sub(1).min(30)).min(MAX_REFUSAL_BACKOFF.max(first))
+    Backoff::new(first, MAX_REFUSAL_BACKOFF.max(first)).delay_after(times)
 }
 
 impl Refusals {

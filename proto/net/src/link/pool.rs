@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Link;
-use super::backoff::Backoff;
 use crate::limits::{
     DIAL_ROUND_TRIPS, MAX_LINKS_PER_PEER, RENDEZVOUS_EXTRA_TIME, SIMULTANEOUS_DIAL_WINDOW, SPARE_LINK_TIMEOUT,
 };
@@ -42,7 +41,7 @@ pub(crate) enum PoolDecision {
 struct PeerEntry {
     links: Vec<Arc<Link>>,
     dial: Option<Dial>,
-    backoff: Option<Backoff>,
+    backoff: Option<DialFailure>,
 }
 
 /// A dial in progress.
@@ -67,6 +66,19 @@ impl Dial {
             is_first
         });
     }
+}
+
+/// The back-off state of a peer that could not be reached. Calls to it fail at once, instead of dialling each time.
+#[derive(Debug, Clone)]
+struct DialFailure {
+    /// Failures in a row.
+    failures: u32,
+    /// No new dial to the same addresses starts before this time.
+    until: Instant,
+    /// The addresses that failed. A call with different addresses may dial at once.
+    addresses: Vec<SocketAddr>,
+    /// The error that callers get meanwhile.
+    error: CallError,
 }
 
 /// The connections, dials and back-offs of all peers.
@@ -183,7 +195,7 @@ impl Pool {
             Err(error) => {
                 let failures = entry.backoff.as_ref().map_or(0, |backoff| backoff.failures).saturating_add(1);
                 let until = now + backoff_for(failures);
-                entry.backoff = Some(Backoff { failures, until, addresses, error: error.clone() });
+                entry.backoff = Some(DialFailure { failures, until, addresses, error: error.clone() });
             }
         }
         if let Some(dial) = entry.dial.take() {

@@ -18,6 +18,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
@@ -55,9 +56,9 @@ const DECLINE_BACKOFF: Duration = Duration::from_secs(60);
 const RATE_EXPIRY: Duration = Duration::from_secs(600);
 
 /// How long a helper that has failed is skipped. Each try costs an upload, so the time doubles with each failure, up to
-/// `MAX_DOUBLINGS` times.
+/// `MAX_FAILURE_BACKOFF`.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(600);
-const MAX_DOUBLINGS: u32 = 5;
+const MAX_FAILURE_BACKOFF: Duration = FAILURE_BACKOFF.saturating_mul(32);
 
 /// The weight of earlier stripes in the moving average of a rate.
 const HISTORY_WEIGHT: f64 = 0.75;
@@ -454,8 +455,9 @@ impl WriteSchedule {
     /// Skips a helper for a time that doubles with each failure.
     fn back_off(&mut self, node: NodeId, now: Instant) {
         let helper = self.helpers.entry(node).or_default();
-        helper.backoff_until = Some(now + FAILURE_BACKOFF * (1 << helper.failure_count));
-        helper.failure_count = MAX_DOUBLINGS.min(helper.failure_count + 1);
+        helper.failure_count = helper.failure_count.saturating_add(1);
+        let delay = Backoff::new(FAILURE_BACKOFF, MAX_FAILURE_BACKOFF).delay_after(helper.failure_count);
+        helper.backoff_until = Some(now + delay);
     }
 
     fn uplink_unchanged_for(&self, now: Instant) -> Duration {

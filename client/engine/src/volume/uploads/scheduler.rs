@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use potluck_proto::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::{LARGE_BACKLOG_BYTES, MAX_RETRY_DELAY, QUIET_PERIOD};
@@ -103,16 +104,14 @@ impl UploadScheduler<'_> {
 
     /// Uploads whenever an upload is due, and retries failures with exponential back-off.
     pub(in crate::volume) async fn keep_uploading(&self) {
-        let mut retry_delay = QUIET_PERIOD;
         loop {
             self.until_due().await;
+            let mut backoff = Backoff::new(QUIET_PERIOD, MAX_RETRY_DELAY);
             // `until_due` schedules the retry after a partial failure.
             while self.upload_fails_entirely().await {
                 self.collect_garbage().await;
-                tokio::time::sleep(retry_delay.mul_f64(rand::random_range(0.5..1.0))).await;
-                retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+                tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
             }
-            retry_delay = QUIET_PERIOD;
         }
     }
 
