@@ -1,4 +1,4 @@
-//! The protocol from a child process of this program to the agent: one line of JSON for each event.
+//! The protocol from a child process of this program to its parent: one line of JSON for each event.
 //!
 //! Questions arrive on standard output, and all other events on standard error, in the format of `--json`. A child of
 //! the web UI also attaches a `Message` to each warning and error, which adds a plain wording for non-experts.
@@ -9,7 +9,8 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use zeroize::Zeroizing;
 
-use crate::system::WEB_UI_VARIABLE;
+/// The web UI sets this variable for its child processes, which then get root rights from the desktop instead of sudo.
+pub(crate) const WEB_UI_VARIABLE: &str = "POTLUCK_FOR_PAGE";
 
 /// The value of `WEB_UI_VARIABLE` with which a parent requests a `Message` in each warning and error.
 pub(crate) const WITH_MESSAGES: &str = "2";
@@ -54,6 +55,15 @@ impl ChildEvent {
     }
 }
 
+/// Returns the standard error of a child that has failed as text. Lines that are not its error, such as sudo's, stay.
+pub(crate) fn failure_text(standard_error: &str) -> String {
+    let lines = standard_error.trim().lines().map(|line| match ChildEvent::parse(line.as_bytes()) {
+        ChildEvent::Failure(error) => error.text,
+        _ => line.into(),
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
 /// Reads `pipe` to its end, and passes each event to `handle`. A line over `limit` bytes arrives as several warnings.
 pub(crate) async fn for_each_event(pipe: impl AsyncRead + Unpin, limit: u64, handle: impl Fn(ChildEvent)) {
     let mut pipe = BufReader::new(pipe);
@@ -70,6 +80,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_failure_keeps_the_lines_of_other_programs() {
+        let error = json!({ "error": "two\nlines", "code": 1 });
+        assert_eq!(failure_text(&format!("{error}\n")), "two\nlines");
+        assert_eq!(failure_text(&format!("note: first\n{error}\n")), "note: first\ntwo\nlines");
+        assert_eq!(failure_text("sudo: a password is required\n"), "sudo: a password is required");
+    }
 
     #[test]
     fn only_a_message_is_shown_unfolded() {

@@ -37,9 +37,6 @@ pub(crate) use self::os::power;
 /// The entry in the home that is the local node's data directory, or a link to it.
 pub(crate) const OWN_NODE: &str = ".node";
 
-/// The web UI sets this variable for its child processes, which then get root rights from the desktop instead of sudo.
-pub(crate) const WEB_UI_VARIABLE: &str = "POTLUCK_FOR_PAGE";
-
 /// Returns the wall-clock time in milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64

@@ -50,7 +50,7 @@ use self::handover::Handover;
 use self::ledger::RecoveryLedger;
 pub use self::locations::RecoveryLocations;
 pub use self::plan::RecoveryPlan;
-pub use self::revocation::PendingRevocation;
+pub use self::revocation::{PendingRevocation, RevocationOutcome};
 use self::tally::PartResult;
 pub use self::tally::RecoveryTally;
 use crate::archive::{FileError, Reporter, RestoreError};

@@ -210,7 +210,7 @@ impl LocalAgent {
         self.autostart.remove()?;
         // Leave the agent running for the web UI; it exits by itself once the UI is closed. Also leave it in a
         // container, which would stop with the agent, and take this command with it.
-        if std::env::var_os(super::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {
+        if std::env::var_os(crate::child::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {
             Ok(())
         } else {
             self.stop()

@@ -15,12 +15,15 @@ use potluck_node::admin::Request;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::WEB_UI_VARIABLE;
 use super::error::SystemError;
 use super::os::service_data;
+use crate::child::WEB_UI_VARIABLE;
 
 /// The subcommand that executes one request to the node.
 pub(super) const CALL: [&str; 2] = ["service", "call"];
+
+/// The flag before a subcommand that makes it report its error as JSON.
+pub(super) const JSON_FLAG: &str = "--json";
 
 /// The root helper exits after this long without a request. The desktop then asks for the password again.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -87,7 +90,8 @@ fn start_helper() -> io::Result<(Child, BufReader<ChildStdout>)> {
 /// The helper's allow-list: only the service's subcommands, and no paths but its data directory and the roots of
 /// `disks`.
 fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
-    match &Vec::from_iter(args.iter().map(String::as_str))[..] {
+    let words = Vec::from_iter(args.iter().map(String::as_str));
+    match words.strip_prefix(&[JSON_FLAG]).unwrap_or(&words) {
         ["service", "prepare", flags @ ..] => {
             flags.iter().all(|flag| flag.strip_prefix("--disk=").is_some_and(|disk| disks.contains(&disk.into())))
         }
@@ -143,7 +147,10 @@ mod tests {
                 .unwrap()
         };
         assert!(allows("service call --data DATA", &add("/mnt/usb")) && allows("service prepare --disk=/mnt/usb", ""));
+        assert!(allows("--json service prepare --disk=/mnt/usb", ""));
         for (line, request) in [
+            ("--json service prepare --disk=/etc", ""),
+            ("--json node fsck --data DATA", ""),
             ("service call --data DATA", &add("/etc")[..]),
             ("service call --data /etc", "\"Ping\""),
             ("service call --data DATA", r#"{"Set":{"settings":[["Config","/etc/shadow"]]}}"#),

@@ -31,6 +31,7 @@ use super::job::program;
 use super::os::{service, service_data};
 use super::service::erase_node;
 use super::{OWN_NODE as NODE_ENTRY, container, elevation};
+use crate::child;
 use crate::os::{create_folder_link, is_root, may_write, read_folder_link};
 
 /// The files in the home that hold the log and the process id of a node that runs as a background process.
@@ -277,13 +278,11 @@ impl<'a> LocalNode<'a> {
     /// Runs `potluck service` with these arguments as root.
     fn run_service_command_as_root(&self, arguments: &[&str]) -> Result<(), SystemError> {
         let as_root = true;
-        let exit = self.run_to_completion(
-            Self::command_for_this_program(as_root)?.arg("service").args(arguments).stderr(Stdio::piped()),
-            "",
-        )?;
+        let mut command = Self::command_for_this_program(as_root)?;
+        command.args([elevation::JSON_FLAG, "service"]).args(arguments).stderr(Stdio::piped());
+        let exit = self.run_to_completion(&mut command, "")?;
         if exit.code != Some(0) {
-            // Strip the program's name, which is added again when this error is printed.
-            return Err(SystemError::Process(exit.err.trim().trim_start_matches("potluck: ").into()));
+            return Err(SystemError::Process(child::failure_text(&exit.err)));
         }
         self.listener.report(SetupEvent::ChildWarnings(&exit.err));
         Ok(())

@@ -23,9 +23,9 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
-use crate::child::{ChildEvent, WITH_MESSAGES, for_each_event};
+use crate::child::{ChildEvent, WEB_UI_VARIABLE, WITH_MESSAGES, for_each_event};
+use crate::system::agent;
 use crate::system::agent_folder::AgentFolder;
-use crate::system::{WEB_UI_VARIABLE, agent};
 
 /// The maximum length of a line from the child, in bytes.
 const LINE_LIMIT: u64 = 4 << 20;

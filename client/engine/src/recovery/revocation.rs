@@ -28,6 +28,14 @@ pub struct PendingRevocation {
     pub lock_afterwards: bool,
 }
 
+/// What a finished revocation has found out about the lost computers.
+#[derive(Debug, Clone, Copy)]
+pub struct RevocationOutcome {
+    /// Whether one of them had a device other than a nightly one, which only a locked computer has. Otherwise the
+    /// recovery phrase is still on the lost disk.
+    pub was_locked: bool,
+}
+
 impl PendingRevocation {
     /// Loads the task that is saved on this computer, if there is one.
     pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
@@ -66,12 +74,12 @@ impl PendingRevocation {
         }
     }
 
-    /// Revokes the devices, records this computer as their successor, and returns their names. It also rotates the keys
-    /// if an earlier revocation stopped before that.
+    /// Revokes the devices, and records this computer as their successor. It also rotates the keys if an earlier
+    /// revocation stopped before that.
     ///
     /// Returns `None` if a guest's last backup cannot be read now. Revoking the guest would lose that backup, so the
     /// task must be tried again later.
-    pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
+    pub async fn revoke(&self, session: &Session) -> Result<Option<RevocationOutcome>, SessionError> {
         // This fails without a quorum.
         let state = session.history().confirmed_state().await?;
         // A revoked device still has the current vault keys. Revoking it again rotates them.
@@ -96,6 +104,6 @@ impl PendingRevocation {
         if !self.devices.is_empty() {
             note_successor(session, &self.devices.iter().flat_map(|id| id.parse()).collect()).await?;
         }
-        Ok(Some(devices.into_iter().map(|device| device.name).collect()))
+        Ok(Some(RevocationOutcome { was_locked: devices.iter().any(|device| !device.is_nightly()) }))
     }
 }

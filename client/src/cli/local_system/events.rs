@@ -13,6 +13,7 @@ use potluck_engine::archive::PathKind;
 use potluck_engine::human;
 use potluck_engine::human::shell_word;
 use potluck_engine::message::Message;
+use potluck_engine::recovery::RevocationOutcome;
 use potluck_engine::session::SessionError;
 use potluck_proto::member::LossKind;
 
@@ -65,7 +66,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
             format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)),
         ),
         SetupEvent::RevocationDeferred { name: computer, why } => revocation_deferred(computer, why),
-        SetupEvent::Revoked { name: computer, names: devices } => revoked(computer, devices),
+        SetupEvent::Revoked { name: computer, outcome } => revoked(computer, outcome),
         SetupEvent::CommandsLeftOut(file) => commands_left_out(file),
         SetupEvent::NotificationsCopied(result) => return notifications_copied(result),
         SetupEvent::NightlyDeviceNotAdded(why) => warning(
@@ -274,20 +275,12 @@ fn commands_left_out(file: &Path) -> EventText {
     )
 }
 
-fn is_nightly_device(device_name: &str) -> bool {
-    device_name.starts_with("nightly:")
-}
-
-/// Words the result of revoking the `devices` of the lost computer `name`.
-fn revoked(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
+/// Words the result of revoking the devices of the lost computer `name`.
+fn revoked(name: &str, outcome: Result<RevocationOutcome, SystemError>) -> EventText {
     let name = human::name(name.as_bytes());
     let advice = "If others may get at that disk, see \"After a theft\" in the manual";
-    match devices {
-        // A computer has a revocable key of its own only if it was locked. If it had just a nightly device, its disk
-        // still holds the recovery phrase.
-        Ok(devices) if devices.iter().any(|device| !is_nightly_device(device)) => {
-            EventText::Progress(format!("{name} is shut out."))
-        }
+    match outcome {
+        Ok(outcome) if outcome.was_locked => EventText::Progress(format!("{name} is shut out.")),
         Ok(_) => warning(
             format!("Your 24 words are stored on the disk of {name}. {advice}."),
             format!("{name} was never locked, so its disk has your words. {advice}"),

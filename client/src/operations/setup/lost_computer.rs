@@ -211,7 +211,7 @@ async fn plan_recovery<P: Prompter>(
         Some(lost) if cluster_lacks_backups => {
             // The error in this event tells the user that nothing was revoked.
             host.listener
-                .report(SetupEvent::Revoked { name: lost.host(), names: Err(SystemError::LastBackupUnreadable) });
+                .report(SetupEvent::Revoked { name: lost.host(), outcome: Err(SystemError::LastBackupUnreadable) });
             None
         }
         lost => lost,

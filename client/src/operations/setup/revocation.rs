@@ -7,7 +7,7 @@
 //! `step` adds what has failed to an error, and `waiting` shows the user what a slow call is waiting for.
 
 use potluck_engine::message::Message;
-use potluck_engine::recovery::{BackedUpComputer, PendingRevocation};
+use potluck_engine::recovery::{BackedUpComputer, PendingRevocation, RevocationOutcome};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse};
 use potluck_engine::tasks::waiting;
@@ -57,17 +57,17 @@ pub(super) async fn revoke_lost_computer(
     pending.write(vault).map_err(step(CANNOT_SAVE_PENDING))?;
 
     let computer_name = lost.map_or("the lost computer", BackedUpComputer::host);
-    let revoked_devices = revoke_pending(host, session, &pending).await;
-    let is_revoked = revoked_devices.is_ok();
+    let revocation = revoke_pending(host, session, &pending).await;
+    let is_revoked = revocation.is_ok();
     // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it. Locking
     // changes that, so this is evaluated twice.
     let agent_can_use_phrase = || passphrase.is_none() && session.access().lock_status().has_secret;
-    match revoked_devices {
+    match revocation {
         Err(why) if agent_can_use_phrase() => {
             host.listener.report(SetupEvent::RevocationDeferred { name: computer_name, why });
             return Ok(());
         }
-        result => host.listener.report(SetupEvent::Revoked { name: computer_name, names: result }),
+        outcome => host.listener.report(SetupEvent::Revoked { name: computer_name, outcome }),
     }
     if should_lock {
         remove_recovery_phrase(host, session, passphrase, LossKind::Lost).await?;
@@ -80,16 +80,16 @@ pub(super) async fn revoke_lost_computer(
     Ok(())
 }
 
-/// Carries out a pending revocation, and returns the names of the revoked devices.
+/// Carries out a pending revocation.
 async fn revoke_pending(
     host: HostContext<'_>,
     session: &Session,
     pending: &PendingRevocation,
-) -> Result<Vec<String>, SystemError> {
+) -> Result<RevocationOutcome, SystemError> {
     let revocation = Box::pin(pending.revoke(session));
-    let device_names = waiting(host.observer, "the machines to shut the lost computer out", revocation).await?;
+    let outcome = waiting(host.observer, "the machines to shut the lost computer out", revocation).await?;
     // Nothing is revoked while the lost computer may have a backup that this one has not read.
-    device_names.ok_or(SystemError::LastBackupUnreadable)
+    outcome.ok_or(SystemError::LastBackupUnreadable)
 }
 
 /// Old backups do not record whether the computer had a node, so only an explicit "no" rules that out.

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
+use potluck_engine::recovery::RevocationOutcome;
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::theft::PhraseExposure;
 use potluck_proto::human::Address;
@@ -41,8 +42,8 @@ pub(crate) enum SetupEvent<'a> {
     SecondVault(&'a str),
     /// The cluster key could not be removed from the node in `data`.
     ClusterKeyNotRemoved { data: &'a Path, why: SystemError },
-    /// The result of revoking the lost computer `name`, with the names of its revoked devices.
-    Revoked { name: &'a str, names: Result<Vec<String>, SystemError> },
+    /// The result of revoking the lost computer `name`.
+    Revoked { name: &'a str, outcome: Result<RevocationOutcome, SystemError> },
     /// The agent will revoke the lost computer later. Until then, this computer keeps the recovery phrase.
     RevocationDeferred { name: &'a str, why: SystemError },
     /// After a theft, the vault's files were searched for the recovery phrase, which the thief could have read there.

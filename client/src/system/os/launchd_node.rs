@@ -14,8 +14,8 @@ use potluck_sys::durable;
 use potluck_sys::os::Termination;
 
 use super::launchd::{LoginJob, launchctl, service_data, user_home};
+use crate::child::WEB_UI_VARIABLE;
 use crate::os::replace_with_mode;
-use crate::system::WEB_UI_VARIABLE;
 use crate::system::error::{SystemError, step, write_error};
 use crate::system::job::launchd_job;
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
