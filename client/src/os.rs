@@ -12,11 +12,12 @@ mod unix;
 pub(crate) mod windows;
 
 pub(crate) use potluck_engine::os::{NameBytes, names};
+pub(crate) use potluck_sys::os::{is_root, user_id};
 
 pub(crate) use self::system::{
     CACHES, Group, HAS_TIMERS, HOME_VARIABLE, browse, columns, create_folder_link, detach, enter, exec_replacing,
-    has_command_line, has_terminal, identity, is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access,
-    may_write, read_folder_link, roots, shell, shows_colour, try_lock_readable, unbuffered, user_id,
+    has_command_line, has_terminal, identity, is_double_clicked, is_own_user, is_same_file, lacks_disk_access,
+    may_write, read_folder_link, roots, shell, shows_colour, try_lock_readable, unbuffered,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -141,7 +141,7 @@ impl Mountpoint {
         let cannot_unmount = |why: String| MountError::CannotUnmount(self.given_path.clone(), why);
         // `fusermount3` may be confined to certain folders, and root does not need it.
         #[cfg(target_os = "linux")]
-        if rustix::process::geteuid().is_root() {
+        if crate::os::is_root() {
             use rustix::mount::{UnmountFlags, unmount};
             let path = self.path.clone();
             let how = if detach { UnmountFlags::DETACH } else { UnmountFlags::empty() };

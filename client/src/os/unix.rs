@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use potluck_sys::durable;
+use potluck_sys::os::user_id;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;
 
@@ -87,14 +88,6 @@ pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
         _ => false,
     };
     tables.is_empty() || tables.lines().any(is_own_socket)
-}
-
-pub(crate) fn user_id() -> u32 {
-    rustix::process::getuid().as_raw()
-}
-
-pub(crate) fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
 }
 
 pub(crate) fn may_write(path: &Path) -> bool {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use potluck_sys::os::Termination;
+use potluck_sys::os::windows::file_information;
 use windows_sys::Win32::System::Threading::{BELOW_NORMAL_PRIORITY_CLASS, CREATE_NO_WINDOW};
 
 pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
@@ -62,15 +63,6 @@ pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
 /// UI's login URL from the browser's command line. On Windows only administrators can, so no check is needed.
 pub(crate) fn is_own_user(_peer: SocketAddr, _local_port: u16) -> bool {
     true
-}
-
-/// Windows has no numeric user ids.
-pub(crate) fn user_id() -> u32 {
-    0
-}
-
-pub(crate) fn is_root() -> bool {
-    false
 }
 
 /// Returns whether the program was started from Explorer, and not from a terminal.
@@ -164,7 +156,8 @@ impl Group {
 
 /// Returns a file's volume and file number, which change when the file is replaced.
 pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
-    calls::file_number(&File::open(path).ok()?).ok()
+    let file = file_information(&File::open(path).ok()?).ok()?;
+    Some((file.volume_serial.into(), file.file_id))
 }
 
 /// Returns whether `path` still names the open `file`, judging by the times of creation and modification.

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
-use potluck_sys::os::command_output;
+use potluck_sys::os::{command_output, launchd_node_label};
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -114,10 +114,7 @@ pub fn examine(_: &Path) -> Vec<super::DoctorCheck> {
     if !cfg!(target_os = "macos") {
         return Vec::new();
     }
-    let daemon = match command_output(
-        "/bin/launchctl",
-        &["print", &format!("system/potluck-node-{}", rustix::process::getuid().as_raw())],
-    ) {
+    let daemon = match command_output("/bin/launchctl", &["print", &format!("system/{}", launchd_node_label())]) {
         Some(state) if state.contains("\tpid = ") => Ok("The node runs as a daemon."),
         Some(_) => Err("The node's daemon does not run: see ~/Library/Logs/potluck-node*.log."),
         None => Err("The node is no daemon, so macOS may cut it off from this house: run 'potluck join'."),

@@ -1,5 +1,5 @@
 //! The platform-specific code that nodes and clients share, behind one interface for Unix and Windows: private files,
-//! syncing, disk space, clocks and requests to stop.
+//! syncing, disk space, users, clocks and requests to stop.
 
 mod command;
 mod sleep;
@@ -15,11 +15,13 @@ pub use self::system::{
     prepare_plain_socket, sync_fallback, sync_folder,
 };
 pub use self::system::{
-    DIRECT, Termination, canonical, disk_space, host_name, is_foreground, is_in_use, is_same_disk, lacks_permissions,
-    make_private_folder, private_file, restrict_to_owner, retry_while_locked, running_time,
+    DIRECT, Termination, canonical, disk_space, host_name, is_foreground, is_in_use, is_root, is_same_disk,
+    lacks_permissions, make_private_folder, private_file, restrict_to_owner, retry_while_locked, running_time, user_id,
 };
 #[cfg(unix)]
 use self::unix as system;
+#[cfg(unix)]
+pub use self::unix::launchd_node_label;
 #[cfg(windows)]
 use self::windows as system;
 

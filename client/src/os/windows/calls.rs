@@ -11,9 +11,9 @@ use std::ptr::null;
 use std::time::Duration;
 
 use potluck_sys::os::is_in_use;
-use potluck_sys::os::windows::{checked, wide};
+use potluck_sys::os::windows::{checked, owned, wide};
 use windows_sys::Win32::Foundation::{HANDLE_FLAG_INHERIT, SetHandleInformation, WAIT_OBJECT_0};
-use windows_sys::Win32::Storage::FileSystem::{BY_HANDLE_FILE_INFORMATION, GetFileInformationByHandle, LockFile};
+use windows_sys::Win32::Storage::FileSystem::LockFile;
 use windows_sys::Win32::System::Console::{
     CONSOLE_SCREEN_BUFFER_INFO, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode, GetConsoleProcessList,
     GetConsoleScreenBufferInfo, SetConsoleMode,
@@ -71,8 +71,7 @@ pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> 
     let len = size_of_val(&limits) as u32;
     // SAFETY: the job's handle is new, the child's is borrowed, and the input has the type of its class.
     unsafe {
-        let job = OwnedHandle::try_from(HandleOrNull::from_raw_handle(CreateJobObjectW(null(), null())))
-            .map_err(|_| io::Error::last_os_error())?;
+        let job = owned(HandleOrNull::from_raw_handle(CreateJobObjectW(null(), null())))?;
         checked(SetInformationJobObject(
             job.as_raw_handle(),
             JobObjectExtendedLimitInformation,
@@ -81,14 +80,6 @@ pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> 
         ))?;
         checked(AssignProcessToJobObject(job.as_raw_handle(), process)).map(|()| job)
     }
-}
-
-/// Returns the serial number of a file's volume, and the file's index on it.
-pub(super) fn file_number(file: &File) -> io::Result<(u64, u64)> {
-    let mut about = BY_HANDLE_FILE_INFORMATION::default();
-    // SAFETY: the handle is open, and the call only fills the information.
-    checked(unsafe { GetFileInformationByHandle(file.as_raw_handle(), &mut about) })?;
-    Ok((about.dwVolumeSerialNumber.into(), u64::from(about.nFileIndexHigh) << 32 | u64::from(about.nFileIndexLow)))
 }
 
 /// Returns the battery's charge in percent, if the computer is known to run on it.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_sys::durable;
-use potluck_sys::os::Termination;
+use potluck_sys::os::{Termination, launchd_node_label};
 
 use super::launchd::{LoginJob, launchctl, service_data, user_home};
 use crate::child::WEB_UI_VARIABLE;
@@ -58,13 +58,8 @@ pub(crate) fn pause_file() -> PathBuf {
     service_data().join(potluck_node::throttle::PAUSE_FILE)
 }
 
-/// Returns the daemon's launchd label. It includes the user's id, because each user of a Mac may have a node.
-fn label() -> String {
-    format!("potluck-node-{}", crate::os::user_id())
-}
-
 fn plist_path() -> String {
-    format!("/Library/LaunchDaemons/{}.plist", label())
+    format!("/Library/LaunchDaemons/{}.plist", launchd_node_label())
 }
 
 /// Returns the node as a login job. That is the fallback without an administrator, and what 0.3 installed.
@@ -79,7 +74,7 @@ pub(crate) fn program() -> PathBuf {
 
 /// Returns launchd's description of the daemon, if it is loaded.
 fn daemon_description() -> Option<String> {
-    launchctl(&["print", &format!("system/{}", label())]).ok()
+    launchctl(&["print", &format!("system/{}", launchd_node_label())]).ok()
 }
 
 fn pid() -> Option<u32> {
@@ -105,7 +100,7 @@ fn as_administrator(script: &str, plist_text: &str) -> Result<(), SystemError> {
     } else {
         ("/usr/bin/sudo", ["-p", PROMPT])
     };
-    let script_command = ["/bin/sh", "-c", script, "sh", &plist_path(), &label(), plist_text];
+    let script_command = ["/bin/sh", "-c", script, "sh", &plist_path(), &launchd_node_label(), plist_text];
     run_for_stdout(Command::new(program).args(prompt_arguments).args(script_command)).map(drop)
 }
 
@@ -125,7 +120,7 @@ fn daemon_plist() -> Result<String, SystemError> {
     let user = run_for_stdout(Command::new("/usr/bin/id").arg("-un"))?;
     let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
     let arguments = command_line().map(|argument| argument.display().to_string());
-    Ok(launchd_job(&label(), arguments.into_iter(), &keys, &user_home().to_string_lossy()))
+    Ok(launchd_job(&launchd_node_label(), arguments.into_iter(), &keys, &user_home().to_string_lossy()))
 }
 
 /// Runs `potluck service system`, which only Windows uses.
@@ -157,7 +152,7 @@ pub(crate) fn start(_user_id: u32, restart: bool, report: impl Fn(ServiceNotice)
         && fs::read_to_string(plist_path()).is_ok_and(|installed| installed == plist_text);
     if !is_installed {
         // Create the log now, because launchd would create it as root.
-        let log_path = user_home().join(format!("Library/Logs/{}.log", label()));
+        let log_path = user_home().join(format!("Library/Logs/{}.log", launchd_node_label()));
         let no_input = "";
         run(Command::new("/usr/bin/touch").arg(log_path), no_input)?;
         if let Err(why) = as_administrator(INSTALL_SCRIPT, &plist_text) {

@@ -10,6 +10,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use potluck_proto::node_folder::SETTINGS;
+use potluck_sys::os::is_root;
 use rustix::fs::{Access, CWD, Dir, Mode, OFlags, Stat, access, openat};
 use rustix::process::geteuid;
 
@@ -32,7 +33,7 @@ pub(crate) fn give_to_owner_of(data: &Path, path: &Path) {
 /// If this process is root, transfers `path` to the user and group that `owner` returns when given `path`'s parent.
 fn chown_to(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat>) {
     // Errors are ignored, as some file systems have no owners. The next startup names any file that matters.
-    if geteuid().is_root()
+    if is_root()
         && let Some(name) = path.file_name()
         && let Ok(folder) = openat(CWD, path.with_file_name("."), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         && let Ok(owner) = owner(&folder)

@@ -59,6 +59,25 @@ pub fn host_name() -> OsString {
     OsStr::from_bytes(rustix::system::uname().nodename().to_bytes().trim_ascii()).into()
 }
 
+/// Returns the real id of the user who runs this process.
+#[must_use]
+pub fn user_id() -> u32 {
+    rustix::process::getuid().as_raw()
+}
+
+/// Whether this process has root's rights.
+#[must_use]
+pub fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+/// Returns the label of the node's launchd daemon. It includes the user's id, because each user of a Mac may have a
+/// node.
+#[must_use]
+pub fn launchd_node_label() -> String {
+    format!("potluck-node-{}", user_id())
+}
+
 /// Whether this process is the foreground job of the terminal on its standard input.
 #[must_use]
 pub fn is_foreground() -> bool {
@@ -92,7 +111,7 @@ pub fn open_folder(path: &Path) -> io::Result<File> {
 
 /// Gives a file that root has just created to the owner of its folder, who could not use it otherwise.
 pub fn hand_over(made: &File, path: &Path) {
-    if rustix::process::geteuid().is_root()
+    if is_root()
         && let Ok(around) = fs::metadata(path.with_file_name("."))
         && around.uid() != 0
     {

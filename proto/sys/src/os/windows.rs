@@ -28,6 +28,7 @@ use windows_sys::Win32::Networking::WinSock::{
 use windows_sys::Win32::Storage::FileSystem::{FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT};
 
 pub use self::access::{lacks_permissions, make_private_folder, make_public, restrict_to_owner};
+pub use self::calls::{FileInformation, file_information, owned};
 use super::DiskSpace;
 
 /// The name of the node's service, and of its rule in the firewall.
@@ -118,6 +119,18 @@ pub fn is_same_disk(one: &Path, other: &Path) -> bool {
 #[must_use]
 pub fn host_name() -> OsString {
     std::env::var_os("COMPUTERNAME").unwrap_or_default().to_ascii_lowercase()
+}
+
+/// Returns 0, as Windows has no numeric user ids.
+#[must_use]
+pub fn user_id() -> u32 {
+    0
+}
+
+/// Returns false, as Windows has no root user.
+#[must_use]
+pub fn is_root() -> bool {
+    false
 }
 
 /// Whether this process may read from a terminal.

@@ -9,23 +9,20 @@ use std::os::windows::io::AsRawHandle;
 use potluck_sys::os::windows::{checked, is_among};
 use windows_sys::Win32::Foundation::{CloseHandle, ERROR_INVALID_PARAMETER, WAIT_OBJECT_0};
 use windows_sys::Win32::Storage::FileSystem::{
-    BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FileBasicInfo, GetFileInformationByHandle,
-    GetFileInformationByHandleEx, SetFileInformationByHandle,
+    FILE_BASIC_INFO, FileBasicInfo, GetFileInformationByHandleEx, SetFileInformationByHandle,
 };
 use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, WaitForSingleObject};
 
 const BASIC_LEN: u32 = size_of::<FILE_BASIC_INFO>() as u32;
 
-/// Returns a file's ids and link count, and its times and attributes.
-pub(super) fn information(file: &File) -> io::Result<(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO)> {
-    let mut ids = BY_HANDLE_FILE_INFORMATION::default();
+/// Returns a file's times and attributes.
+pub(super) fn basic(file: &File) -> io::Result<FILE_BASIC_INFO> {
     let mut basic = FILE_BASIC_INFO::default();
-    // SAFETY: the handle is open, and each output has the type of its class.
-    unsafe {
-        checked(GetFileInformationByHandle(file.as_raw_handle(), &mut ids))?;
-        checked(GetFileInformationByHandleEx(file.as_raw_handle(), FileBasicInfo, (&raw mut basic).cast(), BASIC_LEN))?;
-    }
-    Ok((ids, basic))
+    // SAFETY: the handle is open, and the output has the type of its class.
+    checked(unsafe {
+        GetFileInformationByHandleEx(file.as_raw_handle(), FileBasicInfo, (&raw mut basic).cast(), BASIC_LEN)
+    })?;
+    Ok(basic)
 }
 
 /// Sets a file's times and attributes. Fields that are zero stay unchanged.

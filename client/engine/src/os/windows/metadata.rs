@@ -7,7 +7,7 @@ use std::io;
 use std::os::windows::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use potluck_sys::os::windows::verbatim;
+use potluck_sys::os::windows::{FileInformation, file_information, verbatim};
 use windows_sys::Win32::Storage::FileSystem::{
     self as system, FILE_ATTRIBUTE_READONLY, FILE_BASIC_INFO, FILE_FLAG_OPEN_REPARSE_POINT, FILE_WRITE_ATTRIBUTES,
 };
@@ -73,15 +73,9 @@ pub(crate) fn lstat(path: &Path) -> io::Result<Stat> {
 
 pub(crate) fn fstat(file: &File) -> io::Result<Stat> {
     let metadata = file.metadata()?;
-    let (ids, basic) = calls::information(file)?;
-    let file_id = (u64::from(ids.nFileIndexHigh) << 32) | u64::from(ids.nFileIndexLow);
-    Ok(Stat {
-        metadata,
-        volume_serial: ids.dwVolumeSerialNumber,
-        file_id,
-        link_count: ids.nNumberOfLinks,
-        change_ticks: basic.ChangeTime,
-    })
+    let FileInformation { volume_serial, file_id, link_count } = file_information(file)?;
+    let change_ticks = calls::basic(file)?.ChangeTime;
+    Ok(Stat { metadata, volume_serial, file_id, link_count, change_ticks })
 }
 
 impl FileIdentity for Stat {

@@ -1,5 +1,5 @@
-//! Safe wrappers for the Win32 calls that this crate needs: security descriptors, volumes, clocks, socket options and
-//! events.
+//! Safe wrappers for the Win32 calls that this crate needs: security descriptors, files, volumes, clocks, socket
+//! options and events.
 
 #![expect(unsafe_code, reason = "the standard library does not wrap these")]
 
@@ -23,7 +23,9 @@ use windows_sys::Win32::Security::{
     DACL_SECURITY_INFORMATION, GetSecurityDescriptorDacl, GetTokenInformation, OWNER_SECURITY_INFORMATION,
     PROTECTED_DACL_SECURITY_INFORMATION, TOKEN_QUERY, TOKEN_USER, TokenUser,
 };
-use windows_sys::Win32::Storage::FileSystem::{GetDiskFreeSpaceExW, GetVolumeInformationByHandleW};
+use windows_sys::Win32::Storage::FileSystem::{
+    BY_HANDLE_FILE_INFORMATION, GetDiskFreeSpaceExW, GetFileInformationByHandle, GetVolumeInformationByHandleW,
+};
 use windows_sys::Win32::System::Threading::{
     CreateEventW, EVENT_MODIFY_STATE, GetCurrentProcess, INFINITE, OpenEventW, OpenProcessToken, SetEvent,
     WaitForSingleObject,
@@ -59,7 +61,7 @@ fn status(code: u32) -> io::Result<()> {
 }
 
 /// Takes ownership of the handle that a Win32 call has just returned. A null handle gives that call's error.
-fn owned(handle: HandleOrNull) -> io::Result<OwnedHandle> {
+pub fn owned(handle: HandleOrNull) -> io::Result<OwnedHandle> {
     handle.try_into().map_err(|_| io::Error::last_os_error())
 }
 
@@ -127,6 +129,29 @@ pub(super) fn space(folder: &Path) -> io::Result<(u64, u64)> {
     let mut total = 0;
     // SAFETY: the path is terminated, and the last output is optional.
     checked(unsafe { GetDiskFreeSpaceExW(folder.as_ptr(), &mut free, &mut total, null_mut()) }).map(|()| (free, total))
+}
+
+/// What identifies a file, and how many names it has.
+#[derive(Debug, Clone, Copy)]
+pub struct FileInformation {
+    /// The serial number of the file's volume.
+    pub volume_serial: u32,
+    /// The file's index on that volume.
+    pub file_id: u64,
+    /// The number of its hard links.
+    pub link_count: u32,
+}
+
+/// Returns an open file's ids and link count.
+pub fn file_information(file: &File) -> io::Result<FileInformation> {
+    let mut found = BY_HANDLE_FILE_INFORMATION::default();
+    // SAFETY: the handle is open, and the call only fills the information.
+    checked(unsafe { GetFileInformationByHandle(file.as_raw_handle(), &mut found) })?;
+    Ok(FileInformation {
+        volume_serial: found.dwVolumeSerialNumber,
+        file_id: (u64::from(found.nFileIndexHigh) << 32) | u64::from(found.nFileIndexLow),
+        link_count: found.nNumberOfLinks,
+    })
 }
 
 pub(super) struct Volume {
