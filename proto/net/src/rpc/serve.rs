@@ -250,7 +250,7 @@ async fn call_service(
     // The call itself is made inside, so that a panic before the first await is caught too.
     let call = AssertUnwindSafe(async move { service.call(caller, request, payload).await }).catch_unwind();
     match timeout(context.limits.service_timeout, call).await {
-        Ok(Ok(result)) => result.inspect_err(|_| context.stats.lock().request_errors += 1),
+        Ok(Ok(result)) => result,
         Ok(Err(panic)) => {
             tracing::error!(panic = panic_message(&*panic), "a request made the service panic");
             Err(wire::Error::new(Code::Internal, "the request failed here; the log says more"))

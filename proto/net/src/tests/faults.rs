@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use potluck_proto::member::peer::Peer;
-use potluck_proto::wire::Code;
+use potluck_proto::wire::{Code, request};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -48,6 +48,15 @@ async fn a_service_that_panics_is_an_internal_error() {
     assert_eq!(a.call(&b, get(1), Vec::new()).await.unwrap_err().code(), Some(Code::Internal));
     b.service.behave(Behaviour::Answer);
     a.call(&b, get(1), Vec::new()).await.unwrap();
+    assert_eq!(b.endpoint.stats().request_errors, 1);
+}
+
+#[tokio::test]
+async fn an_error_of_the_service_is_counted_once() {
+    let a = TestPeer::node(1);
+    let b = TestPeer::node(2);
+    let unsupported = request::Kind::HaveShards(Default::default());
+    assert_eq!(a.call(&b, unsupported, Vec::new()).await.unwrap_err().code(), Some(Code::NotFound));
     assert_eq!(b.endpoint.stats().request_errors, 1);
 }
 
