@@ -8,7 +8,8 @@
 //! count as unreadable. This module never unlinks anything.
 //!
 //! After a loss the store's *lineage* is renewed. That is an id whose change makes peers ask again which shards this
-//! node holds.
+//! node holds. The nonce for that is the number of losses since startup, so a lineage may recur after a restart. That
+//! is harmless, because peers ask again after every restart too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
