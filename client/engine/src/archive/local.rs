@@ -7,7 +7,7 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
-use super::secrets::{HEAD_LEN, SEARCHED_FILE_SIZES, SecretFinder, SecretKind, may_contain_secret};
+use super::secrets::{SEARCHED_FILE_SIZES, SecretFinder, SecretKind};
 use crate::os::files::{hole_end, open_unfollowed};
 use crate::os::metadata::stat;
 use crate::os::{FileAt, FileIdentity, FileMetadata, simulated};
@@ -51,10 +51,6 @@ impl BoundedReader {
     /// Searches the file for a secret. Returns `None` if the file cannot be read.
     pub(super) fn find_secret(&self, secrets: SecretFinder) -> Option<SecretKind> {
         let length = SEARCHED_FILE_SIZES.contains(&self.length).then_some(self.length as usize)?;
-        let mut head = Zeroizing::new([0; HEAD_LEN]);
-        if length > HEAD_LEN && !(self.file.read_exact_at(&mut *head, 0).is_ok() && may_contain_secret(&*head)) {
-            return None;
-        }
         let mut bytes = Zeroizing::new(vec![0; length]);
         self.file.read_exact_at(&mut bytes, 0).ok()?;
         secrets.find(&bytes)

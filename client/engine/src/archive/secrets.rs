@@ -21,8 +21,12 @@ use crate::vault::token::DeviceToken;
 /// The sizes of the files that are searched, in bytes. A recovery sheet with its QR code has about 4 KiB.
 pub(crate) const SEARCHED_FILE_SIZES: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
 
-/// The number of leading bytes that decide whether a file is worth searching.
-pub(super) const HEAD_LEN: usize = 256;
+/// The number of leading bytes that decide whether a file is text.
+const HEAD_LEN: usize = 256;
+
+/// In UTF-16 or UTF-32, a secret has at least this many letters between two NULs: two for each word of a phrase. Random
+/// data has about one in 300 KiB.
+const MIN_WIDE_LETTERS: usize = 2 * WORD_COUNT;
 
 /// The lengths of the words of BIP-39's English list.
 const WORD_LENGTHS: RangeInclusive<usize> = 3..=8;
@@ -96,7 +100,7 @@ impl SecretFinder {
         if let Ok(seed) = bytes.try_into() {
             return self.is_cluster_key(seed).then_some(SecretKind::ClusterKey);
         }
-        if !may_contain_secret(&bytes[..bytes.len().min(HEAD_LEN)]) {
+        if !may_contain_secret(bytes) {
             return None;
         }
         if self.is_key_file(bytes) {
@@ -191,13 +195,14 @@ impl SecretFinder {
     }
 }
 
-/// Returns whether a file that begins with `prefix` may be text, a PDF or a key file. Photos and other binary files
-/// fail this test, and are not searched.
-pub(super) fn may_contain_secret(prefix: &[u8]) -> bool {
-    prefix.starts_with(&keyfile::MAGIC)
-        || prefix.starts_with(PDF_MAGIC)
-        || !Decoded::new(prefix).as_str().chars().any(is_sign_of_binary)
-        || is_utf32_text(prefix)
+/// Returns whether a file begins like text, a PDF or a key file, or has wide letters anywhere. Photos and most other
+/// binary files fail this test, and are not searched.
+fn may_contain_secret(bytes: &[u8]) -> bool {
+    let head = &bytes[..bytes.len().min(HEAD_LEN)];
+    head.starts_with(&keyfile::MAGIC)
+        || head.starts_with(PDF_MAGIC)
+        || !Decoded::new(head).as_str().chars().any(is_sign_of_binary)
+        || count_wide_letters(bytes) >= MIN_WIDE_LETTERS
 }
 
 /// Returns whether this is a control character that text does not contain. Terminal logs contain bells, backspaces and
@@ -206,13 +211,12 @@ fn is_sign_of_binary(character: char) -> bool {
     matches!(u32::from(character), 1..=6 | 14..=26)
 }
 
-/// Returns whether `prefix` is text in UTF-32. The single bytes of a Cyrillic letter or a dash look like control
-/// characters, so whole characters must be tested. Most binary files fail at their first four bytes.
-fn is_utf32_text(prefix: &[u8]) -> bool {
-    let (units, _) = prefix.as_chunks::<4>();
-    let is_text = |code: u32| char::from_u32(code).is_some_and(|character| !is_sign_of_binary(character));
-    units.iter().all(|unit| is_text(u32::from_le_bytes(*unit)))
-        || units.iter().all(|unit| is_text(u32::from_be_bytes(*unit)))
+/// Counts the ASCII letters that stand between two NULs, as they do in UTF-16 and UTF-32 of either byte order and at
+/// any offset. The other text of such a file proves nothing: the bytes of a Cyrillic letter look like binary data.
+fn count_wide_letters(bytes: &[u8]) -> usize {
+    // `&` instead of `&&` avoids branches, so that the compiler can vectorise the loop.
+    let is_wide_letter = |three: &[u8]| (three[0] == 0) & three[1].is_ascii_alphabetic() & (three[2] == 0);
+    bytes.windows(3).map(|three| usize::from(is_wide_letter(three))).sum()
 }
 
 /// Drops the NUL bytes, and replaces all bytes outside ASCII with spaces.
@@ -311,8 +315,12 @@ mod tests {
         assert_eq!(own.find(token(&other_secret).as_bytes()), None);
     }
 
-    fn utf32(text: &str) -> [Vec<u8>; 2] {
-        [u32::to_le_bytes, u32::to_be_bytes].map(|encode| text.chars().map(u32::from).flat_map(encode).collect())
+    /// Encodes a text as UTF-16 and UTF-32, in both byte orders.
+    fn wide_encodings(text: &str) -> Vec<Vec<u8>> {
+        let utf16 = [u16::to_le_bytes, u16::to_be_bytes].map(|encode| text.encode_utf16().flat_map(encode).collect());
+        let utf32 =
+            [u32::to_le_bytes, u32::to_be_bytes].map(|encode| text.chars().map(u32::from).flat_map(encode).collect());
+        [utf16, utf32].concat()
     }
 
     #[test]
@@ -328,15 +336,20 @@ mod tests {
         ];
         for (text, kind) in texts {
             for text in [format!("\u{feff}{text}"), text] {
-                let utf16 = [u16::to_le_bytes, u16::to_be_bytes]
-                    .map(|encode| text.encode_utf16().flat_map(encode).collect::<Vec<u8>>());
-                for bytes in utf32(&text).into_iter().chain(utf16) {
+                for bytes in wide_encodings(&text) {
                     assert_eq!(own.find(&bytes), Some(kind), "{bytes:?}");
                 }
             }
         }
-        for bytes in utf32(&format!("Ключ – секрет:\n{phrase}")) {
-            assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(SecretKind::RecoveryPhrase), None));
+        for notes in ["Ключ – секрет:\n".into(), "Заметки\n".repeat(100), "我的密钥：".into()] {
+            for (secret, kind) in [(&phrase, SecretKind::RecoveryPhrase), (&token(&secret), SecretKind::DeviceKey)] {
+                for bytes in wide_encodings(&format!("{notes}{secret}")) {
+                    let appended = [b"notes: ", &bytes[..]].concat();
+                    for bytes in [bytes, appended] {
+                        assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(kind), None), "{bytes:?}");
+                    }
+                }
+            }
         }
     }
 
@@ -347,8 +360,10 @@ mod tests {
         let mp4 = b"\0\0\0\x18ftypmp42\0\0\0\0";
         let elf = b"\x7fELF\x02\x01\x01\0\0\0\0\0";
         let sqlite = b"SQLite format 3\0\x10\0\x01\x01";
+        let mut compressed = vec![0; *SEARCHED_FILE_SIZES.end() as usize];
+        blake3::Hasher::new().finalize_xof().fill(&mut compressed);
         for prefix in [jpeg, png, mp4, elf, sqlite] {
-            assert!(!may_contain_secret(prefix), "{prefix:?}");
+            assert!(!may_contain_secret(&[prefix, &compressed].concat()), "{prefix:?}");
         }
     }
 
