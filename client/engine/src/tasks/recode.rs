@@ -39,7 +39,7 @@ pub struct RecodeOutcome {
     /// Chunks and parts of trees that could not be read, and stay as they were.
     #[serde(rename = "left")]
     pub unreadable_count: u64,
-    /// The stripes that are still weak.
+    /// The stripes that are still weak, including those that a nightly recode has skipped.
     #[serde(rename = "weak")]
     pub weak_stripe_count: u64,
     /// What the recode has uploaded.
@@ -148,7 +148,7 @@ impl<'a> Recode<'a> {
         Ok(RecodeOutcome {
             chunks,
             unreadable_count,
-            weak_stripe_count: self.weak.stripes(),
+            weak_stripe_count: self.weak.found_count,
             stored_bytes: committed.bytes_stored,
             scheme: self.session.scheme().to_string(),
             losses_survived: committed.losses_survived,
@@ -166,5 +166,40 @@ impl<'a> Recode<'a> {
             self.session.scheme_choice().record_recode(&self.weak)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::*;
+    use crate::session::Meta;
+    use crate::session::tests::Setup;
+    use crate::session::tests::losses::noise;
+    use crate::tasks::Unobserved;
+
+    #[tokio::test]
+    async fn a_nightly_recode_counts_the_stripes_that_its_budget_leaves_weak() {
+        let setup = Setup::new().await;
+        let session = &setup.device;
+        let progress = Progress::default();
+        session.scheme_choice().set(Some("1+0".parse().unwrap())).unwrap();
+        for (seed, name) in [(1, "a"), (2, "b")] {
+            let mut writer = session.writer().await.unwrap();
+            writer.put_file(name.into(), Meta::default(), Cursor::new(noise(seed, 20_000)), &progress).await.unwrap();
+            writer.commit().await.unwrap();
+        }
+        session.scheme_choice().set(Some("1+2".parse().unwrap())).unwrap();
+
+        // Each night's budget is enough for one of the two stripes.
+        for still_weak in [1, 0] {
+            let scope = RecodeScope::Nightly { budget_bytes: 30_000 };
+            let state = session.state().await.unwrap();
+            let mut recode = Recode::plan_within(session, &state, scope, &Unobserved).await.unwrap();
+            let outcome = recode.run(session.writer().await.unwrap(), &progress, &Unobserved).await.unwrap();
+            assert_eq!((outcome.chunks, outcome.weak_stripe_count), (1, still_weak));
+            assert!(recode.weak().is_empty(), "nothing more is planned for tonight");
+        }
     }
 }

@@ -146,7 +146,8 @@ async fn run_plan(
     if let Some(why) = &recoded.degraded {
         screen.warn(why);
     }
-    if recoded.weak_stripe_count > 0 && recoded.unreadable_count == 0 {
+    // The stripes that a nightly recode leaves for later nights count as weak, but are not in the new plan.
+    if !planned.weak().is_empty() && recoded.unreadable_count == 0 {
         screen.warn("another device wrote at the same time, and some data still has the old scheme: run this again");
     }
     if let Some(why) = &recoded.read_error {

@@ -29,6 +29,8 @@ use crate::session::{Progress, RepackReport, Session, SessionError, State};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WeakStripes {
     stripes: HashSet<StripeId>,
+    /// The number of weak stripes that the scan has found, including those that an automatic selection has skipped.
+    pub(crate) found_count: u64,
     /// Live bytes in the weak stripes, compressed and deduplicated.
     pub bytes: u64,
     /// The number of unreadable tree nodes and chunk lists. The data below them may be weak too. An automatic selection
@@ -108,7 +110,8 @@ impl SchemeScan {
     fn select(mut self, selection: Selection) -> WeakStripes {
         let mut candidates = std::mem::take(&mut self.weak_stripes);
         candidates.sort_unstable_by_key(|stripe| (self.tolerated_failures(stripe.scheme), stripe.id));
-        let mut selected = WeakStripes { widest_scheme: self.widest, ..WeakStripes::default() };
+        let found_count = candidates.len() as u64;
+        let mut selected = WeakStripes { found_count, widest_scheme: self.widest, ..WeakStripes::default() };
         for stripe in candidates {
             let total_bytes = selected.bytes + stripe.live_bytes;
             let is_selected = match (selection, stripe.scheme) {

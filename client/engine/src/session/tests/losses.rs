@@ -29,12 +29,12 @@ fn coded(world: &World, known: &mut BTreeSet<StripeId>) -> Vec<String> {
     schemes
 }
 
-pub(super) fn stripes(world: &World) -> BTreeSet<StripeId> {
+pub(crate) fn stripes(world: &World) -> BTreeSet<StripeId> {
     let held = |fake: &Fake| fake.state().shards.keys().map(|(stripe, _)| *stripe).collect::<Vec<_>>();
     world.nodes.values().flat_map(|(_, fake)| held(fake)).collect()
 }
 
-pub(super) fn noise(seed: u8, len: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u8, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
     bytes
