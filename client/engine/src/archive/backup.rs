@@ -6,7 +6,8 @@
 //! incomplete snapshot, from which the next one resumes.
 //!
 //! A *pass* is one walk over the source that fills the draft. A backup makes a second pass only if the cluster has lost
-//! a part of the parent. Files that contain one of the vault's *secrets*, such as its recovery phrase, are not stored.
+//! a part of an earlier snapshot. Files that contain one of the vault's *secrets*, such as its recovery phrase, are not
+//! stored.
 //!
 //! Instead of files, the source may be a single stream, such as standard input.
 
@@ -250,7 +251,7 @@ impl<'a> Backup<'a> {
         let draft = SnapshotDraft::based_on(Some(&parent));
         let mut in_progress =
             SnapshotInProgress { draft, metadata: header, started_at: started.started_at, replaced_key };
-        self.read_source(&mut pass, &mut writer, &mut in_progress, &parent, reporter).await?;
+        self.read_source(&mut pass, &mut writer, &mut in_progress, &snapshots, &parent, reporter).await?;
         self.commit_snapshot(pass, writer, in_progress, identity_check, reporter).await
     }
 
@@ -371,14 +372,14 @@ impl<'a> Backup<'a> {
         pass.rechecker.set_parent(parent, &pass.recorder.parent_gaps);
     }
 
-    /// Reads the source into the draft. If a part of the parent turns out to be lost, a new pass retries once on top of
-    /// the readable part, so that only the lost files are read again. That pass gets the setup record, but not what
-    /// `load_history` gave the first one.
+    /// Reads the source into the draft. If a part of the parent or of another earlier snapshot turns out to be lost, a
+    /// new pass retries once with the readable parts of them all, so that only the lost files are read again.
     async fn read_source<'p>(
         &'p self,
         pass: &mut BackupPass<'p>,
         writer: &mut Writer,
         in_progress: &mut SnapshotInProgress,
+        snapshots: &[ListedSnapshot],
         parent: &Snapshot,
         reporter: &'p dyn Reporter,
     ) -> Result<(), StoreError> {
@@ -397,6 +398,11 @@ impl<'a> Backup<'a> {
         reporter.report(Event::ParentDamaged { files: lost_files });
         *pass = BackupPass::new(self, reporter);
         pass.setup_record = setup_record;
+        Box::pin(self.load_history(pass, writer, snapshots, &in_progress.metadata, parent)).await;
+        Box::pin(pass.related.drop_lost_parts(self.session, writer)).await;
+        if let Some(last_scheduled) = &mut pass.last_scheduled {
+            Box::pin(last_scheduled.drop_lost_parts(self.session, writer)).await;
+        }
         in_progress.draft = SnapshotDraft::based_on(Some(&readable_part));
         let parent_reader = self.session.reader(&writer.base().at(&readable_part)).with_catalog();
         pass.run(writer, in_progress, &parent_reader).await
@@ -458,3 +464,6 @@ pub async fn readable_snapshots(
     }
     Ok(snapshots)
 }
+
+#[cfg(test)]
+mod tests;

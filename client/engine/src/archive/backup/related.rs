@@ -18,7 +18,8 @@ use super::parent_scan::{MountPointScan, was_mount_point};
 use super::stat::attributes_if_unchanged;
 use crate::archive::walk::{WalkEntry, key_of};
 use crate::local::disks;
-use crate::session::{ListedSnapshot, Reader, Session, State};
+use crate::session::maintenance::losses;
+use crate::session::{ListedSnapshot, Reader, Session, State, Writer};
 use crate::vault::entry::Entry;
 use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
@@ -40,7 +41,7 @@ pub(super) struct RelatedSnapshots {
 
 #[derive(Clone)]
 struct RelatedSnapshot {
-    tree: Root,
+    snapshot: Snapshot,
     reader: Reader,
     /// It is complete and newer than the parent, so its version of a file is preferred to the parent's.
     outranks_parent: bool,
@@ -96,7 +97,7 @@ fn find_inherited(session: &Session, state: &State, snapshots: &[ListedSnapshot]
         };
         let is_folder = true;
         inherited.push(RelatedSnapshot {
-            tree: listed.snapshot.files.clone(),
+            snapshot: listed.snapshot.clone(),
             reader: open_reader(session, state, &listed.snapshot),
             outranks_parent: false,
             inherited_for_folder: Some(key_of(&folder, is_folder)),
@@ -123,6 +124,18 @@ fn open_reader(session: &Session, state: &State, snapshot: &Snapshot) -> Reader 
     session.reader(&state.at(snapshot)).with_catalog()
 }
 
+/// Opens a copy of a snapshot without its lost parts. If no such copy can be made, the reader finds nothing.
+pub(super) async fn open_readable_part(session: &Session, writer: &mut Writer, snapshot: &Snapshot) -> Reader {
+    let readable_part = match losses::without_unreadable_parts(writer, snapshot).await {
+        Ok((readable_part, _)) => readable_part,
+        Err(error) => {
+            tracing::warn!(%error, "an earlier snapshot cannot be read: the backup does without it");
+            Snapshot::default()
+        }
+    };
+    open_reader(session, writer.base(), &readable_part)
+}
+
 /// Returns whether a folder has any entry in the snapshot that `reader` reads.
 async fn has_entries(reader: &Reader, folder: &[u8]) -> bool {
     let Ok(mut listing) = reader.list(folder) else { return false };
@@ -142,7 +155,7 @@ impl RelatedSnapshots {
         let mut related = Vec::new();
         for snapshot in find_overlapping(session, snapshots, new_snapshot, now_ms) {
             related.push(RelatedSnapshot {
-                tree: snapshot.files.clone(),
+                snapshot: snapshot.clone(),
                 reader: open_reader(session, state, snapshot),
                 outranks_parent: snapshot.complete && snapshot.made_ms(now_ms) > parent.made_ms(now_ms),
                 inherited_for_folder: None,
@@ -159,6 +172,14 @@ impl RelatedSnapshots {
             }
         }
         Self { related, move_sources, last_own_backup: last_backup.map(|backup| open_reader(session, state, backup)) }
+    }
+
+    /// Hides the lost parts of the related snapshots, so that no lookup in them fails the backup. This traverses each
+    /// of them. The search for moved files needs no such care, because it ignores errors.
+    pub(super) async fn drop_lost_parts(&mut self, session: &Session, writer: &mut Writer) {
+        for related in &mut self.related {
+            related.reader = open_readable_part(session, writer, &related.snapshot).await;
+        }
     }
 
     pub(super) fn last_own_backup(&self) -> Option<&Reader> {
@@ -178,7 +199,7 @@ impl RelatedSnapshots {
 
     /// Returns the roots of the related snapshots' trees.
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
-        self.related.iter().map(|snapshot| snapshot.tree.clone())
+        self.related.iter().map(|related| related.snapshot.files.clone())
     }
 
     /// Finds an entry that has the file's current content, judging by its metadata. A snapshot that cannot be read is

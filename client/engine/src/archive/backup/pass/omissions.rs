@@ -11,6 +11,7 @@ use std::path::Path;
 use super::BackupPass;
 use super::gaps::StandIn;
 use crate::archive::backup::parent_scan::{ParentScan, is_transient};
+use crate::archive::backup::related::open_readable_part;
 use crate::archive::backup::stat::birth_ns;
 use crate::archive::filter::CACHE_TAG_FILE;
 use crate::archive::walk::{Walk, WalkEntry, key_of};
@@ -19,7 +20,7 @@ use crate::local::lineage::ComputerLineage;
 use crate::local::omissions::Omissions;
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, NameBytes, names};
-use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, Writer};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 use crate::vault::snapshot::Snapshot;
 
@@ -103,6 +104,7 @@ struct EarlierGaps {
 /// The last scheduled backup, if a manual backup has been made since. The manual one may have run without excluding
 /// caches, and so have stored tagged folders. The parent alone then does not show what is usually excluded.
 pub(in crate::archive::backup) struct LastScheduledBackup {
+    snapshot: Snapshot,
     reader: Reader,
     gaps: Gaps,
 }
@@ -127,7 +129,12 @@ impl LastScheduledBackup {
         }
         // Without a readable record, the parent alone decides.
         let gaps = session.snapshot_list().recorded_gaps(state, last).await.ok()?.unwrap_or_default();
-        Some(Self { reader: session.reader(&state.at(last)).with_catalog(), gaps })
+        Some(Self { snapshot: last.clone(), reader: session.reader(&state.at(last)).with_catalog(), gaps })
+    }
+
+    /// Hides the lost parts of the snapshot, so that no lookup in it fails the backup.
+    pub(in crate::archive::backup) async fn drop_lost_parts(&mut self, session: &Session, writer: &mut Writer) {
+        self.reader = open_readable_part(session, writer, &self.snapshot).await;
     }
 }
 
