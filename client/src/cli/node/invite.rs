@@ -138,8 +138,7 @@ pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
         admin_client.admin(admin::Kind::Delegate(state)).await?;
         say!(
             "Node {id} may invite, as soon as it hears of this. If it has an open port, add its outside address to \
-             your recovery sheet.\nIf a computer still runs Potluck 0.1.0, upgrade it: that version does not see the \
-             nodes that a deputy admits."
+             your recovery sheet."
         );
     }
     admin_client.close().await;

@@ -196,10 +196,7 @@ impl ReachFacts {
         }
         let reachability = self.reachability();
         if reachability == Reachability::Unknown {
-            return Explanation {
-                reachability,
-                reason: "that takes another node that is up, and newer than 0.1.0".into(),
-            };
+            return Explanation { reachability, reason: "that takes another node that is up".into() };
         }
         if !reachability.is_public() {
             return self.explain_behind_router(reachability);

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use potluck_proto::id::{ChunkId, Digest, NodeId};
+use potluck_proto::id::{ChunkId, Digest};
 
 use super::code::GiftCode;
 use super::error::GiftError;
@@ -80,14 +80,13 @@ impl ReceivedGift {
     pub async fn obstacle(session: &Session) -> Option<String> {
         let away = session.connection().unreachable_nodes().await;
         let table = session.cluster().members().table();
-        let needs = |(node, label): (NodeId, String)| match table.advertisement(&node) {
-            _ if !session.cluster().members().ring().contains(&node) => None,
-            Some(advertisement) if !advertisement.capabilities.serves_gifts => {
-                Some(format!("{label} has Potluck 0.5 or later"))
+        let ring = session.cluster().members().ring();
+        let mut conditions = Vec::new();
+        for (node, label) in table.names().labels() {
+            if ring.contains(&node) && away.contains(&node) {
+                conditions.push(format!("{label} is on"));
             }
-            _ => away.contains(&node).then(|| format!("{label} is on")),
-        };
-        let conditions = Vec::from_iter(table.names().labels().into_iter().filter_map(needs));
+        }
         if conditions.is_empty() { None } else { Some(conditions.join(" and ")) }
     }
 }

@@ -25,7 +25,7 @@ use crate::session::{CLOSE_TIMEOUT, Environment, Session, SessionError};
 /// How long an inviter may take to answer. It has to write to its disk first.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the witnesses may take to vote a reported node lost. Nodes before version 0.6 never do.
+/// How long the witnesses may take to vote a reported node lost.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle for reporting this member's storage node as lost, and for replacing it.
@@ -138,9 +138,6 @@ impl OwnNode<'_> {
                     _ => JoinError::BadAnswer("not a token of this club".into()),
                 },
                 Ok(_) => JoinError::BadAnswer("not an invitation".into()),
-                Err(error) if error.code() == Some(wire::Code::BadRequest) => {
-                    JoinError::Refused("its Potluck is too old for this".into())
-                }
                 Err(error) => JoinError::Refused(error.to_string()),
             };
         }

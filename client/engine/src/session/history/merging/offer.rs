@@ -27,7 +27,7 @@ use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Root, TreeItem, Walk};
 use crate::vault::{NodeStore, VaultError};
 
-/// Most entries that a guest puts into its commit. Version 0.2.0 ignores any further ones.
+/// Most entries that a guest puts into its commit.
 pub(in crate::session) const MAX_GUEST_ENTRIES: u64 = 10_000;
 
 /// Most entries read from one commit, and most snapshots gathered from all commits of one guest. It leaves a margin

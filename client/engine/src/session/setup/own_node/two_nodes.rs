@@ -32,9 +32,9 @@ impl OwnNode<'_> {
 
         let new_table = self.request_retirement(env, table.cluster(), lost).await?;
         self.session.cluster().members().merge(&new_table);
-        // An old node ignores the request, and leaves the lost one in the ring.
+        // The survivor's vote is void if the node has started again meanwhile.
         if self.session.cluster().connect().await?.ring.contains(&lost.node()) {
-            return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
+            return Err(join::JoinError::Refused("the lost machine still counts as a member".into()).into());
         }
         self.wait_for_new_quorum().await;
         Ok(table.names().labels().remove(&lost.node()))
