@@ -1,0 +1,71 @@
+//! The *scenarios* that the model is checked with: sequences of replica lists, and how nodes drop out of them.
+
+/// Most nodes in a scenario.
+pub(super) const NODES: usize = 6;
+
+/// A node of the scenario, below `NODES`.
+pub(super) type NodeIndex = usize;
+
+/// A position in `Scenario::lists`.
+pub(super) type ListIndex = usize;
+
+/// How nodes drop out of the replica list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Departure {
+    /// A node stops only after a quorum of a list without it has settled.
+    Orderly,
+    /// A node fails first, and is removed afterwards.
+    Sudden,
+}
+
+/// How the ring changes.
+#[derive(Debug)]
+pub(super) struct Scenario {
+    /// The successive replica lists.
+    pub(super) lists: &'static [&'static [u8]],
+    pub(super) departure: Departure,
+}
+
+/// One node joins, then the first is lost for good.
+pub(super) const ONE_JOINS_ONE_LOST: Scenario =
+    Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], departure: Departure::Sudden };
+
+/// The ring never changes.
+pub(super) const ALL_STAY: Scenario = Scenario { lists: &[&[0, 1, 2]], departure: Departure::Sudden };
+
+/// A whole quorum is lost at once and replaced.
+pub(super) const TWO_ARE_LOST: Scenario = Scenario { lists: &[&[0, 1, 2], &[2, 3, 4]], departure: Departure::Sudden };
+
+/// Two nodes leave in order and are replaced.
+pub(super) const TWO_LEAVE: Scenario =
+    Scenario { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], departure: Departure::Orderly };
+
+/// Three nodes join at once.
+pub(super) const THREE_JOIN: Scenario =
+    Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], departure: Departure::Sudden };
+
+impl Scenario {
+    /// Returns the first list that includes a node, or `None` if the node is not in the scenario.
+    pub(super) fn first_list_of(&self, node: NodeIndex) -> Option<ListIndex> {
+        self.lists.iter().position(|list| list.contains(&(node as u8)))
+    }
+
+    /// Whether a node is in this list or in an earlier one.
+    pub(super) fn has_joined_by(&self, list: ListIndex, node: NodeIndex) -> bool {
+        self.first_list_of(node).is_some_and(|first_list| first_list <= list)
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeIndex> {
+        (0..NODES).filter(|node| self.first_list_of(*node).is_some())
+    }
+
+    /// Whether a node was in an earlier list but is not in this one.
+    pub(super) fn is_removed_in(&self, list: ListIndex, node: NodeIndex) -> bool {
+        self.first_list_of(node).is_some_and(|first| first < list) && !self.lists[list].contains(&(node as u8))
+    }
+
+    /// Whether a node is missing from the last list.
+    pub(super) fn departs(&self, node: NodeIndex) -> bool {
+        self.is_removed_in(self.lists.len() - 1, node)
+    }
+}
