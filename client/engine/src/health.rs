@@ -10,7 +10,6 @@ mod answer;
 mod dismissals;
 mod facts;
 mod findings;
-mod legacy;
 mod notifications;
 mod policy;
 mod problem;

@@ -3,7 +3,7 @@
 //!
 //! `home` has the folder of each vault, with its keys, certificates and settings. `catalog` caches the vault's
 //! metadata, and `disk_cache` its file contents. Most other modules each define one small JSON file, which `state_file`
-//! reads and writes.
+//! reads and writes. `migration` interprets the files of earlier releases.
 
 pub mod catalog;
 pub mod choices;
@@ -13,6 +13,7 @@ pub mod disks;
 pub mod erasures;
 pub mod home;
 pub mod lineage;
+pub(crate) mod migration;
 pub mod omissions;
 pub mod recovery;
 pub mod shortcuts;

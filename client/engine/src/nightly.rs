@@ -7,7 +7,6 @@
 mod cause;
 mod files;
 mod journal;
-mod legacy;
 mod metrics;
 mod plan;
 mod profile;

@@ -11,6 +11,7 @@ use potluck_proto::verdict::SafetyAnswer;
 use super::facts::HealthStatus;
 use super::policy::ProblemKind;
 use super::problem::{FactSource, Problem};
+use crate::local::migration;
 
 /// The result of one health check.
 #[derive(Debug, Default)]
@@ -58,9 +59,29 @@ impl HealthFindings {
     /// Whether this check shows that an earlier problem is resolved: the problem is gone, and its `source` has
     /// answered. The source is `None` if an older version has saved the problem.
     pub(super) fn resolves(&self, kind: ProblemKind, source: Option<FactSource>) -> bool {
-        let source = source.unwrap_or_else(|| super::legacy::default_fact_source(kind));
+        let source = match source {
+            Some(source) => source,
+            None if migration::needs_nodes_to_resolve(kind.policy().name) => FactSource::Nodes,
+            None => FactSource::Computer,
+        };
         // A verdict of No hides a Careful that may still apply.
         let is_hidden = kind == ProblemKind::VerdictCareful && self.problems.contains_key(&ProblemKind::VerdictNo);
         self.answered.contains(&source) && !self.problems.contains_key(&kind) && !is_hidden
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_problem_with_stored_data_is_resolved_only_by_the_nodes() {
+        let local_check = HealthFindings { answered: [FactSource::Computer].into(), ..HealthFindings::default() };
+        let survey = HealthFindings { answered: [FactSource::Nodes].into(), ..HealthFindings::default() };
+        for kind in [ProblemKind::VerdictNo, ProblemKind::DataLost, ProblemKind::VerdictCareful] {
+            assert!(!local_check.resolves(kind, None), "{kind:?}");
+            assert!(survey.resolves(kind, None), "{kind:?}");
+        }
+        assert!(local_check.resolves(ProblemKind::MaintenanceFailed, None));
     }
 }

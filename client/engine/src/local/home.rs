@@ -24,6 +24,7 @@ use potluck_sys::durable;
 pub use self::settings::VaultSettings;
 use self::writer_state::seat_file_name;
 pub(crate) use self::writer_state::{MAX_WRITER_SEATS, SeenState, WriterCounter, WriterSeat};
+use super::migration;
 use crate::os::FileMetadata;
 
 /// Environment variable that names the home folder.
@@ -145,9 +146,8 @@ fn root_owned_advice(path: &Path, error: &io::Error) -> String {
 /// Expands a leading `~` or `$HOME`, unless the literal path exists.
 pub fn expanded(path: PathBuf) -> PathBuf {
     let expanded = expand_home(&path, std::env::home_dir().as_deref());
-    // Earlier versions created a folder named `~` by mistake, and it may hold the keys. Paths that need no expansion
-    // are not accessed, because their disk may hang.
-    if expanded == path || (path.components().count() > 1 && path.exists()) { path } else { expanded }
+    // Paths that need no expansion are not accessed, because their disk may hang.
+    if expanded == path || migration::is_in_unexpanded_folder(&path) { path } else { expanded }
 }
 
 fn io_at(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::human;
 use crate::local::home::VaultFolder;
+use crate::local::migration;
 
 /// The maximum size of such a file, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;
@@ -47,7 +48,11 @@ pub trait AgentFile: Default + Serialize + DeserializeOwned {
     /// Reads the file. A missing or corrupt one gives the default, because it must not stop the backups.
     fn read(vault: &VaultFolder) -> Self {
         let path = vault.path().join(Self::FILE);
-        let parse = |text: String| serde_json::from_str(&text).map_err(error_at(&path));
+        let parse = |text: String| {
+            let mut contents = serde_json::from_str(&text).map_err(error_at(&path))?;
+            migration::upgrade_agent_file(Self::FILE, &mut contents);
+            serde_json::from_value(contents).map_err(error_at(&path))
+        };
         let read = read_text(&path).and_then(|text| text.map(parse).transpose());
         read.inspect_err(|error| tracing::warn!(%error, "the agent begins this file anew"))
             .ok()

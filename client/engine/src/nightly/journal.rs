@@ -43,8 +43,9 @@ pub struct AgentJournal {
     #[serde(default)]
     #[serde(rename = "good_ms")]
     pub success_times_ms: Vec<u64>,
-    /// Whether any step is stuck. Older versions read this instead of `stuck_steps`.
-    pub(crate) has_failed_step: bool,
+    /// Whether an older version has recorded that a step failed, without recording which one.
+    #[serde(rename = "has_failed_step")]
+    pub(crate) has_unnamed_failure: bool,
     /// The state of the maintenance.
     #[serde(rename = "chores")]
     pub maintenance: MaintenanceState,

@@ -9,6 +9,7 @@ use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_sys::durable;
 
 use super::FinishedStep;
+use crate::local::migration;
 use crate::vault::gaps::{Gap, Gaps};
 
 const PREFIX: &str = "potluck_run_";
@@ -32,7 +33,7 @@ fn text(old_text: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Another profile's success in the same file does not count.
     let success_prefixes =
-        [gauges.series(SUCCESS, &Labels::default()) + " ", super::legacy::UNLABELLED_SUCCESS_SERIES.into()];
+        [gauges.series(SUCCESS, &Labels::default()) + " ", migration::UNLABELLED_SUCCESS_SERIES.into()];
     let previous_success_s = old_text
         .lines()
         .find_map(|line| success_prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)?.parse().ok()));

@@ -221,12 +221,14 @@ impl RunTracker {
             journal.stuck_steps.retain(|stuck| stuck.step != step);
             journal.stuck_steps.extend(health.to_stuck_step(step, since_ms));
         }
-        journal.update_failed_step_flag(&old_journal, self.outcome());
+        if self.outcome().is_good() || !journal.stuck_steps.is_empty() {
+            journal.has_unnamed_failure = false;
+        }
         // A new revision makes the agent run a health check.
         journal.revision += 1;
         journal.stuck_steps != old_journal.stuck_steps
             || journal.gaps != old_journal.gaps
-            || journal.has_failed_step != old_journal.has_failed_step
+            || journal.has_unnamed_failure != old_journal.has_unnamed_failure
     }
 }
 
@@ -240,12 +242,29 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let vault = Home::at(home.path().into()).vault("default").unwrap();
         std::fs::create_dir_all(vault.path()).unwrap();
-        let agent_journal = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
+        let agent_journal = AgentJournal { has_unnamed_failure: true, ..AgentJournal::default() };
         let mut journal = agent_journal.clone();
         assert!(!RunTracker::default().record_gaps_and_stuck_steps(&mut journal, 1));
         assert!(RunTracker { is_idle: true, ..RunTracker::default() }.record_gaps_and_stuck_steps(&mut journal, 2));
         journal.write(&vault).unwrap();
         RunTracker::save_maintenance(&vault, agent_journal, ExitCode::Success, 3).unwrap();
-        assert!(!AgentJournal::read(&vault).has_failed_step);
+        assert!(!AgentJournal::read(&vault).has_unnamed_failure);
+    }
+
+    #[test]
+    fn an_old_journal_has_an_unnamed_failure_only_if_it_lists_no_stuck_step() {
+        let home = tempfile::tempdir().unwrap();
+        let vault = Home::at(home.path().into()).vault("default").unwrap();
+        vault.make().unwrap();
+        let read = |text: &str| {
+            std::fs::write(vault.path().join(AgentJournal::FILE), text).unwrap();
+            AgentJournal::read(&vault)
+        };
+        assert!(read(r#"{"has_failed_step":true}"#).has_unnamed_failure);
+        assert!(read(r#"{"has_failed_step":true,"stuck":[]}"#).has_unnamed_failure);
+        let named = read(r#"{"has_failed_step":true,"stuck":[{"step":"prune","why":"","since_ms":1}]}"#);
+        assert_eq!(named.stuck_steps.len(), 1);
+        assert!(!named.has_unnamed_failure);
+        assert!(!read("[true]").has_unnamed_failure, "a damaged file gives the default");
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<
             .offer_remedy(Remedy::RunAgentNow);
     }
     // An older version has recorded a failure without naming the step.
-    if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure()) {
+    if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure) {
         list.add(ProblemKind::MaintenanceFailed, "a step that follows the backup has failed")
             .advise(SEE_LOG)
             .offer_remedy(Remedy::RunAgentNow);

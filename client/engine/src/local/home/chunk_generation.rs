@@ -4,8 +4,7 @@
 //! The index says which chunks the cluster already has. When that can no longer be trusted, because chunks may be gone,
 //! deleting this small file makes the whole index unreadable at once.
 //!
-//! The file has a magic number and then the generation. Up to version 0.3 it was the index itself, and each concurrent
-//! writer (*seat*) had a numbered file of its own.
+//! The file has a magic number and then the generation. Up to version 0.3 it was the index itself.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,9 +13,9 @@ use std::path::Path;
 use potluck_proto::id::DeviceId;
 use potluck_sys::durable;
 
-use super::writer_state::seat_file_name;
 use super::{GENERATION_FILE, HomeError, MAX_WRITER_SEATS, VaultFolder, io_at, main_device_dir};
 use crate::local::catalog::chunks::ChunkIndexIdentity;
+use crate::local::migration;
 use crate::os::FileAt;
 
 const GENERATION_MAGIC: &[u8; 8] = b"potgener";
@@ -57,9 +56,9 @@ impl VaultFolder {
     /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older
     /// versions. A writer that has the index open keeps using it.
     pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
-        // The file of seat 0 has no number in its name, and so is the generation file itself.
-        for seat in 0..MAX_WRITER_SEATS {
-            remove_durably(&self.path.join(seat_file_name(GENERATION_FILE, seat)))?;
+        remove_durably(&self.path.join(GENERATION_FILE))?;
+        for old_index in migration::numbered_chunk_indexes(&self.path, MAX_WRITER_SEATS) {
+            remove_durably(&old_index)?;
         }
         Ok(())
     }
