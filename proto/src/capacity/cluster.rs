@@ -54,6 +54,9 @@ use crate::wire::{StatusReply, UsageReport};
 /// The transport refuses nodes that run a release before 0.6.
 const OLDEST_SUPPORTED_MINOR_VERSION: u32 = 6;
 
+/// Nodes before 0.7 vote for schemes that leave no spare node.
+const FIRST_MINOR_VERSION_WITH_SPARE_NODE: u32 = 7;
+
 /// A model of a cluster's nodes, members and scheme at one moment. It can be cloned and changed to try out
 /// alternatives.
 #[derive(Debug, Clone)]
@@ -66,6 +69,8 @@ pub struct CapacityModel {
     previous_decision: Option<RingDecision>,
     /// Whether the nodes' votes decide the scheme. If not, `SchemePlanner` computes it from the disks and uptimes.
     is_decided_by_votes: bool,
+    /// Whether the cluster is so new that no voter has cast a vote or has restarted.
+    awaits_first_vote: bool,
     /// The scheme that a person has last chosen by hand. It need not be in force any more.
     choice: Option<SchemeChoice>,
     /// Whether the cluster has never had a second node.
@@ -97,6 +102,8 @@ struct ModelNode {
     /// Whether the node cannot be dialled from outside its LAN.
     is_behind_nat: bool,
     can_invite: bool,
+    /// Whether the node runs a release whose votes leave no spare node.
+    ignores_spare_rule: bool,
     /// The hash of the ring that the node's last vote was for.
     last_voted_ring: Option<u64>,
 }
@@ -114,6 +121,7 @@ impl CapacityModel {
                 is_full: record.full,
                 is_behind_nat: table.routes().reachability(&id).is_behind_nat(),
                 can_invite: record.cert.is_founder() || table.delegations().permission(&id).is_some(),
+                ignores_spare_rule: record.is_older_than(FIRST_MINOR_VERSION_WITH_SPARE_NODE),
                 last_voted_ring: voting::vote_of(table, &id).map(|vote| vote.current.ring_hash),
             };
             (id, node)
@@ -123,6 +131,7 @@ impl CapacityModel {
             ring_hash: 0,
             previous_decision: None,
             is_decided_by_votes: false,
+            awaits_first_vote: false,
             choice: table.admin_records().scheme_choice(),
             has_only_had_one_node: table.records().count() == 1,
             has_shares: table.admin_records().are_shares_enforced(),
@@ -139,6 +148,8 @@ impl CapacityModel {
             model.decision = vote.current.decision;
             model.previous_decision = vote.previous;
             model.is_decided_by_votes = true;
+        } else {
+            model.awaits_first_vote = model.voters().count() <= VOTERS_LIMIT && model.abstention_count(table) == 0;
         }
         model.adapt_scheme_to_ring();
         model

@@ -7,6 +7,7 @@
 mod durability;
 mod free_capacity;
 mod ranking;
+mod spare;
 
 #[cfg(test)]
 mod tests;

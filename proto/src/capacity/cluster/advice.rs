@@ -42,6 +42,18 @@ impl CapacityModel {
         is_more_available.then_some(recommended)
     }
 
+    /// Returns a narrower scheme that leaves a spare node, if the current one leaves none. The cluster never moves to
+    /// it by itself, as it has less parity or less capacity. It tolerates at least two failures.
+    #[must_use]
+    pub fn scheme_with_spare_node(&self) -> Option<Scheme> {
+        let planner = self.planner();
+        if planner.leaves_spare_node(self.scheme()) {
+            return None;
+        }
+        let mut narrower = planner.ranked_schemes().into_iter().filter(|scheme| scheme.n() < self.scheme().n());
+        narrower.find(|scheme| scheme.m() >= SAFE_PARITY && planner.leaves_spare_node(*scheme))
+    }
+
     /// Whether the nodes could tolerate two failures, but will stay with a weaker scheme that nobody has chosen.
     #[must_use]
     pub fn could_tolerate_two_failures(&self) -> bool {
@@ -102,6 +114,7 @@ impl CapacityModel {
         let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_with_parity(min_parity)));
         schemes.push(self.scheme());
         schemes.extend(self.safer_scheme());
+        schemes.extend(self.scheme_with_spare_node());
         schemes.sort_by_key(|scheme| (scheme.m(), scheme.k()));
         schemes.dedup();
         schemes

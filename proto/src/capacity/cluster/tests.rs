@@ -1,6 +1,7 @@
 //! Tests the choice of the scheme on clusters whose nodes cast signed votes.
 
 mod histories;
+mod spare_node;
 
 use std::ops::Range;
 
@@ -14,7 +15,7 @@ use crate::verdict::vault_prefix;
 use crate::wire::{Table, usage_report};
 
 const GB: u64 = 1_000_000_000;
-const NEW: &str = "potluck 0.6.0";
+const NEW: &str = "potluck 0.7.0";
 
 fn key(number: usize) -> SecretKey {
     SecretKey::from_seed(&[number as u8; 32])
@@ -109,13 +110,13 @@ impl VotingCluster {
 #[test]
 fn equal_machines_stay_near_two_bytes_for_one_with_good_odds() {
     let mut signed = VotingCluster::of(&[]);
-    for (count, expected) in (1..).zip("1+0 1+1 1+2 2+2 2+2 3+3 3+3 4+4 4+4 5+5 5+5 6+6 6+6 7+7".split(' ')) {
+    for (count, expected) in (1..).zip("1+0 1+1 1+2 2+2 2+2 2+2 3+3 3+3 4+4 4+4 5+5 5+5 6+6 6+6 7+7".split(' ')) {
         signed.join(2000, NEW);
         let model = signed.model();
         assert_eq!([model.scheme(), model.planner().recommended_scheme()], [scheme(expected); 2], "{count}");
         let full = StatusReply { used: 2000 * GB, ..StatusReply::default() };
         let odds = SchemePlanner::estimate_for_cluster(&signed.0, [&full].into_iter(), model.scheme());
-        assert!(count < 6 || odds.yearly_loss < 1.0 / 2000.0, "{count}: {odds:?}");
+        assert!(count < 7 || odds.yearly_loss < 1.0 / 2000.0, "{count}: {odds:?}");
         assert_eq!(odds.replacement_ms > 0, model.scheme().n() == count);
         assert!(price(&model) <= if count < 4 { 3.95 } else { 2.65 }, "{count}: {}", price(&model));
     }
@@ -503,7 +504,7 @@ fn a_leaving_machines_shards_move_only_if_the_others_lack_a_shard_of_those_strip
 
 #[test]
 fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
-    for count in [4, 6] {
+    for count in [4, 6, 7] {
         let mut model = VotingCluster::of(&vec![100; count]).model();
         model.nodes.get_mut(&node(1)).unwrap().is_excluded_from_vote = true;
         assert!(!model.has_better_scheme(), "{count}");

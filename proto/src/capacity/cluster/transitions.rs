@@ -9,6 +9,10 @@
 //!
 //! Neither kind lets new data tolerate fewer failures than the old scheme does on the same nodes.
 //!
+//! A better scheme may be wider only if it leaves a *spare node* for repair (`planner/spare.rs`). So six equal nodes
+//! stay at 2+2, and seven move to 3+3. A forced change ignores that rule: it keeps as much parity as it can, and every
+//! release must derive the same scheme from the same votes.
+//!
 //! The nodes vote on a *decision*, which is the scheme together with a *reserve*. Two nodes use 1+1, and their reserve
 //! (`ForThreeCopies`) is the space for the third copy that repair adds when a third node joins. Three nodes normally
 //! go on to 1+2, which needs no reserve. If they stay at 1+1, they keep that space free (`KeptAfterThirdNode`), unless
@@ -34,7 +38,7 @@ impl CapacityModel {
     pub(crate) fn adapt_scheme_to_ring(&mut self) {
         if !self.is_decided_by_votes {
             // The cluster is too large to vote, or too few nodes have voted yet. So the disks and uptimes alone decide.
-            self.decision = self.planner().best_scoring_scheme().into();
+            self.decision = self.scheme_without_votes().into();
             return;
         }
         self.restore_decision_of_returning_ring();
@@ -46,6 +50,21 @@ impl CapacityModel {
             // Keep space free for the third copy, which repair adds again when a third node joins.
             self.decision.reserve = CapacityReserve::ForThreeCopies;
         }
+    }
+
+    /// Returns the scheme of a cluster whose votes do not decide. A new cluster's first votes are for this scheme, and
+    /// later ones never give up parity, so it must leave a spare node already.
+    fn scheme_without_votes(&self) -> Scheme {
+        let planner = self.planner();
+        let best = planner.best_scoring_scheme();
+        let needs_spare_node = self.awaits_first_vote && self.follows_spare_rule() && !planner.is_narrow_enough(best);
+        if needs_spare_node { planner.founding_scheme() } else { best }
+    }
+
+    /// Whether automatic changes must leave a spare node. They need not while any voter runs 0.6, so that all votes
+    /// agree.
+    fn follows_spare_rule(&self) -> bool {
+        self.nodes.values().all(|node| node.is_excluded_from_vote || !node.ignores_spare_rule)
     }
 
     /// Makes the decision refer to the current ring, and remembers the old one as the previous decision. If the current
@@ -121,10 +140,13 @@ impl CapacityModel {
         let vetted_planner = self.without_unvetted_nodes().planner();
         let full_planner = self.planner();
         let mut schemes = vetted_planner.ranked_schemes();
-        schemes.retain(|new_scheme| {
-            is_improvement(&vetted_planner, old_scheme, *new_scheme)
-                && is_improvement(&full_planner, old_scheme, *new_scheme)
-        });
+        let follows_spare_rule = self.follows_spare_rule();
+        for planner in [vetted_planner, full_planner] {
+            if follows_spare_rule {
+                schemes.retain(|new_scheme| new_scheme.n() <= old_scheme.n() || planner.is_narrow_enough(*new_scheme));
+            }
+            schemes.retain(|new_scheme| is_improvement(&planner, old_scheme, *new_scheme));
+        }
         self.choice_to_restore().into_iter().chain(schemes).collect()
     }
 

@@ -154,7 +154,7 @@ impl CapacityModel {
     /// Counts the voters that abstain: they have no vote, although they have started more than once and so are not new.
     /// A node under a release that does not vote looks like that. The votes must be at least as many, so that the first
     /// node to be upgraded does not decide alone.
-    fn abstention_count(&self, table: &MemberTable) -> usize {
+    pub(super) fn abstention_count(&self, table: &MemberTable) -> usize {
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.start_count > 1);
         self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count()
     }

@@ -5,7 +5,8 @@
 //! - `ranked_schemes` is for automatic changes, which must not cost anybody much space. Once two failures are
 //!   tolerated, it goes mainly by capacity. So five equal nodes rank 2+2 above 2+3.
 //! - `best_with_parity` and `recommended_scheme` are for a person, who may give up space. They go by availability
-//!   first. So if those five nodes are often off, 2+3 can come before 2+2.
+//!   first, and then prefer a scheme that leaves a spare node (`spare`). So if those five nodes are often off, 2+3 can
+//!   come before 2+2.
 //!
 //! A large cluster does not vote, and takes the planner's `best_scoring_scheme` instead.
 //!
@@ -16,9 +17,6 @@ use std::cmp::Reverse;
 
 use super::{MAX_DATA_SHARDS, SchemePlanner, replication_scheme};
 use crate::stripe::Scheme;
-
-/// From this many nodes on, data should tolerate three failures. Its annual probability of loss is then below 1/2,000.
-const MIN_NODES_FOR_THREE_PARITY: usize = 6;
 
 /// The fraction of the time for which a file should be available. A restore waits during the rest.
 const TARGET_AVAILABILITY: f64 = 0.85;
@@ -78,10 +76,9 @@ impl SchemePlanner {
         self.best_with_parity(self.target_parity()).first().copied().unwrap_or(replication_scheme(1))
     }
 
-    /// Returns the fewest failures that data should tolerate on these nodes. Nodes with less than a hundredth of the
-    /// second largest disk do not raise that number.
+    /// Returns the fewest failures that data should tolerate on these nodes. It is three once 3+3 leaves a spare node.
     pub(crate) fn target_parity(&self) -> usize {
-        if self.node_count_without_tiny() >= MIN_NODES_FOR_THREE_PARITY {
+        if Scheme::new(3, 3).is_ok_and(|scheme| self.leaves_spare_node(scheme)) {
             3
         } else if self.schemes_tolerating_two_failures().is_empty() {
             // The disks allow no scheme that tolerates two failures at an acceptable cost.
@@ -93,8 +90,9 @@ impl SchemePlanner {
 
     /// Returns the best schemes that tolerate at least `min_parity` failures, in this order:
     ///
-    /// 1. in a large cluster, the scheme that balances capacity against availability;
-    /// 2. among the most available schemes, those with the most capacity;
+    /// 1. in a large cluster, the scheme that balances capacity against availability, if it leaves a spare node;
+    /// 2. among the most available schemes, those with the most capacity. A scheme without a spare node counts only if
+    ///    no other is as available;
     /// 3. among all schemes, those with the most capacity.
     ///
     /// `recommended_scheme` takes the first, and `schemes_to_offer` shows a person all of them.
@@ -104,13 +102,17 @@ impl SchemePlanner {
         // parity.
         if self.nodes.len() >= LARGE_CLUSTER_NODES {
             let for_large_cluster = self.best_scoring_scheme();
-            if for_large_cluster.m() >= min_parity {
+            if for_large_cluster.m() >= min_parity && self.is_narrow_enough(for_large_cluster) {
                 best.push(for_large_cluster);
             }
         }
 
         let all_schemes = Vec::from_iter(self.fitting_schemes(min_parity));
-        let best_by_availability = self.with_most_capacity(self.most_available(&all_schemes));
+        let mut most_available = self.most_available(&all_schemes);
+        if most_available.iter().any(|scheme| self.is_narrow_enough(*scheme)) {
+            most_available.retain(|scheme| self.is_narrow_enough(*scheme));
+        }
+        let best_by_availability = self.with_most_capacity(most_available);
         let best_by_capacity = self.with_most_capacity(all_schemes);
         for scheme in best_by_availability.into_iter().chain(best_by_capacity) {
             if !best.contains(&scheme) {

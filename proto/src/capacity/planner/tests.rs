@@ -129,6 +129,22 @@ fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
 }
 
 #[test]
+fn a_spare_node_needs_capacity_for_the_shards() {
+    let with_seventh = |megabytes| disks(&[1000, 1000, 1000, 1000, 1000, 1000, megabytes]).leaves_spare_node(of("3+3"));
+    assert_eq!([5, 300, 800, 1000, 9000].map(with_seventh), [false, false, true, true, true]);
+    assert!(!disks(&[1000; 6]).leaves_spare_node(of("3+3")) && !disks(&[1000; 2]).leaves_spare_node(of("3+3")));
+}
+
+#[test]
+fn the_recommended_scheme_gives_up_the_spare_node_only_for_availability() {
+    let recommended = |count, uptime| SchemePlanner::for_identical_nodes(count, uptime).recommended_scheme();
+    for count in 5..=32 {
+        assert!(recommended(count, 0.8).n() < count && recommended(count, 0.99).n() < count, "{count}");
+    }
+    assert_eq!([0.8, 0.7, 0.4].map(|uptime| recommended(8, uptime)), ["3+3", "3+4", "2+6"].map(of));
+}
+
+#[test]
 fn a_growing_cluster_does_not_recode_at_every_join() {
     let mut stored = of("1+0");
     let mut recodes = Vec::new();
@@ -139,7 +155,7 @@ fn a_growing_cluster_does_not_recode_at_every_join() {
             recodes.push(nodes);
         }
     }
-    assert_eq!(recodes, [2, 3, 6, 10]);
+    assert_eq!(recodes, [2, 3, 7, 11]);
     assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
     assert!(!is_worth_recoding(of("3+5"), of("3+4"), 7));
 }

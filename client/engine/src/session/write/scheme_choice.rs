@@ -73,11 +73,13 @@ impl Session {
 fn is_copied_metadata_scheme(scheme: Scheme, recorded: Choice, node_count: usize) -> bool {
     let automatic_schemes = |size| {
         let planner = SchemePlanner::for_identical_nodes(size, ASSUMED_UPTIME);
-        [
-            availability::default_scheme(size, ASSUMED_UPTIME),
-            planner.best_scoring_scheme(),
-            planner.recommended_scheme(),
-        ]
+        // Older programs left no node spare, so their default is today's for one more node.
+        let without_spare_node = SchemePlanner::for_identical_nodes(size + 1, ASSUMED_UPTIME).recommended_scheme();
+        let mut schemes = vec![availability::default_scheme(size, ASSUMED_UPTIME), planner.best_scoring_scheme()];
+        if without_spare_node.n() <= size {
+            schemes.push(without_spare_node);
+        }
+        schemes
     };
     match recorded {
         Choice::Fixed(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
@@ -322,6 +324,7 @@ mod tests {
         let scheme = |text: &str| text.parse::<Scheme>().unwrap();
         for (adopted, chosen, nodes, is_adopted) in [
             ("2+6", None, 12, true),
+            ("2+6", None, 8, true),
             ("2+6", Some("4+4"), 12, true),
             ("2+6", Some("2+6"), 12, false),
             ("3+5", None, 12, false),
