@@ -1,11 +1,8 @@
 //! Backups on top of snapshots that the cluster has partly lost.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-
-use potluck_proto::id::StripeId;
 
 use super::*;
 use crate::archive::Excludes;
@@ -28,21 +25,7 @@ async fn back_up(session: &Session, folder: &Path, reporter: &dyn Reporter) -> B
     backup.run(&started, session.writer().await.unwrap(), reporter).await.unwrap()
 }
 
-/// Fills a new folder and backs it up twice. Returns the first backup's stripes, which hold all leaves of the second
-/// snapshot except those with the folder itself and `SURVIVOR`.
-async fn back_up_twice(setup: &Setup, folder: &Path) -> BTreeSet<StripeId> {
-    fs::create_dir(folder).unwrap();
-    for number in 0..600 {
-        fs::write(folder.join(format!("{number:03}")), [7; 100]).unwrap();
-    }
-    let ignore = |_: Event<'_>| {};
-    let before = stripes(&setup.world);
-    back_up(&setup.device, folder, &ignore).await;
-    let first = &stripes(&setup.world) - &before;
-    fs::write(folder.join(SURVIVOR), "new").unwrap();
-    back_up(&setup.device, folder, &ignore).await;
-    first
-}
+fn ignore(_: Event<'_>) {}
 
 #[tokio::test]
 async fn the_retry_after_a_loss_keeps_what_is_left_of_a_related_snapshot() {
@@ -50,8 +33,23 @@ async fn the_retry_after_a_loss_keeps_what_is_left_of_a_related_snapshot() {
     let temporary = tempfile::tempdir().unwrap();
     let data = temporary.path().canonicalize().unwrap().join("data");
     let project = data.join("project");
-    let mut lost = back_up_twice(&setup, &data).await;
-    lost.extend(back_up_twice(&setup, &project).await);
+    for folder in [&data, &project] {
+        fs::create_dir(folder).unwrap();
+        for number in 0..600 {
+            fs::write(folder.join(format!("{number:03}")), [7; 100]).unwrap();
+        }
+        back_up(&setup.device, folder, &ignore).await;
+    }
+    let lost = stripes(&setup.world);
+
+    // The next snapshots rewrite only the leaves with each folder and its `SURVIVOR`. The parent lacks the project.
+    let aside = temporary.path().join("aside");
+    fs::rename(&project, &aside).unwrap();
+    fs::write(data.join(SURVIVOR), "new").unwrap();
+    back_up(&setup.device, &data, &ignore).await;
+    fs::rename(&aside, &project).unwrap();
+    fs::write(project.join(SURVIVOR), "new").unwrap();
+    back_up(&setup.device, &project, &ignore).await;
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
@@ -71,7 +69,9 @@ async fn the_retry_after_a_loss_keeps_what_is_left_of_a_related_snapshot() {
     assert_eq!(Vec::from_iter(result.stats.gaps.open().map(|gap| gap.kind)), [GapKind::Cache]);
 
     let state = device.state().await.unwrap();
-    let listed = device.snapshots(&state).await.unwrap().into_iter().find(|listed| listed.id == result.id).unwrap();
+    // The entries of the first two snapshots may be in a lost leaf of the list.
+    let snapshots = readable_snapshots(&device, &state, &ignore).await.unwrap();
+    let listed = snapshots.into_iter().find(|listed| listed.id == result.id).unwrap();
     let reader = device.reader(&state.at(&listed.snapshot));
     reader.ensure_tree_readable().await.unwrap();
     let is_folder = false;
