@@ -7,11 +7,12 @@
 mod nodes;
 mod repair;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use potluck_proto::capacity::shares::{MemberAccount, Shares};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_proto::verdict::shortfall::Reason;
@@ -50,10 +51,20 @@ fn single_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Returns a node's name without quotes, or its short id if it has no name. This is the value of the label "machine",
-/// for use in selectors. The label "name" instead has the form for sentences, with quotes.
-pub(super) fn plain_name(member: &MemberSummary) -> String {
-    member.name.clone().unwrap_or_else(|| member.id.short())
+/// Returns each node's value of the label "machine": its name without quotes, or else its short id. Selectors and
+/// graphs go by this label, so the id follows a name that several nodes have. The label "name" instead has the form for
+/// sentences, with quotes.
+pub(super) fn machine_labels(nodes: &[MemberSummary]) -> BTreeMap<NodeId, String> {
+    let mut name_counts = BTreeMap::<_, usize>::new();
+    for name in nodes.iter().filter_map(|node| node.name.as_ref()) {
+        *name_counts.entry(name).or_default() += 1;
+    }
+    let machine = |node: &MemberSummary| match &node.name {
+        Some(name) if name_counts[name] > 1 => format!("{name} ({})", node.id.short()),
+        Some(name) => name.clone(),
+        None => node.id.short(),
+    };
+    nodes.iter().map(|node| (node.id, single_line(&machine(node)))).collect()
 }
 
 /// Renders the main metrics: the verdict, the stripes, and the space of each vault and node. `age` is the overview's.
@@ -86,7 +97,7 @@ fn render_summary(
 /// Adds the number of stripes in each condition, and the *shortfalls*: the stripes that lack shards, for each reason.
 fn add_stripe_gauges(gauges: &mut Gauges, stripes: &StripeTotals) {
     let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
-    let help = "Stripes by condition; at_risk ones are repaired first, and may still bear a failure.";
+    let help = "Stripes by condition; at_risk ones lack shards, and tolerate at most one more failure.";
     gauges.add("stripes", help, conditions);
     gauges.one(
         "repair_left_seconds",
@@ -115,11 +126,12 @@ fn add_vault_space_gauges(gauges: &mut Gauges, summary: &ClusterOverview) {
 
 /// Adds each node's description, used space and capacity.
 fn add_node_gauges(gauges: &mut Gauges, nodes: &[MemberSummary]) {
+    let machines = machine_labels(nodes);
     let id_label = |node: &MemberSummary| label("id", &node.id.short());
     let description = |node: &MemberSummary| {
         id_label(node)
             .and("name", &single_line(&node.label))
-            .and("machine", &single_line(&plain_name(node)))
+            .and("machine", &machines[&node.id])
             .and("zone", &single_line(&node.zone))
             .and("state", node.state.name())
             .and("reached", &single_line(node.reachability.as_deref().unwrap_or_default()))
@@ -230,11 +242,33 @@ fn is_vault_full(overview: &GatheredOverview, vault: &VaultId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::id::{Digest, NodeId, VaultId};
+    use potluck_proto::id::Digest;
     use potluck_proto::member::MemberTable;
     use potluck_proto::verdict::{MemberState, VaultUsageSummary};
 
     use super::*;
+
+    #[test]
+    fn nodes_of_the_same_name_get_different_labels() {
+        let node = |number: u8, name: &str| MemberSummary {
+            id: NodeId([number; 32]),
+            name: Some(name.into()),
+            label: String::new(),
+            zone: String::new(),
+            state: MemberState::Up,
+            used_bytes: 0,
+            capacity_bytes: 0,
+            reachability: None,
+            software: String::new(),
+        };
+        let nodes = [node(1, "nas"), node(2, "nas"), node(3, "attic")];
+        let mut gauges = cluster_gauges(ClusterId([1; 32]));
+        add_node_gauges(&mut gauges, &nodes);
+        let text = gauges.into_text();
+        let labels = text.split("machine=\"").skip(1).filter_map(|rest| rest.split('"').next());
+        let with_id = |node: &MemberSummary| format!("nas ({})", node.id.short());
+        assert_eq!(Vec::from_iter(labels), [&with_id(&nodes[0]), &with_id(&nodes[1]), "attic"]);
+    }
 
     #[test]
     fn three_hundred_members_and_vaults_fit_300_kb_and_their_text_stays_text() {

@@ -10,7 +10,7 @@ use potluck_proto::verdict::{MemberState, MemberSummary};
 use serde_json::{Value, json};
 
 use super::GatheredOverview;
-use super::gauges::plain_name;
+use super::gauges::machine_labels;
 use crate::monitoring::Monitor;
 
 impl Monitor {
@@ -62,6 +62,7 @@ impl Monitor {
             is_on_this_machine: self.http.is_some_and(|address| address.ip().is_loopback()),
         };
 
+        let machines = machine_labels(&overview.summary.members);
         let mut target_groups = Vec::new();
         for member in overview.summary.members.iter().filter(|member| member.state != MemberState::Lost) {
             let Some(&http_address) = overview.http_addresses.get(&member.id) else { continue };
@@ -70,7 +71,7 @@ impl Monitor {
                 "cluster": table.cluster().short(),
                 "id": member.id.short(),
                 "name": member.label,
-                "machine": plain_name(member),
+                "machine": machines[&member.id],
                 "zone": member.zone,
             });
             target_groups.push(json!({ "targets": [target.to_string()], "labels": labels }));

@@ -3,13 +3,11 @@
 //!
 //! The figures come from the *overview*, which combines the statuses of all nodes.
 
-use std::collections::BTreeMap;
-
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_proto::verdict::{MemberState, MemberSummary};
 use potluck_proto::wire::Work;
 
-use super::{plain_name, single_line};
+use super::machine_labels;
 use crate::monitoring::overview::GatheredOverview;
 
 /// Renders the metrics of all nodes in Prometheus' text format.
@@ -27,23 +25,11 @@ struct LabelledNode<'a> {
     labels: Labels,
 }
 
-/// Gives each node the labels `id` and `machine`. Graphs group by `machine`, so that label must be unique: it is the
-/// node's name, followed by its id if several nodes have that name.
+/// Gives each node the labels `id` and `machine`.
 fn label_nodes(nodes: &[MemberSummary]) -> Vec<LabelledNode<'_>> {
-    let mut name_counts = BTreeMap::<_, usize>::new();
-    for name in nodes.iter().filter_map(|node| node.name.as_ref()) {
-        *name_counts.entry(name).or_default() += 1;
-    }
-
-    let mut labelled_nodes = Vec::new();
-    for summary in nodes {
-        let id = summary.id.short();
-        let name = single_line(&plain_name(summary));
-        let is_name_shared = summary.name.as_ref().is_some_and(|name| name_counts[name] > 1);
-        let machine = if is_name_shared { format!("{name} ({id})") } else { name };
-        labelled_nodes.push(LabelledNode { summary, labels: label("id", &id).and("machine", &machine) });
-    }
-    labelled_nodes
+    let machines = machine_labels(nodes);
+    let labels = |node: &MemberSummary| label("id", &node.id.short()).and("machine", &machines[&node.id]);
+    nodes.iter().map(|summary| LabelledNode { summary, labels: labels(summary) }).collect()
 }
 
 /// Adds whether and since when each node is away, and its part of the ring.
