@@ -1,5 +1,8 @@
 # Severity `page` should wake somebody; `look` can wait until morning. Each alert links to its section of RUNBOOK.md.
 # Set the external label `potluck_docs` to the address of the folder where you publish that file, with a final slash.
+#
+# Prometheus restarts an alert's `for` if its expression is empty once, and many connections drop each night. So every
+# alert that waits for a day or more bridges such a gap with `last_over_time`.
 groups:
   - name: potluck
     rules:
@@ -18,10 +21,14 @@ groups:
       - record: potluck:witness
         expr: potluck:fresh == on (cluster) group_left () max by (cluster) (potluck:fresh)
 
+      # A text that changes while Prometheus restarts gets no staleness marker, and stands beside the new one for five
+      # minutes. So only the text of the latest scrape counts.
       - record: potluck:verdict
         expr: >-
           (potluck_cluster_verdict == 1 and on (job, instance) potluck:witness)
-          * on (job, instance) group_left (text, advice) potluck_cluster_verdict_info
+          * on (job, instance) group_left (text, advice)
+          (potluck_cluster_verdict_info and timestamp(potluck_cluster_verdict_info)
+          == on (cluster, job, instance) group_left () timestamp(potluck_cluster_majority))
 
       # Older targets lack the label `machine`.
       - record: potluck:member
@@ -30,6 +37,13 @@ groups:
           (potluck_cluster_member_info{machine!=""} and on (job, instance) potluck:witness == 1)
           or on (cluster, id, state)
           group by (cluster, id, name, state) (potluck_cluster_member_info and on (job, instance) potluck:witness == 1)
+
+      # How many nodes can be reached from outside, if some others cannot.
+      - record: potluck:open_nodes
+        expr: >-
+          count by (cluster) (group by (cluster, id)
+          (potluck_cluster_member_info{reached=~"direct|mapped"} and on (job, instance) potluck:witness == 1))
+          and on (cluster) potluck_cluster_member_info{reached=~"punched|relayed"}
 
       # Older nodes report a risk without its size. That counts as one byte. A missing quorum is no such risk.
       - record: potluck:at_risk_bytes
@@ -88,10 +102,7 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknoquorum"
 
       - alert: PotluckSingleDoor
-        expr: >-
-          count by (cluster) (group by (cluster, id)
-          (potluck_cluster_member_info{reached=~"direct|mapped"} and on (job, instance) potluck:witness == 1)) == 1
-          and on (cluster) potluck_cluster_member_info{reached=~"punched|relayed"}
+        expr: last_over_time(potluck:open_nodes[1h]) == 1
         for: 1d
         labels:
           severity: look
@@ -167,7 +178,10 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknodedown"
 
       - alert: PotluckMembersUnreachable
-        expr: potluck:member{state="away"} unless on (cluster, id) potluck:member{state!="away"}
+        # While no target reaches a majority, which may last a night, a node that was away is taken to be still away.
+        expr: >-
+          (potluck:member{state="away"} unless on (cluster, id) potluck:member{state!="away"})
+          or (last_over_time(potluck:member{state="away"}[12h]) unless on (cluster) potluck:witness == 1)
         for: 2d
         labels:
           severity: look
@@ -243,7 +257,7 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckrepairneedsyou"
 
       - alert: PotluckFewZones
-        expr: max by (cluster) (potluck_few_zones) > 0
+        expr: max by (cluster) (last_over_time(potluck_few_zones[1h])) > 0
         for: 1d
         labels:
           severity: look
@@ -313,7 +327,7 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmemberlate"
 
       - alert: PotluckMemberWeak
-        expr: max by (cluster, vault, member) (potluck_cluster_vault_may_fail) == 0
+        expr: max by (cluster, vault, member) (last_over_time(potluck_cluster_vault_may_fail[1h])) == 0
         for: 1d
         labels:
           severity: look
@@ -368,3 +382,7 @@ groups:
           summary: "{{ $labels.instance }}: no run of {{ or $labels.profile `its profile` }} has succeeded for two days"
           description: "See the output of its last `potluck run`: `journalctl --user -u 'potluck*'`."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckbackupoverdue"
+
+      # This must be the last rule. The dashboard lists only the alerts of the last complete evaluation.
+      - record: potluck:evaluated
+        expr: vector(time())

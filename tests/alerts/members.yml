@@ -176,3 +176,24 @@ tests:
               summary: "90% of the offered space is taken"
               description: "Add a node before repair runs out of room."
               runbook_url: RUNBOOK.md#potluckclusterfillsup
+
+  - name: no majority for eight hours each night, while one node stays away and another returns for an hour each day
+    interval: 1h
+    input_series:
+      - series: 'potluck_cluster_majority{cluster="home",instance="a"}'
+        values: 1x15 0x7 1x15 0x7 1x15 0x7 1x3
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x75 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="away"}'
+        values: 1x72
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="d1",name="den",state="away"}'
+        values: 1x14 _ 1x22 _ 1x22 _ 1x11
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="d1",name="den",state="up"}'
+        values: _x15 1 _x23 1 _x23 1
+    promql_expr_test:
+      # It has fired without a break since the end of the second day.
+      - expr: sum by (name) (count_over_time(ALERTS{alertname="PotluckMembersUnreachable",alertstate="firing"}[3d]))
+        eval_time: 70h
+        exp_samples: [{ labels: '{name="barn"}', value: 23 }]
+    alert_rule_test:
+      # It was evicted.
+      - { alertname: PotluckMembersUnreachable, eval_time: 73h, exp_alerts: [] }

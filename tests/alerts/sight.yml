@@ -166,3 +166,19 @@ tests:
               description: "While it is away, a machine that starts cannot find the others. Open a port for a second."
               runbook_url: RUNBOOK.md#potlucksingledoor
       - { alertname: PotluckSingleDoor, eval_time: 27h, exp_alerts: [] }
+
+  - name: the alerts that wait for a day survive a failed scrape
+    interval: 10m
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x70 _ 1x80 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x70 _ 2x80 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="1",reached="direct"}'
+        values: 1x70 _ 1x80
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="2",reached="punched"}'
+        values: 1x70 _ 1x80
+      - { series: 'potluck_cluster_vault_may_fail{cluster="home",instance="a",vault="1"}', values: 0x70 _ 0x80 }
+      - { series: 'potluck_few_zones{cluster="home",instance="a"}', values: 1x70 _ 1x80 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"Potluck(SingleDoor|MemberWeak|FewZones)",alertstate="firing"})
+        eval_time: 25h
+        exp_samples: [{ labels: "{}", value: 3 }]
