@@ -21,6 +21,20 @@ try {
   const { start, end } = await (await answered).json();
   assert(end - start < 900, `the graphs span ${end - start} s`);
   await shows("Space", /Nowoffered \d+ GB/);
+
+  // One query fails.
+  await page.route("**/panels/*", async (route) => {
+    const json = await (await route.fetch()).json();
+    Object.assign(json.panels[0].targets[0], { result: [], error: "found duplicate series" });
+    await route.fulfill({ json });
+  });
+  await page.locator("#panels:has(svg) section:not(.green)", { hasText: "Not known. Found duplicate series." }).waitFor();
+
+  // The connection stalls, and a minute passes.
+  await new Promise((resolve) => page.route("**/panels/*", resolve));
+  await page.clock.setFixedTime(Date.now() + 60_000);
+  await says(page, "said", "does not answer");
+  assert.equal(await page.locator("section").count(), 0);
 } finally {
   await browser.close();
 }

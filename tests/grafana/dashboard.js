@@ -52,7 +52,8 @@ test("a tile is green only while its figure is good", () => {
     [tiles[0].title]: { 0: "blue", 1: "green", 2: "orange", 3: "red" },
     "Can everybody back up?": { 0: "green", 1: "orange" },
     "Whose backups are late?": { 0: "green", 1: "orange" },
-    "Who is away?": { 0: "green", 1: "blue" },
+    "Who is away?": { 0: "green", 1: "blue", 2: "orange" },
+    "Firing alerts": { 0: "blue", 1: "orange", 2: "red" },
     "How far is repair?": { 0: "green", 1: "blue" },
     "When is repair done?": { 0: "green", 1: "blue", 2: "orange" },
     "Cannot be read": { 0: "green", 1: "red" },
@@ -87,6 +88,8 @@ test("no curve has the name of a tile that counts something else", () => {
   const plain = (name) => name.toLowerCase().replaceAll("_", " ");
   const conditions = overridden(stripes, "color").map(({ matcher }) => matcher.options);
   assert.ok(conditions.includes("at_risk"));
+  // Stripes of any condition may be waiting.
+  assert.doesNotMatch(names.map(({ value }) => value).join(), /repair/);
   for (const name of conditions) {
     const frame = data.createDataFrame({ fields: [{ name, type: data.FieldType.number, values: [12] }] });
     const fits = ({ matcher }) => data.getFieldMatcher(matcher)(frame.fields[0], frame, [frame]);

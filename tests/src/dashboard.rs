@@ -112,11 +112,14 @@ pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
 /// Expands the variables in `expr` as Grafana does when this cluster and all nodes are selected.
 pub fn expand(expr: &str, cluster: &str) -> String {
     let timed = expr.replace("$__rate_interval", "10s").replace("$__interval", "5s");
-    timed.replace("$cluster", cluster).replace("$node", ".*")
+    timed.replace("$max_age", "150").replace("$cluster", cluster).replace("$node", ".*")
 }
 
 /// Metrics that `potluck run` exports, and nodes do not.
 const RUN: [&str; 2] = ["potluck_run_success_time_seconds", "potluck_run_end_time_seconds"];
+
+/// Series that Prometheus makes itself.
+const PROMETHEUS_OWN: [&str; 2] = ["up", "ALERTS"];
 
 /// Labels that Prometheus and `/sd` give to a target.
 const TARGET: [&str; 5] = ["instance", "job", "cluster", "name", "machine"];
@@ -129,7 +132,7 @@ pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
     for (name, rest) in names(&query.expr) {
         any = true;
         let Some(metric) = find(name, known) else {
-            if name != "up" && !RUN.contains(&name) {
+            if !PROMETHEUS_OWN.contains(&name) && !RUN.contains(&name) {
                 faults.push(format!("there is no metric {name}"));
             }
             continue;
@@ -190,7 +193,7 @@ fn names(expr: &str) -> Vec<(&str, &str)> {
         let word = &rest[start..];
         let end = word.find(|c| !in_name(c)).unwrap_or(word.len());
         let (name, behind) = word.split_at(end);
-        if name.starts_with("potluck_") || name.starts_with("potluck:") || name == "up" {
+        if name.starts_with("potluck_") || name.starts_with("potluck:") || PROMETHEUS_OWN.contains(&name) {
             found.push((name, behind));
         }
         rest = behind;

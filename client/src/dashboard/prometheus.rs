@@ -1,6 +1,5 @@
 //! Configures and starts a local Prometheus server for the dashboard, and queries that or an existing one.
 
-use std::fmt;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -9,16 +8,20 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use ureq::Agent;
+use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 
 use crate::os::Group;
 
 const RULES: &str = include_str!("alerts.yml");
 const _: () = assert!(RULES.len() > 1000, "this checkout lacks symbolic links: set git's core.symlinks");
+
+/// A series that every scrape contains.
+pub(super) const BASE_SERIES: &str = r#"potluck_cluster_majority{cluster="$cluster"}"#;
 
 /// The maximum number of points in a graph.
 const MAX_POINTS: u64 = 180;
@@ -93,13 +96,21 @@ impl ClusterLabel {
     pub(crate) fn of(id: String) -> Self {
         Self { name: "cluster", id }
     }
-}
 
-impl fmt::Display for ClusterLabel {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}=\"{}\"", self.name, self.id)
+    /// Puts this label in place of the variable `$cluster` in a query of the Grafana dashboard.
+    pub(super) fn insert_into(&self, query: &str) -> String {
+        let Self { name, id } = self;
+        // The second form also selects the series that lack the label.
+        query
+            .replace(r#"cluster="$cluster""#, &format!(r#"{name}="{id}""#))
+            .replace(r#"cluster=~"$cluster|""#, &format!(r#"{name}=~"{id}|""#))
     }
 }
+
+/// Prometheus runs, but could not evaluate one query.
+#[derive(Debug, thiserror::Error)]
+#[error("Prometheus has refused the query: {0}")]
+pub(super) struct QueryRefused(String);
 
 /// A client for one Prometheus server.
 pub(crate) struct Prometheus {
@@ -142,7 +153,7 @@ impl Prometheus {
         // Prometheus renames a node's label if the operator has given the target a label of the same name.
         for name in ["cluster", "exported_cluster"] {
             let label = ClusterLabel { name, id: id.into() };
-            if !self.query(&format!("potluck_cluster_majority{{{label}}}"), None)?[0].is_null() {
+            if !self.query(&label.insert_into(BASE_SERIES), None)?[0].is_null() {
                 return Ok(Some(label));
             }
         }
@@ -183,21 +194,23 @@ impl Prometheus {
         let path = if period.is_some() { "query_range" } else { "query" };
         let times = period.map(|Period { start, end, step }| [("start", start), ("end", end), ("step", step)]);
         let times = times.into_iter().flatten().map(|(name, seconds)| (name, seconds.to_string()));
-        let ask = || {
-            let mut answer = self
-                .agent
-                .post(format!("{}/api/v1/{path}", self.url))
-                .send_form(times.chain([("query", query.into())]))?;
-            // ureq reads at most 10 MB.
-            let mut answer: Value = serde_json::from_slice(&answer.body_mut().read_to_vec()?)?;
-            answer.pointer_mut("/data/result").map(Value::take).filter(Value::is_array).context("it has sent no series")
-        };
-        ask().map_err(|error: anyhow::Error| match error.downcast_ref() {
-            Some(ureq::Error::StatusCode(401 | 403)) => anyhow!(
-                "{} wants a name and a password, or refuses these. Give them as http://NAME:PASSWORD@HOST:PORT",
-                self.address()
-            ),
-            _ => error.context(format!("no Prometheus answers at {}", self.address())),
-        })
+        let request = self.agent.post(format!("{}/api/v1/{path}", self.url));
+        let no_answer = || format!("no Prometheus answers at {}", self.address());
+        let request = request.config().http_status_as_error(false).build();
+        let mut response = request.send_form(times.chain([("query", query.into())])).with_context(no_answer)?;
+        let status = response.status();
+        ensure!(
+            status != StatusCode::UNAUTHORIZED && status != StatusCode::FORBIDDEN,
+            "{} wants a name and a password, or refuses these. Give them as http://NAME:PASSWORD@HOST:PORT",
+            self.address()
+        );
+        // ureq reads at most 10 MB.
+        let body = response.body_mut().read_to_vec().with_context(no_answer)?;
+        let mut answer: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if let Some(reason) = answer["error"].as_str() {
+            bail!(QueryRefused(reason.into()));
+        }
+        let series = answer.pointer_mut("/data/result").map(Value::take).filter(Value::is_array);
+        series.with_context(|| format!("{}: it has sent no series (HTTP status {status})", no_answer()))
     }
 }

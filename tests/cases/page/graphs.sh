@@ -64,7 +64,8 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
     eventually eval "potluck status | grep 'Yes. Any two machines'"
     potluck check
     agrees 'How far is repair?' Nothing 'Can everybody back up?' Yes Backups yes2 \
-        'When is repair done?' 'It is done' 'The ring' '4 of 4.*1 lost' "Repair’s rate" 'B/s'
+        'When is repair done?' 'It is done' 'The ring' '4 of 4.*1 lost: garage' "Repair’s rate" 'B/s' \
+        'Who is away?' 'garage \(lost\)' Machines 'garagelost[^–]*–––' 'Firing alerts' 'None|Potluck[A-Z]'
     same "$(potluck stat --json --snapshot latest "$here/f/1" | jq -c '.pieces | [.may_fail, (.holders | length)]')" '[2,4]'
     for n in 900 86400 2592000; do has_lacked_shards "$n"; done
 

@@ -34,14 +34,34 @@ fn promtool_accepts_configurations_and_rules() {
     }
 }
 
-fn cases() -> std::io::Result<Vec<PathBuf>> {
-    fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts"))?.map(|entry| Ok(entry?.path())).collect()
+fn cases(folder: &str) -> std::io::Result<Vec<PathBuf>> {
+    fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder))?.map(|entry| Ok(entry?.path())).collect()
 }
 
 #[test]
 #[ignore = "needs Prometheus"]
 fn alerts_fire_when_they_should_and_only_then() {
-    cases().unwrap().iter().for_each(|file| promtool(["test", "rules"], file).unwrap());
+    cases("alerts").unwrap().iter().for_each(|file| promtool(["test", "rules"], file).unwrap());
+}
+
+#[test]
+#[ignore = "needs Prometheus"]
+fn panels_show_only_what_is_current_and_known() {
+    let queries = dashboard().unwrap();
+    let insert_query = |line: &str| {
+        let Some(panel) = line.strip_prefix("      - panel: ") else { return format!("{line}\n") };
+        let (title, number) = panel.split_once('/').unwrap_or((panel, "1"));
+        let mut of_panel = queries.iter().filter(|query| query.title == title);
+        let query = of_panel.nth(number.parse::<usize>().unwrap() - 1).unwrap();
+        format!("      - expr: {}\n", serde_json::json!(expand(&query.expr, "home")))
+    };
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("rules.yml"), rule_file().unwrap()).unwrap();
+    for file in cases("panels").unwrap() {
+        let copy = folder.path().join(file.file_name().unwrap());
+        fs::write(&copy, String::from_iter(fs::read_to_string(file).unwrap().lines().map(insert_query))).unwrap();
+        promtool(["test", "rules"], &copy).unwrap();
+    }
 }
 
 #[test]
@@ -53,7 +73,7 @@ fn every_alert_has_both_kinds_of_test_and_a_section_of_the_runbook() {
     };
     let all = BTreeSet::from_iter(alerts().unwrap().into_iter().map(|alert| alert.title));
     assert!(all.len() > 20, "{all:?}");
-    let cases: String = cases().unwrap().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+    let cases: String = cases("alerts").unwrap().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     let runbook = fs::read_to_string(deploy().join("RUNBOOK.md")).unwrap();
     let link = |name: &str| format!("RUNBOOK.md#{}\"", name.to_lowercase());
     for (what, found) in [
@@ -72,7 +92,10 @@ fn the_dashboard_begins_with_the_verdict_and_shows_one_cluster_whatever_its_jobs
     assert_eq!([&queries[0].title, &queries[1].title], ["Is the stored data safe?", "Can everybody back up?"]);
     for query in queries {
         let count = |word| query.expr.matches(word).count();
-        assert!(count("job") == 0 && count("potluck") == count("$cluster"), "{query:?}");
+        assert!(
+            count("job") == 0 && count("potluck_") + count("potluck:") + count("ALERTS") == count("$cluster"),
+            "{query:?}"
+        );
     }
 }
 

@@ -32,7 +32,7 @@ const pointsOf = (samples, { start, step }) => new Map(samples.map(([time, value
  */
 function curvesOf(panel, board) {
   const rank = (/** @type {string} */ name) => panel.fieldConfig.overrides.findIndex(({ matcher }) => matcher.options === name);
-  const machines = board.absences.map(({ metric }) => metric.machine).sort();
+  const machines = board.absences.result.map(({ metric }) => metric.machine).sort();
   const series = seriesOf(panel).sort((one, other) => rank(one.name) - rank(other.name) || one.name.localeCompare(other.name));
   const all = series.map(({ name, metric, values = [] }, at) => {
     const { displayName, color } = fieldOf(panel, name);
@@ -59,7 +59,7 @@ const isStacked = (/** @type {Panel} */ panel) => panel.fieldConfig.defaults.cus
 function marksOf(board) {
   /** @type {Map<string, Mark>} */
   const marks = new Map();
-  for (const { metric, values = [] } of board.absences) {
+  for (const { metric, values = [] } of board.absences.result) {
     let before;
     for (const [at, value] of pointsOf(values, board)) {
       if (before !== undefined && value !== before) {

@@ -1,11 +1,15 @@
 // Lays Grafana's panels out, draws its tiles and tables, and keeps all of them current.
 /** @import { Board, Field, Panel, Series } from "./types" */
-import { Failure, attempt, capital, make, part, typed } from "../../web_ui/web/dom.js";
+import { attempt, capital, fill, make, part, typed } from "../../web_ui/web/dom.js";
 import { colourAt, fieldOf, format, numberOf, seriesOf } from "./fields.js";
 import { graph } from "./graph.js";
 import { ring } from "./ring.js";
 
 const REFRESH_MS = 3000;
+
+/** Figures leave the screen if no newer ones come within this time. It leaves room for one query that times out. */
+const STALE_MS = 20_000;
+const STALLED = "The dashboard does not answer, so nothing is known about the cluster. This page keeps trying.";
 
 /** How long the answer to a demo's button stays. */
 const NEWS_MS = 30_000;
@@ -17,13 +21,20 @@ const period = typed("period", HTMLSelectElement);
 
 /** @type {Board | null} */
 let shown = null;
+let shownAt = 0;
+let round = new AbortController();
+let roundTimer = 0;
 let pointerX = 0;
 let newsTimer = 0;
+
+const errorOf = (/** @type {Panel} */ { targets }) => targets.find(({ error }) => error)?.error;
 
 /** @param {Panel} panel */
 function stat(panel) {
   const texts = seriesOf(panel).map((it) => (panel.options.textMode === "name" ? it.name : format(numberOf(it), panel.fieldConfig.defaults)));
-  return [make("p", { className: "figure" }, texts.sort().join(", ") || "no data")];
+  // A name with a colon is a statement, and gets a line of its own.
+  const separator = texts.some((text) => text.includes(": ")) ? "\n" : ", ";
+  return [make("p", { className: "figure" }, texts.sort().join(separator) || "no data")];
 }
 
 /**
@@ -36,7 +47,7 @@ function cell(value, field) {
     const colour = field.mappings?.[0]?.options[value]?.color;
     return [colour ? make("span", { className: `dot ${colour}` }) : "", make("bdi", {}, value)];
   }
-  if (field["custom.cellOptions"]?.type !== "gauge") return [format(value, field)];
+  if (field["custom.cellOptions"]?.type !== "gauge" || Number.isNaN(value)) return [format(value, field)];
   const filled = make("span", { className: colourAt(value, field) });
   filled.style.width = `${100 * value}%`;
   return [make("span", { className: "gauge" }, make("span", { className: "bar" }, filled), format(value, field))];
@@ -66,6 +77,18 @@ function table(panel) {
   return [make("table", {}, make("thead", {}, head), make("tbody", {}, ...body))];
 }
 
+/**
+ * A panel's content, or why it cannot be shown. A part of its figures could mislead.
+ * @param {Panel} panel
+ * @param {Board} board
+ * @param {number} width In pixels.
+ */
+function contentOf(panel, board, width) {
+  const error = errorOf(panel);
+  if (error) return [make("p", { className: "failure", title: error }, `Not known. ${capital(error)}.`)];
+  return { stat, table, timeseries: graph, piechart: ring }[panel.type](panel, board, width);
+}
+
 /** @param {Board} board */
 function draw(board) {
   shown = board;
@@ -75,7 +98,7 @@ function draw(board) {
     const id = `panel-${panel.id}`;
     const section = document.getElementById(id) ?? part("panels").appendChild(make("section", { id }));
     const worst = Math.max(...seriesOf(panel).map(numberOf));
-    section.className = `${panel.type} ${colourAt(worst, panel.fieldConfig.defaults)}`;
+    section.className = `${panel.type} ${errorOf(panel) ? "" : colourAt(worst, panel.fieldConfig.defaults)}`;
     section.style.setProperty("--columns", String(panel.gridPos.w));
     if (!section.firstChild) section.append(make("h2", { title: panel.description }, panel.title), make("div", {}));
     return { panel, body: section.children[1] };
@@ -83,22 +106,61 @@ function draw(board) {
   for (const { panel, body } of placed) {
     if (!body) continue;
     const isPointedAt = body.querySelector("svg:hover") !== null;
-    body.replaceChildren(...{ stat, table, timeseries: graph, piechart: ring }[panel.type](panel, board, body.clientWidth));
+    body.replaceChildren(...contentOf(panel, board, body.clientWidth));
     if (isPointedAt) body.querySelector("svg")?.dispatchEvent(new PointerEvent("pointermove", { clientX: pointerX }));
     // The keyboard must be able to scroll a long table.
     if (panel.type === "table") body.setAttribute("tabindex", "0");
   }
 }
 
-/** Old figures never stay on the screen. */
-const refresh = () => attempt("said", async () => {
-  const response = await fetch(`/panels/${period.value}`).catch(() => null);
-  if (response?.ok) return draw(await response.json());
+/**
+ * Takes all figures off the screen.
+ * @param {string} reason
+ */
+function withdraw(reason) {
   shown = null;
   part("panels").replaceChildren();
-  throw new Failure(response ? `${capital(await response.text())}.` : "The dashboard has ended.");
-});
+  fill("said", reason);
+}
 
+/** Timers stand still while a laptop sleeps, so this goes by the clock. */
+const isStale = (/** @type {number} */ ms) => Math.abs(Date.now() - ms) > STALE_MS;
+
+/**
+ * The figures, or why there are none.
+ * @param {AbortSignal} signal
+ * @returns {Promise<Board | string>}
+ */
+async function ask(signal) {
+  const askedAt = Date.now();
+  try {
+    const response = await fetch(`/panels/${period.value}`, { signal });
+    const answer = response.ok ? await response.json() : `${capital(await response.text())}.`;
+    return isStale(askedAt) ? STALLED : answer;
+  } catch {
+    return signal.aborted ? STALLED : "The dashboard has ended.";
+  }
+}
+
+async function refresh() {
+  clearTimeout(roundTimer);
+  round.abort();
+  const own = (round = new AbortController());
+  if (shown && isStale(shownAt)) withdraw("Asking for current figures…");
+  if (document.hidden) return;
+  roundTimer = window.setTimeout(() => own.abort(), STALE_MS);
+  const answer = await ask(own.signal);
+  if (own !== round) return;
+  clearTimeout(roundTimer);
+  roundTimer = window.setTimeout(refresh, REFRESH_MS);
+  if (typeof answer === "string") return withdraw(answer);
+  shownAt = Date.now();
+  fill("said", answer.absences.error ? `The graphs do not mark absences. ${capital(answer.absences.error)}.` : "");
+  draw(answer);
+}
+
+setInterval(() => shown && !document.hidden && isStale(shownAt) && withdraw(STALLED), 500);
+document.addEventListener("visibilitychange", refresh);
 period.onchange = refresh;
 addEventListener("pointermove", ({ clientX }) => (pointerX = clientX));
 addEventListener("resize", () => shown && draw(shown));
@@ -110,7 +172,4 @@ for (const [id, news] of Object.entries({ kill: "A node is dead.", revive: "The 
     return response.ok ? `${news} The figures below follow within half a minute.` : "The demo is still busy.";
   });
 }
-for (;;) {
-  if (!document.hidden) await refresh();
-  await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
-}
+await refresh();

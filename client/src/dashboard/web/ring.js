@@ -43,13 +43,18 @@ const slice = ({ from, to }, { inner, outer }, colour, title) =>
   shape("path", { class: `slice ${colour}`, d: `M${arc(from, to, outer)}L${arc(to, from, inner)}Z` }, shape("title", {}, title));
 
 /**
+ * Shortens a name. If an id follows it to tell it from a namesake, the start of that id stays.
  * @param {string} name
  * @param {number} room In the drawing's units.
  */
 function shortened(name, room) {
   const letters = [...name];
   const most = Math.floor(room / LETTER);
-  return letters.length <= most ? name : `${letters.slice(0, most - 1).join("")}…`;
+  const id = /\(([0-9a-f]{4})[0-9a-f]{4}\)$/.exec(name)?.[1] ?? "";
+  if (letters.length <= most) return name;
+  const start = id ? letters.slice(0, -" (12345678)".length) : letters;
+  const fitting = most - id.length - 1;
+  return `${start.slice(0, fitting).join("")}${start.length > fitting ? "…" : " "}${id}`;
 }
 
 /**
@@ -110,7 +115,10 @@ export function ring(panel) {
     ...machines.map((it) => slice(it, MACHINES, it.colour, `${it.machine} in ${it.zone}: ${it.state}, ${percent(it.part)} of the ring`)), ...labels,
     shape("text", { class: "centre", "text-anchor": "middle", y: 2 }, `${answering} of ${machines.length}`),
     shape("text", { "text-anchor": "middle", y: 20 }, "machines answer"));
+  // A lost machine has no slice, so the legend names it.
+  const lost = all.filter(({ state }) => state === "lost").map(({ machine }) => machine).join(", ");
   const states = [...new Map(all.map(({ state, colour }) => [state, colour]))].map(([state, colour]) =>
-    make("span", {}, make("span", { className: `dot ${colour}` }), `${all.filter((it) => it.state === state).length} ${state}`));
+    make("span", {}, make("span", { className: `dot ${colour}` }), `${all.filter((it) => it.state === state).length} ${state}`,
+      state === "lost" ? make("bdi", {}, `: ${lost}`) : ""));
   return [drawing, make("p", { className: "legend" }, ...states, make("span", { className: "quiet" }, `in ${count(zones.length, "zone")}`))];
 }

@@ -5,6 +5,8 @@ type Sample = [number, string];
 
 export interface Series { metric: Record<string, string>; value?: Sample; values?: Sample[] }
 
+export interface Answer { result: Series[]; error?: string }
+
 export interface Field {
   unit?: string;
   displayName?: string;
@@ -17,7 +19,7 @@ export interface Field {
 
 export interface Panel {
   id: number; type: "stat" | "table" | "timeseries" | "piechart"; title: string; description: string; gridPos: { w: number };
-  targets: { refId: string; legendFormat: string; result: Series[] }[];
+  targets: (Answer & { refId: string; legendFormat: string })[];
   options: { textMode?: string };
   transformations?: { options: { renameByName?: Record<string, string>; indexByName?: Record<string, number> } }[];
   fieldConfig: {
@@ -26,7 +28,7 @@ export interface Panel {
   };
 }
 
-export interface Board { panels: Panel[]; absences: Series[]; start: number; end: number; step: number; is_demo: boolean }
+export interface Board { panels: Panel[]; absences: Answer; start: number; end: number; step: number; is_demo: boolean }
 
 /** Its points go by the number of their step. */
 export interface Curve { name: string; colour: string; points: Map<number, number> }
