@@ -3,7 +3,6 @@
 //! Everything here is a function of its arguments: nothing reads a clock, a disk or a socket. The crates `potluck-sys`
 //! and `potluck-net` have the system calls and the transport. FORMAT.md defines every stored or signed byte.
 
-pub mod backoff;
 pub mod capacity;
 pub mod cert;
 pub mod clocks;

@@ -12,7 +12,7 @@ use potluck_engine::session::Session;
 use potluck_engine::volume::settings::VolumeSettings;
 use potluck_engine::volume::staging::{Staging, UploadScope};
 use potluck_engine::volume::takeover::Takeover;
-use potluck_proto::backoff::Backoff;
+use potluck_sys::backoff::Backoff;
 use tokio::sync::mpsc;
 
 use super::control::ControlRequest;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::backoff::{Backoff, with_jitter};
+use potluck_sys::backoff::{Backoff, with_jitter};
 use tokio::time::Instant;
 
 /// The wait before the first repeat. It doubles with each further one.

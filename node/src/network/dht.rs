@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_net::dht::{Announcer, Dht};
-use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::records::advertisement::{is_global, is_global_ipv4};
+use potluck_sys::backoff::Backoff;
 use potluck_sys::durable;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

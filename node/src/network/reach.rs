@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_net::ReachabilityTest;
-use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::peer::Peer;
 use potluck_proto::records::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Reachability, is_global};
 use potluck_proto::wire;
+use potluck_sys::backoff::Backoff;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

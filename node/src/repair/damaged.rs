@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::backoff::Backoff;
 use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
+use potluck_sys::backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -13,10 +13,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use potluck_proto::backoff::{Backoff, with_jitter};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::peer::RouteHints;
 use potluck_proto::sync::Mutex;
+use potluck_sys::backoff::{Backoff, with_jitter};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use potluck_proto::backoff::Backoff;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS, MINUTE_MS};
+use potluck_sys::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::{AgentJournal, AgentSettings, RunOutcome};

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::backoff::Backoff;
+use potluck_sys::backoff::Backoff;
 
 use super::rebase::IfUnreadable;
 use super::{BaseState, Staging, Volume, VolumeContent};

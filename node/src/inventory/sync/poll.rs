@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
 use potluck_proto::wire::{HoldingsReply, reply, request};
+use potluck_sys::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CALL_TIMEOUT, InventorySync, for_each_due, serve};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::backoff::Backoff;
+use potluck_sys::backoff::Backoff;
 use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

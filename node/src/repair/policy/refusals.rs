@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use potluck_proto::backoff::Backoff;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, MemberTable};
 use potluck_proto::sync::Mutex;
+use potluck_sys::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::store::VaultTag;

@@ -18,8 +18,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck_proto::backoff::Backoff;
 use potluck_proto::id::NodeId;
+use potluck_sys::backoff::Backoff;
 use tokio::time::Instant;
 
 /// Most stripes that are at helpers at once. A writer keeps two more in flight, so the uplink never waits for a helper.

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::backoff::Backoff;
+use potluck_sys::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::{LARGE_BACKLOG_BYTES, MAX_RETRY_DELAY, QUIET_PERIOD};
