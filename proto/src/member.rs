@@ -359,6 +359,12 @@ impl MemberTable {
         }
     }
 
+    /// Returns when the cluster key evicted `node`, in milliseconds since 1970.
+    pub(crate) fn evicted_at_ms(&self, node: &NodeId) -> Option<u64> {
+        let statement = self.removals.get(node)?;
+        (statement.reason == RemovalReason::Evicted).then_some(statement.issued_ms)
+    }
+
     /// Whether a node may get new shards: it is a member that is neither full nor leaving.
     #[must_use]
     pub fn takes_shards(&self, node: &NodeId) -> bool {

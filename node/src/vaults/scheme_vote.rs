@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::capacity::cluster::{CapacityModel, VOTERS_LIMIT};
+use potluck_proto::capacity::cluster::{CapacityModel, SUCCESSOR_WAIT, VOTERS_LIMIT, awaits_successor};
 use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,8 +27,6 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two checks. Usage and peer scores change without any change of the member table.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long votes wait for the *successor* of a lost node, the new node that its owner sets up instead.
-const SUCCESSOR_WAIT: Duration = Duration::from_secs(3600);
 /// A change of scheme that the usage reports have ruled out is checked again after this time, or when the ring changes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -89,7 +87,7 @@ impl Voter {
 
     /// Publishes the vote that follows from `model`, unless voting must wait.
     fn vote(&mut self, vaults: &Vaults, model: &CapacityModel, view: &View) {
-        if awaits_successor(view, vaults.ctx.now_ms()) {
+        if awaits_successor(&view.table, vaults.ctx.now_ms()) {
             self.awaiting_successor_since.get_or_insert_with(Instant::now);
         } else {
             self.awaiting_successor_since = None;
@@ -172,25 +170,6 @@ fn voter_count(view: &View) -> usize {
 /// Returns whether a node's vote counts. While there are enough vetted nodes, only theirs do.
 fn is_voter(view: &View, node: &NodeId) -> bool {
     !view.can_avoid_new_nodes() || view.is_vetted(node)
-}
-
-/// Returns whether a node was replaced or just reported lost, and its successor does not run yet.
-///
-/// Votes then wait for up to `SUCCESSOR_WAIT`. For example, when one of five nodes is replaced, the ring briefly has
-/// four. A scheme for four nodes would stay in force after the fifth has joined.
-fn awaits_successor(view: &View, now_ms: u64) -> bool {
-    let table = &view.table;
-    let recent_reports = table
-        .losses()
-        .reported_lost()
-        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < SUCCESSOR_WAIT.as_millis());
-    let mut lost_nodes: Vec<_> = table.admin_records().replaced_nodes().map(|(node, _)| node).collect();
-    lost_nodes.extend(recent_reports.map(|report| report.record.node()));
-    let mut zones = lost_nodes.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
-    // A person's nodes share a zone, so any other node in the lost node's zone counts as its successor.
-    let has_remaining_node =
-        |zone: &str| table.records().any(|record| record.cert.zone() == zone && !lost_nodes.contains(&record.node()));
-    zones.any(|zone| !has_remaining_node(zone))
 }
 
 /// Returns the cluster's capacity model with the nodes' usage added, or `None` unless most voters report their usage.

@@ -29,6 +29,7 @@ mod limits;
 mod offer_estimate;
 mod preview;
 mod preview_text;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod transitions;
@@ -41,6 +42,7 @@ pub use self::changes::ClusterChange;
 use self::limits::MemberLimits;
 pub use self::offer_estimate::OfferEstimate;
 pub use self::preview::{ChangePreview, MemberCapacity, NeededDisks};
+pub use self::succession::{SUCCESSOR_WAIT, awaits_successor};
 pub use self::voting::{SchemeChoiceError, VOTERS_LIMIT};
 use super::planner::{SchemePlanner, replication_scheme};
 use super::shares;

@@ -30,6 +30,7 @@ pub struct RemovalStatement {
     pub(super) cluster: ClusterId,
     pub(super) node: NodeId,
     pub(super) reason: RemovalReason,
+    pub(super) issued_ms: u64,
     pub(super) bytes: Bytes,
 }
 
@@ -50,7 +51,8 @@ impl RemovalStatement {
             .u8(kind)
             .u64(generation)
             .u64(issued_ms);
-        Self { cluster: cluster_id, node, reason, bytes: seal(encoder, SignatureContext::RemovalStatement, cluster) }
+        let bytes = seal(encoder, SignatureContext::RemovalStatement, cluster);
+        Self { cluster: cluster_id, node, reason, issued_ms, bytes }
     }
 
     /// Reads a statement and checks its signature by the cluster key that it names.
@@ -61,7 +63,7 @@ impl RemovalStatement {
         let node = decoder.id("node")?;
         let kind = decoder.u8("verdict")?;
         let generation = decoder.u64("generation")?;
-        decoder.u64("issued")?;
+        let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
         let reason = match kind {
             1 => RemovalReason::Lost { generation },
@@ -69,7 +71,7 @@ impl RemovalStatement {
             _ => return Err(DecodeError::Invalid { field: "verdict", why: "neither lost nor evicted" }),
         };
         check(bytes, SignatureContext::RemovalStatement, cluster.into(), "statement")?;
-        Ok(Self { cluster, node, reason, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { cluster, node, reason, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The signed bytes.

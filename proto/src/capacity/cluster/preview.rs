@@ -30,6 +30,9 @@ pub struct ChangePreview {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "fuller_scheme")]
     pub scheme_if_more_data: Option<String>,
+    /// The scheme that applies instead if a node is replaced, and the votes stop waiting for its successor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheme_if_successor_is_late: Option<String>,
     /// How many node failures new data tolerates.
     #[serde(rename = "losses")]
     pub tolerated_failures: usize,
@@ -98,6 +101,7 @@ impl CapacityModel {
         let moved_bytes = after.apply(changes);
         let later_scheme = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
         let fuller_scheme = scheme_with_more_data(self, changes);
+        let late_scheme = scheme_with_late_successor(self, changes).filter(|scheme| *scheme != after.scheme());
         let stored_data_fits_on = |model: &Self| {
             shards_fit(
                 model.ring_nodes().map(|(disk, _)| disk.shard_capacity()),
@@ -109,6 +113,7 @@ impl CapacityModel {
             scheme: after.scheme().to_string(),
             scheme_if_conditions_improve: later_scheme.map(|scheme| scheme.to_string()),
             scheme_if_more_data: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
+            scheme_if_successor_is_late: late_scheme.map(|scheme| scheme.to_string()),
             tolerated_failures: after.scheme().m(),
             tolerated_failures_before: self.scheme().m(),
             members: compare_capacities(self, &after),
@@ -217,6 +222,20 @@ fn scheme_with_more_data(original: &CapacityModel, changes: &[ClusterChange]) ->
     scale_data(&mut model, |bytes| bytes.saturating_add(bytes / 8));
     model.apply(changes);
     model.scheme()
+}
+
+/// Returns the scheme after the changes, if the nodes vote once before any new node joins. It is `None` unless the
+/// changes both remove a node and add one.
+fn scheme_with_late_successor(original: &CapacityModel, changes: &[ClusterChange]) -> Option<Scheme> {
+    let (joins, removals): (Vec<_>, Vec<_>) =
+        changes.iter().cloned().partition(|change| matches!(change, ClusterChange::Join { .. }));
+    if joins.is_empty() || removals.is_empty() {
+        return None;
+    }
+    let mut model = original.clone();
+    model.apply(&removals);
+    model.apply(&joins);
+    Some(model.scheme())
 }
 
 /// Applies `scale` to every count of stored bytes in a model.

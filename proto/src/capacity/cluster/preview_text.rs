@@ -47,6 +47,9 @@ impl fmt::Display for ChangePreview {
         if let Some(later) = &self.scheme_if_conditions_improve {
             write!(f, "\n  If less is stored, or the machines are on more, the club moves on to {later} by itself.")?;
         }
+        if let Some(late) = &self.scheme_if_successor_is_late {
+            write!(f, "\n  If the new node does not run within an hour, the scheme is {late} instead.")?;
+        }
         let mut members = Vec::from_iter(&self.members);
         members.sort_by_key(|member| !member.is_crowded_out);
         for member in members.iter().take(MAX_LISTED_MEMBERS) {

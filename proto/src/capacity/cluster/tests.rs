@@ -1,6 +1,7 @@
 //! Tests the choice of the scheme on clusters whose nodes cast signed votes.
 
 mod histories;
+mod replacement;
 mod spare_node;
 
 use std::ops::Range;

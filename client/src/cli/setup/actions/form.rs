@@ -141,6 +141,11 @@ impl Form {
         self = self.paragraphs(
             fuller.map(|scheme| format!("If somewhat more is stored by then, the scheme is {scheme} instead.")),
         );
+        let late = consequences.scheme_if_successor_is_late.as_ref();
+        self =
+            self.paragraphs(late.map(|scheme| {
+                format!("If the new machine does not run within an hour, the scheme is {scheme} instead.")
+            }));
         let later = consequences.scheme_if_conditions_improve.as_ref();
         let condition = "If less is stored, or the machines are on more";
         self = self.paragraphs(later.map(|later| format!("{condition}, the club moves on to the scheme {later}.")));
