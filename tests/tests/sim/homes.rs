@@ -125,6 +125,7 @@ fn sleep_costs_no_repair_and_a_loss_little_more_than_it_must() {
     let three_days = Some(Span(seconds(720)));
     let settings = Settings { repair_lazy_after: three_days, lost_after: three_days, ..Settings::default() };
     among(8, settings, async |mut homes| {
+        homes.session.scheme_choice().set("4+4".parse().ok()).unwrap();
         homes.store("wide", &noise(1, 3 << 20)).await.unwrap();
         homes.session.scheme_choice().set("2+2".parse().ok()).unwrap();
         for number in 0..6 {

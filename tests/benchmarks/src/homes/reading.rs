@@ -95,6 +95,7 @@ async fn photos_among_five(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec
 }
 
 async fn photos_among_eight(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec<Figure>> {
+    friends.choose(4, 4).await?;
     store_photos(&friends, bytes).await?;
     let mut figures = Vec::new();
     for (uplinks, name) in [(EIGHT, "40, 20, 10, 10, 5, 1"), (EIGHT_EQUAL, "6 x 20")] {
@@ -108,6 +109,7 @@ async fn photos_among_eight(mut friends: ReadBenchmark, bytes: u64) -> Result<Ve
 }
 
 async fn film(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec<Figure>> {
+    friends.choose(4, 4).await?;
     friends.write("film", SEED, bytes as usize)?;
     friends.back_up().await?;
     friends.set_uplinks(&EIGHT).await?;
