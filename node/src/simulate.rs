@@ -1,7 +1,7 @@
 //! Simulates years of a cluster in seconds, for a given scheme, churn and budget. `potluck cluster simulate` runs this.
 //!
 //! The nodes' own code (the repair policy and the ring) decides where shards go, and which holder repairs what. Network
-//! and disks are left out: a repair takes as long as its bytes need at the *budget*, the node's rate limit, and all
+//! and disk I/O are left out: a repair takes as long as its bytes need at the *budget*, the node's rate limit, and all
 //! nodes learn of a membership change at once. A sample of stripes represents all stored data. A node that is *away*
 //! returns with its shards, and one that *dies* does not.
 //!
@@ -14,6 +14,8 @@ mod world;
 
 use std::time::Duration;
 
+use potluck_proto::capacity::planner::capacity_for_stripes;
+use potluck_proto::human::format_size;
 use potluck_proto::stripe::{Scheme, shard_len};
 
 pub use self::rare::RareLossEstimate;
@@ -28,6 +30,9 @@ const SMALL_CLUSTER: usize = 14;
 pub struct ClusterModel {
     /// Number of nodes. Each one that dies is replaced, in a small cluster after 30 days. A trace brings its own nodes.
     pub nodes: usize,
+    /// The bytes that each of the `nodes` offers; empty for equal disks that never fill. A node's replacement has the
+    /// same disk.
+    pub disks: Vec<u64>,
     /// Number of zones; 0 gives each node its own.
     pub zones: usize,
     /// How stripes are coded.
@@ -42,7 +47,7 @@ pub struct ClusterModel {
     pub churn: Churn,
     /// Mean time until a node silently loses its shards; `None` for never.
     pub silent_loss_after: Option<Duration>,
-    /// Bytes stored per node, which the sample represents.
+    /// Bytes stored per node on average, which the sample represents.
     pub stored: u64,
     /// Bytes per second that a node may move for repair; 0 turns repair off.
     pub repair_bytes_per_second: u64,
@@ -85,6 +90,14 @@ pub enum ModelError {
         /// The initial number of nodes.
         nodes: usize,
     },
+    /// The stored data does not fit on the disks.
+    #[error("with {scheme}, these disks hold at most {} per node on average", format_size(*max_stored))]
+    Overfull {
+        /// The scheme.
+        scheme: Scheme,
+        /// The most bytes per node that fit.
+        max_stored: u64,
+    },
     /// Nothing would be simulated.
     #[error("files, stripes and time must all be greater than zero")]
     EmptyModel,
@@ -104,6 +117,14 @@ impl ClusterModel {
         shard_len(potluck_proto::stripe::DATA_LIMIT, self.scheme.k()) as u64
     }
 
+    /// Returns the greatest value of `stored` that fits on the `disks`; `None` if they never fill.
+    #[must_use]
+    pub fn max_stored(&self) -> Option<u64> {
+        let width = self.scheme.n();
+        // Counting all shards as data gives the bytes of shards.
+        capacity_for_stripes(self.disks.clone(), width, width).checked_div(self.disks.len() as u64)
+    }
+
     fn check(&self) -> Result<(), ModelError> {
         if self.files == 0 || self.stripes_per_file == 0 || self.time.is_zero() {
             return Err(ModelError::EmptyModel);
@@ -116,6 +137,11 @@ impl ClusterModel {
         let nodes = world::World::new(self).member_count();
         if nodes < self.scheme.n() {
             return Err(ModelError::TooFewNodes { scheme: self.scheme, nodes });
+        }
+        if let Some(max_stored) = self.max_stored()
+            && self.stored > max_stored
+        {
+            return Err(ModelError::Overfull { scheme: self.scheme, max_stored });
         }
         Ok(())
     }

@@ -138,6 +138,8 @@ case_a_small_disk_changes_the_scheme_only_by_choice_and_the_only_way_in_stays() 
     ends 0 at ann potluck node scheme
     says "scheme is 1\+1"
     says '"bob" has room for .* instead of'
+    says 'Durability: the chance of a loss within a year is about 1 in [0-9]+\. No node is spare'
+    says 'Availability: a file of 1 GB is readable [0-9.]+ % of the time'
     ends 1 at ann potluck node scheme 3+3
     says 'needs 6 machines'
     ends 1 at bob potluck node scheme 2+2

@@ -134,6 +134,21 @@ case_a_plan_counts_one_node_as_one() {
     never_says '1 (nodes|blocks)'
 }
 
+case_a_plan_and_a_simulation_take_disk_sizes() {
+    local six=1TB,1TB,1TB,1TB,1TB,1TB
+    ends 0 potluck cluster plan --disks $six,1TB
+    says 'the default is 3\+3'
+    says 'It holds 3.5 TB of files. It leaves a node spare'
+    ends 0 potluck cluster plan --disks $six,100GB
+    says 'the default is 2\+2'
+    ends 2 potluck cluster plan --disks 1,5TB
+    says 'no disk size'
+    ends 0 potluck cluster simulate --disks $six --years 0.1 --files 1
+    says '6 nodes with 500 GB on average.* 2\+2 stores'
+    ends 2 potluck cluster simulate --disks $six --stored 2TB
+    says 'hold at most'
+}
+
 case_an_empty_sample_is_called_so() {
     vault 2 --scheme 1+1
     head -c 100k /dev/urandom >f/b

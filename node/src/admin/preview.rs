@@ -77,14 +77,20 @@ async fn fetch_status(client: &AdminClient, node: NodeId) -> Result<Option<(Node
 /// Returns the member table, and a model of the cluster for previews.
 pub async fn cluster_model(client: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
     let (table, replies) = collect_statuses(client).await?;
+    let cluster = model_from_statuses(client, &table, &replies);
+    Ok((table, cluster))
+}
+
+/// Builds a model of the cluster from the result of [`collect_statuses`].
+#[must_use]
+pub fn model_from_statuses(client: &AdminClient, table: &MemberTable, replies: &StatusReplies) -> CapacityModel {
     let reports = replies.iter().map(|(node, report)| (*node, report));
     // A node is fully trusted with shards (vetted) only after it has been a member for some time. The arrivals file
     // says when each node joined. If that file is unreadable, no node counts as vetted, as in the running node.
     let arrivals = identity::read_arrivals(&client.data).unwrap_or_default();
     let clock = system_clock();
     let vetted_nodes = arrivals.aged_by_wall_clock(clock());
-    let cluster = CapacityModel::of(&table, &vetted_nodes).with_status_replies(&table, reports);
-    Ok((table, cluster))
+    CapacityModel::of(table, &vetted_nodes).with_status_replies(table, reports)
 }
 
 /// Previews a change of this node's capacity, or its departure if `capacity` is 0.

@@ -10,6 +10,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 fn model(scheme: &str, nodes: usize, churn: Churn) -> ClusterModel {
     ClusterModel {
         nodes,
+        disks: Vec::new(),
         zones: 0,
         scheme: scheme.parse().unwrap(),
         files: 1000,
@@ -178,4 +179,24 @@ fn a_stripe_as_wide_as_the_cluster_is_rebuilt_on_newcomers() {
         ClusterModel { files: 1, ..model("2+3", 5, churn) }.estimate_rare_loss_with(200).unwrap().yearly_loss();
     // Three of the other four die within 34 days of a death about once in 900 years.
     assert!(middle > 2e-4 && middle < 5e-3, "{middle:e}");
+}
+
+#[test]
+fn only_a_disk_with_space_lets_repair_begin_before_the_replacement() {
+    const TB: u64 = 1_000_000_000_000;
+    let with_fifth_disk = |bytes| ClusterModel {
+        disks: vec![TB, TB, TB, TB, bytes],
+        files: 20,
+        stored: TB / 4,
+        time: 3 * 365 * DAY,
+        ..model("2+2", 5, random(0.0, DAY, Some(3 * 365 * DAY)))
+    };
+    let median_repair_days = |bytes| with_fifth_disk(bytes).run().unwrap().repair_times.quantile(0.5) / 86_400.0;
+    assert!(median_repair_days(TB) < 10.0 && median_repair_days(TB / 100) > 20.0);
+
+    let overfull = ClusterModel { stored: TB, ..with_fifth_disk(TB / 100) };
+    assert_eq!(
+        overfull.run().err(),
+        Some(ModelError::Overfull { scheme: overfull.scheme, max_stored: 802 * TB / 1000 })
+    );
 }

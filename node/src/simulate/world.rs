@@ -41,8 +41,8 @@ enum Event {
     Toggle(usize),
     /// A node dies.
     Death(usize),
-    /// A new node replaces a dead one.
-    Replace,
+    /// A new node replaces this dead one.
+    Replace(usize),
     /// A node silently loses its shards.
     SilentLoss(usize),
     /// Audits expose that loss.
@@ -66,6 +66,8 @@ struct RunningRepair {
 #[derive(Clone)]
 struct SimNode {
     id: NodeId,
+    /// The bytes that it offers; `None` if it never fills.
+    capacity: Option<u64>,
     is_up: bool,
     /// When it last came up or went away.
     state_since: u64,
@@ -183,8 +185,8 @@ impl<'a> World<'a> {
             Churn::Random { .. } => model.nodes,
             Churn::Trace(trace) => trace.nodes(),
         };
-        for _ in 0..count {
-            world.join();
+        for node_index in 0..count {
+            world.join(model.disks.get(node_index).copied());
         }
         world.renew_ring();
         world
@@ -220,7 +222,7 @@ impl<'a> World<'a> {
                 let is_known_to_peers = false;
                 self.kill(node, is_known_to_peers);
             }
-            Event::Replace => self.join(),
+            Event::Replace(dead_node) => self.join(self.nodes[dead_node].capacity),
             Event::SilentLoss(node) => self.lose_silently(node),
             Event::LossDetected(node) => self.detect_loss(node),
             Event::Assess(stripe) => self.assess(stripe),
@@ -242,7 +244,15 @@ impl<'a> World<'a> {
         (average * -self.rng.random_range(f64::MIN_POSITIVE..1.0).ln()).max(1.0) as u64
     }
 
-    /// Puts each stripe of the sample on the first nodes of its preference list that are up, as a client does.
+    /// Returns whether a node has space for a shard of one more stripe of the sample.
+    fn has_space(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        node.capacity
+            .is_none_or(|capacity| (node.held_stripes.len() + 1) as f64 * self.shard_bytes() <= capacity as f64)
+    }
+
+    /// Puts each stripe of the sample on the first nodes of its preference list that are up and have space, as a client
+    /// does.
     fn place_sample(&mut self) {
         let model = self.model;
         let scheme = self.model.scheme;
@@ -254,12 +264,11 @@ impl<'a> World<'a> {
             let id = StripeId(self.rng.random());
             let preference_list = self.ring.stripe_preference_list(&id, scheme);
             let away = preference_list.iter().filter(|node| !self.nodes[node_index_of(node)].is_up);
-            let nodes = preference_list
-                .among(&self.up_nodes_on_ring)
-                .iter()
-                .chain(away)
-                .map(|node| node_index_of(&node))
-                .take(scheme.n());
+            let candidates = preference_list.among(&self.up_nodes_on_ring).iter().chain(away);
+            let with_space = candidates.map(|node| node_index_of(&node)).filter(|node| self.has_space(*node));
+            // A sampled stripe is coarse. If it does not fit on nearly full disks, it still starts with all shards.
+            let full = preference_list.iter().map(|node| node_index_of(&node)).filter(|node| !self.has_space(*node));
+            let nodes = with_space.chain(full).take(scheme.n());
             let shards: Vec<Shard> =
                 nodes.zip(0..).map(|(node, index)| Shard { node, index, trash_expires_at: None }).collect();
             for shard in &shards {

@@ -25,6 +25,7 @@
 mod advice;
 mod budgets;
 mod changes;
+mod hypothetical;
 mod limits;
 mod offer_estimate;
 mod preview;
@@ -39,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::budgets::Budgets;
 pub use self::changes::ClusterChange;
+pub use self::hypothetical::PlannedCluster;
 use self::limits::MemberLimits;
 pub use self::offer_estimate::OfferEstimate;
 pub use self::preview::{ChangePreview, MemberCapacity, NeededDisks};

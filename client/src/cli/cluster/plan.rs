@@ -7,6 +7,7 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::{ExitCode, human};
+use potluck_proto::capacity::cluster::PlannedCluster;
 use potluck_proto::capacity::planner::SchemePlanner;
 use potluck_proto::coding::availability::{
     ASSUMED_UPTIME, cheapest_schemes_meeting_goal, check_cluster_size, file_availability, stripes_of_file,
@@ -30,6 +31,9 @@ pub(crate) struct PlanArgs {
     /// Number of nodes. Default: the cluster's current size
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
+    /// Plan for nodes with these disks, in the order in which they join, for example 4TB,2TB,2TB,1TB,500GB
+    #[arg(long, value_name = "SIZES", value_parser = parse_disks, conflicts_with = "nodes")]
+    disks: Option<DiskSizes>,
     /// Share of the time that a node is up. Default: as the cluster has measured it, or else 80%
     #[arg(long, value_name = "PERCENT", value_parser = parse_probability)]
     online: Option<f64>,
@@ -57,6 +61,28 @@ pub(crate) fn parse_probability(text: &str) -> Result<f64, String> {
     }
 }
 
+/// The most sizes that `--disks` takes. The planner models no more nodes.
+const MAX_DISKS: usize = 200;
+
+/// The bytes that each node of a hypothetical cluster offers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DiskSizes(pub(crate) Vec<u64>);
+
+/// Parses sizes that are separated by commas. Each needs a unit, so that `1,5TB` is not taken for two disks.
+pub(crate) fn parse_disks(text: &str) -> Result<DiskSizes, String> {
+    let mut sizes = Vec::new();
+    for item in strip_blanks_and_quotes(text).split(',') {
+        match ByteSize::space(item) {
+            Ok(ByteSize(bytes)) if bytes > 0 => sizes.push(bytes),
+            _ => return Err(format!("{item:?} is no disk size: write for example 4TB,1.5TB,500GB")),
+        }
+    }
+    if sizes.len() > MAX_DISKS {
+        return Err(format!("more than {MAX_DISKS} disks: use --nodes for a cluster of that size"));
+    }
+    Ok(DiskSizes(sizes))
+}
+
 /// The real or hypothetical nodes that a plan is for.
 struct PlannedNodes {
     nodes: usize,
@@ -65,12 +91,17 @@ struct PlannedNodes {
     default: Scheme,
 }
 
-/// Returns the cluster's own nodes, or identical hypothetical ones if `--nodes` or `--online` is given.
+/// Returns the nodes of `--disks`, or the cluster's own, or identical hypothetical ones if
+/// `--nodes` or `--online` is given.
 async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow::Result<PlannedNodes> {
     let identical_nodes = |nodes| {
         let planner = SchemePlanner::for_identical_nodes(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
         PlannedNodes { nodes, default: planner.recommended_scheme(), planner }
     };
+    if let Some(DiskSizes(sizes)) = &plan.disks {
+        let PlannedCluster { planner, scheme } = PlannedCluster::of_disks(sizes, plan.online.unwrap_or(ASSUMED_UPTIME));
+        return Ok(PlannedNodes { nodes: sizes.len(), planner, default: scheme });
+    }
     if let Some(nodes) = plan.nodes {
         return Ok(identical_nodes(nodes));
     }
@@ -91,14 +122,20 @@ async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow:
 pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow::Result<ExitCode> {
     let PlannedNodes { nodes, planner, default } = planned_nodes(context, &plan).await?;
     let uptime = plan.online.unwrap_or(planner.uptime());
-    // Hypothetical nodes have no capacity.
-    let is_real_cluster = plan.nodes.is_none() && plan.online.is_none();
-    let capacity = |scheme| is_real_cluster.then(|| planner.capacity(scheme));
+    // Identical hypothetical nodes have no capacity.
+    let has_disk_sizes = plan.disks.is_some() || (plan.nodes.is_none() && plan.online.is_none());
+    let capacity = |scheme| has_disk_sizes.then(|| planner.capacity(scheme));
     context.screen.remark(format!(
         "On {} machines the default is {default}: it stores {:.2} x, and a file of 1 GB is readable {} of the time.",
-        if is_real_cluster { "these" } else { "equal" },
+        if has_disk_sizes { "these" } else { "equal" },
         overhead(default),
         human::percent(planner.estimate(default).availability)
+    ))?;
+    let holds = capacity(default).map(|bytes| format!("It holds {} of files. ", human::size(bytes)));
+    context.screen.remark(format!(
+        "{}It leaves {} for repair.",
+        holds.unwrap_or_default(),
+        if planner.leaves_spare_node(default) { "a node spare" } else { "no node spare" }
     ))?;
     let stripes = stripes_of_file(plan.file.0);
     let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
@@ -138,6 +175,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         scheme,
         availability,
         capacity: capacity(scheme),
+        leaves_spare_node: planner.leaves_spare_node(scheme),
         is_default: scheme == default,
     }));
     if context.screen.json {
@@ -159,8 +197,9 @@ struct Candidate {
     scheme: Scheme,
     /// The probability that the whole file is readable.
     availability: f64,
-    /// The bytes of data that the cluster holds with this scheme. It is unknown for hypothetical nodes.
+    /// The bytes of data that the cluster holds with this scheme. It is unknown without disk sizes.
     capacity: Option<u64>,
+    leaves_spare_node: bool,
     is_default: bool,
 }
 
@@ -173,6 +212,7 @@ impl Candidate {
             "overhead": overhead(self.scheme),
             "file_readability": self.availability,
             "room_bytes": self.capacity,
+            "leaves_spare_node": self.leaves_spare_node,
             "default": self.is_default,
         })
     }
@@ -181,13 +221,14 @@ impl Candidate {
 fn candidate_table(candidates: &[Candidate]) -> Table {
     let numeric_columns = [1, 2, 3];
     let mut table = Table::new(0, &numeric_columns);
-    table.header(&["scheme", "nodes lost", "stores", "readable", "", ""]);
-    for &Candidate { scheme, availability, capacity, is_default } in candidates {
+    table.header(&["scheme", "nodes lost", "stores", "readable", "spare node", "", ""]);
+    for &Candidate { scheme, availability, capacity, leaves_spare_node, is_default } in candidates {
         table.row([
             Cell::styled(scheme.to_string(), Style::new().bold()),
             format!("any {}", scheme.m()).into(),
             format!("{:.2} x", overhead(scheme)).into(),
             human::percent(availability).into(),
+            if leaves_spare_node { "yes" } else { "no" }.into(),
             capacity.map(|bytes| format!("room for {}", human::size(bytes))).unwrap_or_default().into(),
             if is_default { "the default" } else { "" }.into(),
         ]);
@@ -202,7 +243,15 @@ pub(crate) fn overhead(scheme: Scheme) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_probability;
+    use super::{DiskSizes, parse_disks, parse_probability};
+
+    #[test]
+    fn disk_sizes() {
+        assert_eq!(parse_disks("1.5TB, 500 GB"), Ok(DiskSizes(vec![1_500_000_000_000, 500_000_000_000])));
+        for wrong in ["", "1,5TB", "0,5TB", "2TB,", "2TB,0GB", "2TB 2TB", &["1TB"; 201].join(",")] {
+            assert!(parse_disks(wrong).is_err(), "{wrong}");
+        }
+    }
 
     #[test]
     fn percentages() {

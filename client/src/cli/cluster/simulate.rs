@@ -13,6 +13,7 @@ use clap::Args;
 use potluck_engine::{ExitCode, human};
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, ClusterModel, ModelError, RareLossEstimate, SimulationReport, Trace};
+use potluck_proto::capacity::cluster::PlannedCluster;
 use potluck_proto::capacity::planner::{ASSUMED_REPAIR_RATE, SchemePlanner};
 use potluck_proto::coding::availability::stripes_of_file;
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
@@ -20,7 +21,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError};
 use serde_json::json;
 
-use super::plan::{overhead, parse_probability};
+use super::plan::{DiskSizes, overhead, parse_disks, parse_probability};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
 use crate::cli::options::CommonOptions;
@@ -33,6 +34,9 @@ const MONTH: f64 = YEAR / 12.0;
 
 /// Bytes per second in one megabit per second.
 const BYTES_PER_MEGABIT: f64 = 125_000.0;
+
+/// The bytes that each node holds, unless `--stored` or `--disks` is given.
+const DEFAULT_STORED_BYTES: u64 = 2_000_000_000_000;
 
 /// Limits on nodes, years and stripes. Larger simulations would take days, or all memory.
 const NODES_LIMIT: u64 = 100_000;
@@ -53,6 +57,10 @@ pub(crate) struct SimulateArgs {
     /// Nodes in the cluster
     #[arg(long, value_name = "N", default_value = "30", value_parser = clap::value_parser!(u64).range(1..=NODES_LIMIT))]
     nodes: u64,
+    /// Simulate nodes with these disks, in the order in which they join, for example 4TB,2TB,2TB,1TB,500GB
+    #[arg(long, value_name = "SIZES", value_parser = parse_disks)]
+    #[arg(conflicts_with_all = ["nodes", "trace", "desktops", "rare"])]
+    disks: Option<DiskSizes>,
     /// Number of zones. Default: one per node
     #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
     zones: usize,
@@ -86,9 +94,9 @@ pub(crate) struct SimulateArgs {
     /// Size of each file
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     file: ByteSize,
-    /// Bytes that each node holds
-    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, default_value = "2TB")]
-    stored: ByteSize,
+    /// Bytes that a node holds, on average. Default: 2TB, or with --disks half of what fits
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
+    stored: Option<ByteSize>,
     /// Bytes a second that each node may move for repair. Default: 2.5MB, a home's line of 20 Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::speed)]
     budget: Option<ByteSize>,
@@ -162,7 +170,7 @@ impl SimulateArgs {
         if self.desktops && self.nodes as f64 * self.years > DESKTOP_YEARS_LIMIT {
             return Err(UsageError(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into());
         }
-        let node_count = self.nodes as usize;
+        let node_count = self.disks.as_ref().map_or(self.nodes as usize, |DiskSizes(sizes)| sizes.len());
         let duration = Duration::from_secs_f64(self.years * YEAR);
         let lifetime = mean_lifetime(self.monthly_loss);
         let churn = if self.desktops {
@@ -176,6 +184,9 @@ impl SimulateArgs {
     /// Returns the scheme that a new vault would get at the start of the simulation. Of a trace's nodes, only the
     /// founders count, which are those that are members from the start.
     fn default_scheme(&self, churn: &Churn, node_count: usize) -> Scheme {
+        if let Some(DiskSizes(sizes)) = &self.disks {
+            return PlannedCluster::of_disks(sizes, self.online).scheme;
+        }
         let (initial_node_count, uptime) = match churn {
             Churn::Trace(trace) => (trace.founders().min(node_count), 1.0 - trace.absent_fraction()),
             Churn::Random { .. } => (node_count, self.online),
@@ -195,8 +206,9 @@ human::count(self.files, "file")
 ))
 .into());
         }
-        Ok(ClusterModel {
+        let mut model = ClusterModel {
             nodes: node_count,
+            disks: self.disks.clone().map(|DiskSizes(sizes)| sizes).unwrap_or_default(),
             zones: self.zones,
             scheme: self.scheme.unwrap_or_else(|| self.default_scheme(&churn, node_count)),
             files: self.files as usize,
@@ -204,14 +216,20 @@ human::count(self.files, "file")
             time: duration,
             churn,
             silent_loss_after: mean_lifetime(self.monthly_silent_loss),
-            stored: self.stored.0,
+            stored: DEFAULT_STORED_BYTES,
             repair_bytes_per_second: self.budget.map_or(ASSUMED_REPAIR_RATE, |budget| budget.0),
             repair_lazy_after: duration_or_zero(self.repair_lazy_after.or(defaults.repair_lazy_after)),
             lost_after: duration_or_zero(defaults.lost_after),
             steady_after: potluck_node::repair::survey::STEADY_AFTER,
             trash_time: duration_or_zero(defaults.trash_time),
             seed: self.seed,
-        })
+        };
+        if let Some(ByteSize(bytes)) = self.stored {
+            model.stored = bytes;
+        } else if let Some(max_bytes) = model.max_stored() {
+            model.stored = max_bytes / 2;
+        }
+        Ok(model)
     }
 }
 
@@ -238,11 +256,15 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, args: SimulateArgs) -
         screen.object(&results_json(&model, &report, rare.as_ref()))?;
         return Ok(ExitCode::Success);
     }
+    let stored = if model.disks.is_empty() {
+        ByteSize(bytes_per_node).to_string()
+    } else {
+        format!("{} on average", human::size(bytes_per_node))
+    };
     screen.remark(format!(
-        "{} of {nodes} nodes with {} and {} Mbit/s for repair, each up {:.0} % of the time; {} gone for good. \
+        "{} of {nodes} nodes with {stored} and {} Mbit/s for repair, each up {:.0} % of the time; {} gone for good. \
          {scheme} stores {:.2} x.\n",
         human::span(duration),
-        ByteSize(bytes_per_node),
         repair_bytes_per_second as f64 / BYTES_PER_MEGABIT,
         (1.0 - report.away) * 100.0,
         human::count(report.deaths, "node"),
@@ -258,6 +280,7 @@ fn results_json(model: &ClusterModel, report: &SimulationReport, rare: Option<&R
     json!({
         "scheme": model.scheme.to_string(),
         "nodes": model.nodes,
+        "disk_bytes": model.disks,
         "seconds": model.time.as_secs(),
         "stored_bytes": model.stored,
         "budget_bytes": model.repair_bytes_per_second,

@@ -5,11 +5,13 @@ use std::io::{self, IsTerminal};
 
 use anyhow::ensure;
 use clap::Args;
+use potluck_engine::human;
 use potluck_node::admin::ClusterDecision;
 use potluck_node::admin::client::AdminClient;
-use potluck_node::admin::preview::cluster_model;
+use potluck_node::admin::preview::{cluster_model, collect_statuses, model_from_statuses};
 use potluck_node::config::Switch;
 use potluck_proto::capacity::cluster::{CapacityModel, ClusterChange};
+use potluck_proto::capacity::planner::{DurabilityEstimate, SchemePlanner};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
@@ -20,7 +22,8 @@ use super::{DataDirArgs, EXIT_OK};
 pub(crate) struct SchemeArgs {
     #[command(flatten)]
     data_dir: DataDirArgs,
-    /// The scheme for all members' new data. Default: only list the choices, each with its price
+    /// The scheme for all members' new data. Default: only list the choices, each with its capacity,
+    /// durability and availability
     #[arg(value_name = "K+M")]
     scheme: Option<Scheme>,
 }
@@ -42,16 +45,21 @@ pub(super) async fn print_preview(admin_client: &AdminClient, title: &str, chang
 /// Lists the schemes or, if one is given, previews it and chooses it for the cluster.
 pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
     let admin_client = super::connect(&args.data_dir.data)?;
-    let (table, model) = cluster_model(&admin_client).await?;
+    let (table, replies) = collect_statuses(&admin_client).await?;
+    let model = model_from_statuses(&admin_client, &table, &replies);
+    let describe_choice = |scheme| {
+        let estimate = SchemePlanner::estimate_after_recode(&table, replies.values(), model.scheme(), scheme);
+        format!("{}\n{}", model.preview(&[ClusterChange::ChooseScheme(scheme)]), describe_estimate(&estimate))
+    };
     let Some(scheme) = args.scheme else {
         admin_client.close().await;
-        return list(&table, &model);
+        return list(&table, &model, describe_choice);
     };
 
     model.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
-    let consequences = model.preview(&[ClusterChange::ChooseScheme(scheme)]);
-    eprintln!("With {scheme}:\n{consequences}");
-    let needs_confirmation = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
+    eprintln!("With {scheme}:\n{}", describe_choice(scheme));
+    let is_harmful = model.preview(&[ClusterChange::ChooseScheme(scheme)]).is_harmful();
+    let needs_confirmation = is_harmful && io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(!needs_confirmation || confirm_on_terminal("Go on?"), "nothing was changed");
 
     admin_client.admin(ClusterDecision::Choose(scheme).to_call()).await?;
@@ -60,8 +68,23 @@ pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Describes a scheme's durability and availability in indented lines, like those of a preview.
+fn describe_estimate(estimate: &DurabilityEstimate) -> String {
+    let repair = if estimate.replacement_ms == 0 {
+        "A spare node can take a failed node's shards."
+    } else {
+        "No node is spare, so repair waits for a new one."
+    };
+    format!(
+        "  Durability: the chance of a loss within a year is {}. {repair}\n  \
+         Availability: a file of 1 GB is readable {} of the time.",
+        human::chance(estimate.yearly_loss),
+        human::percent(estimate.availability)
+    )
+}
+
 /// Prints the current scheme, and a preview of each one that the cluster can choose.
-fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
+fn list(table: &MemberTable, model: &CapacityModel, describe_choice: impl Fn(Scheme) -> String) -> anyhow::Result<u8> {
     say!("The club's scheme is {}.", model.scheme());
     // If not even the current scheme could be chosen, the cluster has no choice, and its scheme is automatic.
     if let Err(why) = model.check_choice(table, model.scheme()) {
@@ -73,8 +96,13 @@ fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
     if model.header_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
+    if let Some(narrower) = model.scheme_with_spare_node() {
+        say!(
+            "It leaves no node spare for repair, and {narrower} does. Stored data keeps its scheme until it is recoded."
+        );
+    }
     for scheme in model.schemes_to_offer() {
-        say!("\nWith 'potluck node scheme {scheme}':\n{}", model.preview(&[ClusterChange::ChooseScheme(scheme)]));
+        say!("\nWith 'potluck node scheme {scheme}':\n{}", describe_choice(scheme));
     }
     if let Some(disks) = model.disks_for_more_parity() {
         say!("\n{disks}");

@@ -19,7 +19,7 @@ use crate::simulate::{Churn, SMALL_CLUSTER};
 
 impl World<'_> {
     /// Adds a node, and schedules its first absence and its death.
-    pub(super) fn join(&mut self) {
+    pub(super) fn join(&mut self, capacity: Option<u64>) {
         let node_index = self.nodes.len();
         let mut id =
             *blake3::hash(&[self.model.seed.to_le_bytes(), (node_index as u64).to_le_bytes()].concat()).as_bytes();
@@ -27,6 +27,7 @@ impl World<'_> {
         id[24..].copy_from_slice(&(node_index as u64).to_le_bytes());
         let mut node = SimNode {
             id: NodeId(id),
+            capacity,
             is_up: true,
             state_since: self.now,
             unsteady_until: 0,
@@ -151,9 +152,9 @@ impl World<'_> {
         // A small cluster waits until someone replaces the machine. A large one is kept at a constant size.
         match self.model.churn {
             Churn::Random { .. } if self.model.nodes <= SMALL_CLUSTER => {
-                self.schedule(self.now + NODE_REPLACEMENT_TIME.as_secs(), Event::Replace)
+                self.schedule(self.now + NODE_REPLACEMENT_TIME.as_secs(), Event::Replace(node_index))
             }
-            Churn::Random { .. } => self.join(),
+            Churn::Random { .. } => self.join(self.nodes[node_index].capacity),
             Churn::Trace(_) => {}
         }
     }

@@ -80,7 +80,7 @@ impl World<'_> {
             on_ring.iter().map(|node_index| RingEntry {
                 node: self.nodes[*node_index].id,
                 zone: if self.model.zones == 0 { String::new() } else { (node_index % self.model.zones).to_string() },
-                capacity,
+                capacity: self.nodes[*node_index].capacity.unwrap_or(capacity),
             }),
         );
         self.up_nodes_on_ring = ring.present(|node| self.nodes[node_index_of(node)].is_up);
@@ -98,6 +98,7 @@ impl World<'_> {
         let mut released_indices = BTreeSet::new();
         for PlannedMove { holder: node, shard_index, shard_move } in self.plan_moves(stripe_index) {
             match shard_move {
+                ShardMove::Send { home } if !self.has_space(node_index_of(&home)) => {}
                 ShardMove::Send { home } => {
                     let bytes = self.shard_bytes();
                     self.bytes_moved_today += bytes;

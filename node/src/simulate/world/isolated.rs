@@ -42,7 +42,7 @@ impl World<'_> {
         });
         let is_small = self.member_count() < SMALL_RING_NODES_PER_SHARD * self.model.scheme.n();
         // Of the pending events, keep only those in which a new node replaces a dead one.
-        let replacements = self.events.iter().filter(|Reverse((_, _, event))| matches!(event, Event::Replace));
+        let replacements = self.events.iter().filter(|Reverse((_, _, event))| matches!(event, Event::Replace(_)));
         let mut world = Self {
             model: self.model,
             rng: self.rng.clone(),

@@ -95,7 +95,8 @@ impl World<'_> {
             match step {
                 RepairStep::Revive { node, index } => self.add_shard(job.stripe, node_index_of(&node), index),
                 RepairStep::Rebuild { index, targets } => {
-                    let target = targets.iter().map(node_index_of).find(|node| self.nodes[*node].is_up);
+                    let target =
+                        targets.iter().map(node_index_of).find(|node| self.nodes[*node].is_up && self.has_space(*node));
                     if let Some(node) = target {
                         self.add_shard(job.stripe, node, index);
                     }
@@ -154,9 +155,10 @@ impl World<'_> {
     pub(super) fn with_facts<T>(&self, stripe_index: usize, use_facts: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
         let stripe = &self.stripes[stripe_index];
         let scheme = self.model.scheme;
-        let [preference_list, fallbacks] = self.preference_lists(stripe_index);
+        let [preference_list, mut fallbacks] = self.preference_lists(stripe_index);
         let preferred_up = preference_list.iter().filter(|node| self.nodes[node_index_of(node)].is_up);
         let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
+        fallbacks.retain(|node| self.has_space(node_index_of(node)));
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         let mut trash: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         let mut reachable_indices = 0_u128;

@@ -30,7 +30,7 @@ impl CapacityModel {
 
     /// Returns the scheme that is recommended for these nodes, if files would be readable more of the time with it.
     /// Availability beyond the planner's target of 85 % makes no difference.
-    fn more_available_scheme(&self) -> Option<Scheme> {
+    pub(super) fn more_available_scheme(&self) -> Option<Scheme> {
         // A cluster that does not vote computes its scheme, and a scheme that a person has chosen is not questioned.
         if !self.is_decided_by_votes || self.is_manually_chosen() {
             return None;

@@ -98,18 +98,31 @@ impl SchemePlanner {
         replies: impl Iterator<Item = &'a StatusReply>,
         scheme: Scheme,
     ) -> DurabilityEstimate {
+        Self::estimate_after_recode(table, replies, scheme, scheme)
+    }
+
+    /// Like `estimate_for_cluster`, once the stored data has been recoded from the `current` scheme to `scheme`.
+    #[must_use]
+    pub fn estimate_after_recode<'a>(
+        table: &MemberTable,
+        replies: impl Iterator<Item = &'a StatusReply>,
+        current: Scheme,
+        scheme: Scheme,
+    ) -> DurabilityEstimate {
+        let growth = (scheme.n() * current.k()) as f64 / (scheme.k() * current.n()) as f64;
+        let recoded = |bytes: u64| (bytes as f64 * growth) as u64;
         let planner = Self::of(table);
         let replies = Vec::from_iter(replies);
         let on_fullest_node =
             table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
         let repair_rates = replies.iter().map(|status| status.repair_rate);
-        let transfer_ms = planner.transfer_time_ms(scheme, on_fullest_node.unwrap_or(0), repair_rates);
+        let transfer_ms = planner.transfer_time_ms(scheme, recoded(on_fullest_node.unwrap_or(0)), repair_rates);
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
         // The records cover all nodes but are rough, and the replies are exact but may lack nodes. So take the larger
         // sum.
         let total_by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
         let total_by_replies = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
-        let total_bytes = total_by_records.max(total_by_replies);
+        let total_bytes = recoded(total_by_records.max(total_by_replies));
         DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, transfer_ms, total_bytes) }
     }
 

@@ -33,8 +33,7 @@ impl SchemePlanner {
     }
 
     /// Returns the scheme that an empty cluster adopts if all of these nodes join at once.
-    #[must_use]
-    pub fn founding_scheme(&self) -> Scheme {
+    pub(crate) fn founding_scheme(&self) -> Scheme {
         let best = self.ranked_schemes().into_iter().find(|scheme| self.is_narrow_enough(*scheme));
         best.unwrap_or(super::replication_scheme(1))
     }

@@ -94,3 +94,29 @@ fn a_person_may_choose_the_full_width() {
     cluster.all_vote();
     assert_eq!(cluster.model().scheme(), scheme("3+3"));
 }
+
+#[test]
+fn a_planned_cluster_gets_the_scheme_of_a_real_one() {
+    let unequal = [1000, 500, 1000, 4000, 2000, 2000, 300, 2000, 1000];
+    for gigabytes in [&[1000; 9][..], &unequal, &[1600, 1600, 100, 100]] {
+        let mut cluster = VotingCluster::of(&[]);
+        let mut capacities = Vec::new();
+        for size in gigabytes {
+            cluster.join(*size, NEW);
+            capacities.push(size * GB);
+            assert_eq!(PlannedCluster::of_disks(&capacities, 0.8).scheme, cluster.model().scheme(), "{capacities:?}");
+        }
+    }
+    assert_eq!(PlannedCluster::of_disks(&[1000 * GB; 8], 0.4).scheme, scheme("2+6"));
+}
+
+#[test]
+fn the_estimate_of_another_scheme_counts_the_space_that_it_takes() {
+    let cluster = VotingCluster::of(&[1000; 4]);
+    let waits_for_new_node = |gigabytes: u64| {
+        let reply = StatusReply { used: gigabytes * GB, ..StatusReply::default() };
+        let replies = [&reply; 4].into_iter();
+        SchemePlanner::estimate_after_recode(&cluster.0, replies, scheme("2+2"), scheme("1+2")).replacement_ms > 0
+    };
+    assert_eq!([400, 500].map(waits_for_new_node), [false, true]);
+}
