@@ -22,7 +22,6 @@ pub(crate) mod uploads;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
@@ -34,9 +33,10 @@ use self::policy::census::live_indices;
 use self::policy::context::RepairContext;
 use self::policy::counts::StripeCounts;
 use self::policy::failed_audits::FailedAudits;
+use self::policy::links::RepairLinks;
 use self::policy::progress::RepairProgress;
 use self::policy::refusals::Refusals;
-use self::policy::sharing::RebuildReservations;
+use self::policy::sharing::{RebuildOffer, RebuildReservations};
 use self::policy::speed::RepairSpeed;
 use self::uploads::Uploads;
 use crate::alerts::Alerts;
@@ -74,6 +74,8 @@ pub struct Repair {
     pub(crate) refusals: Refusals,
     /// The shards that peers are rebuilding for this node.
     pub(crate) rebuild_reservations: RebuildReservations,
+    /// The speeds of this node's uplink and of its peers'.
+    pub(crate) links: Mutex<RepairLinks>,
     /// The stripes that clients may still be uploading.
     pub(crate) uploads: Uploads,
     /// The work that is left, as the survey has last published it.
@@ -99,6 +101,11 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
+    /// Returns the initial value of `links`.
+    pub(crate) fn unmeasured_links() -> Mutex<RepairLinks> {
+        Mutex::new(RepairLinks::new(Instant::now()))
+    }
+
     /// Starts leaving the cluster. The node goes off the ring, so it is no longer any shard's home, and its shards move
     /// away.
     pub(crate) async fn leave(&self) -> io::Result<()> {
@@ -143,16 +150,15 @@ impl Repair {
         shards
     }
 
-    /// Answers a peer's offer to rebuild a shard and send it to this node. The peer, `node`, estimates that it needs
-    /// `duration` for that.
+    /// Answers a peer's offer to rebuild a shard and send it to this node.
     ///
     /// The first peer to offer gets a reservation, so that no two peers do the same work. Later ones are told that the
     /// shard `is_awaited` from another node.
-    pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
+    pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), offer: RebuildOffer) -> RebuildingReply {
         let (stripe, index) = shard;
         let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);
         // Reserve even a shard that this node holds, because the caller may know that the shard is damaged.
-        let is_assigned_to_caller = self.rebuild_reservations.assign(shard, node, duration, Instant::now());
+        let is_assigned_to_caller = self.rebuild_reservations.assign(shard, offer, Instant::now());
         RebuildingReply { is_held, is_awaited: !is_assigned_to_caller }
     }
 

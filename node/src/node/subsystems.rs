@@ -188,6 +188,7 @@ impl Subsystems {
             failed_audits: Default::default(),
             refusals: Default::default(),
             rebuild_reservations: Default::default(),
+            links: Repair::unmeasured_links(),
             uploads: Default::default(),
             progress: Default::default(),
             speed: Default::default(),

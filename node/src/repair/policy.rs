@@ -9,9 +9,9 @@
 //! 4. After a `grace` period the stripe enters the `queue`, and `moves` picks the sources and targets.
 //!
 //! `locations` caches the holders, and `refresh` picks healthy stripes to ask about anyway. `refusals` and
-//! `failed_audits` remember what peers have refused or failed to prove, and `audit_schedule` times the audits. `links`
-//! and `sharing` spread the work by bandwidth, and `excess` empties an overfull node. `counts`, `reason`, `progress`
-//! and `speed` give the figures for the node's status.
+//! `failed_audits` remember what peers have refused or failed to prove, and `audit_schedule` times the audits. `links`,
+//! `uplink` and `sharing` spread the work by bandwidth, and `excess` empties an overfull node. `counts`, `reason`,
+//! `progress` and `speed` give the figures for the node's status.
 //!
 //! A stripe's *preference list* is the ring's order of nodes for it. The first `n` are its homes, and later ones serve
 //! as *fallback* nodes. Its *leaders* are its reachable holders in that order; the first one is responsible for it.
@@ -36,6 +36,7 @@ pub(crate) mod refresh;
 pub mod refusals;
 pub(crate) mod sharing;
 pub(crate) mod speed;
+pub(crate) mod uplink;
 
 #[cfg(test)]
 mod tests;

@@ -16,6 +16,7 @@ use potluck_proto::wire::{self, reply, request};
 
 use super::Repair;
 use super::policy::census::{Census, CensusBatch, HeadReference};
+use super::policy::uplink::UplinkReport;
 use crate::membership::View;
 use crate::store::VaultTag;
 use crate::store::segments::LINEAGE_LEN;
@@ -171,6 +172,11 @@ pub(crate) fn ask_each<'a>(
             Some(peer) => ask_peer(&repair.ctx.endpoint, &peer, &stripes).await,
             None => None,
         };
+        if let Some(reply) = &answer {
+            let rate = (reply.uplink_rate > 0).then_some(reply.uplink_rate);
+            let backlog = Duration::from_millis(reply.backlog_ms.into());
+            repair.links.lock().record_report(node, UplinkReport { rate, backlog });
+        }
         (node, stripes, answer)
     });
     Box::pin(stream::iter(calls).buffer_unordered(MAX_CONCURRENT_CALLS))

@@ -38,13 +38,14 @@ use tokio::time::Instant;
 use self::sources::download;
 pub(super) use self::surplus::trash;
 pub(crate) use self::surplus::{SendResult, send_local_shard, trash_after_proof};
-use self::turn::{AwaitedTurn, RepairPermits};
+use self::turn::{AwaitedTurn, RepairPermits, TurnResult};
 use super::Repair;
 use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, mark_complete};
 use super::policy::ledger::RepairOutcome;
-use super::policy::links::{MAX_SLOTS_PER_STRIPE, SourceLinks};
+use super::policy::links::{CONCURRENT_FETCHES, MAX_SLOTS_PER_STRIPE};
 use super::policy::moves::AssessedBatch;
 use super::policy::plan::{RepairPlan, RepairStep, StripeCondition};
+use super::policy::sharing::IfReserved;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
@@ -52,7 +53,7 @@ use crate::store::ShardKey;
 
 /// The number of slots for fetching stripes, and likewise for placing them. That is enough for two stripes of 16 MiB at
 /// once, or four small ones. Small stripes need more concurrency because with k = 2 each uses only one link.
-const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS_PER_STRIPE as usize;
+const TRANSFER_SLOTS: usize = (CONCURRENT_FETCHES * MAX_SLOTS_PER_STRIPE) as usize;
 
 /// The number of slots for stripes in memory, which lets some be placed while others are fetched. Since a stripe takes
 /// at least one slot, this is also the most stripes that are repaired at once.
@@ -111,6 +112,9 @@ pub(super) struct RepairOrder {
     pub(super) batch: Arc<RepairBatch>,
     pub(super) stripe: StripeId,
     pub(super) plan: RepairPlan,
+    pub(super) if_reserved: IfReserved,
+    /// Is dropped once the repair needs no fetch slot, because it has its sources or waits for another holder.
+    pub(super) fetching: oneshot::Sender<()>,
     pub(super) done: oneshot::Sender<RepairResult>,
 }
 
@@ -130,15 +134,15 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
     let fetch_slots = &Semaphore::new(TRANSFER_SLOTS);
     let placement_slots = &Semaphore::new(TRANSFER_SLOTS);
     let permits_by_target = &Mutex::default();
-    let link_speeds = &Mutex::new(SourceLinks::new(Instant::now()));
-    let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
+    let carry_out_one = |RepairOrder { batch, stripe, plan, if_reserved, fetching, done }| async move {
         let RepairBatch { assessed, slow } = &*batch;
         let stripe_repair = StripeRepair {
             repair,
             view: &assessed.view,
             batch: assessed,
             slow_nodes: slow,
-            link_speeds,
+            if_reserved,
+            fetching: Mutex::new(Some(fetching)),
             memory_slots,
             fetch_slots,
             placement_slots,
@@ -160,8 +164,9 @@ struct StripeRepair<'a> {
     view: &'a View,
     batch: &'a AssessedBatch,
     slow_nodes: &'a SlowNodes,
-    /// The measured speeds of the links to other nodes.
-    link_speeds: &'a Mutex<SourceLinks>,
+    if_reserved: IfReserved,
+    /// See `RepairOrder::fetching`.
+    fetching: Mutex<Option<oneshot::Sender<()>>>,
     /// Slots to hold a stripe's shards, to fetch them, and to place one.
     memory_slots: &'a Semaphore,
     fetch_slots: &'a Semaphore,
@@ -219,15 +224,16 @@ impl StripeRepair<'_> {
         let header = Arc::new(header);
 
         let missing_at_start = to_rebuild.len();
-        let AwaitedTurn { rebuilt_by_others, permits } = self.await_turn(&header, &mut to_rebuild, changed_nodes).await;
+        let AwaitedTurn { rebuilt_by_others, result } = self.await_turn(&header, &mut to_rebuild, changed_nodes).await;
         let still_missing = missing_at_start - rebuilt_by_others;
         // `await_turn` has also removed the shards that no node would take, and those stay missing.
         let has_unplaceable_shard = to_rebuild.len() < still_missing;
         let outcome_on_success =
             if has_unplaceable_shard { RepairOutcome::Incomplete } else { RepairOutcome::Repaired };
-        // There are no permits if nothing is left for this node to rebuild.
-        let Some(RepairPermits { memory: _memory_permit, fetch: fetch_permit, reserved_shard }) = permits else {
-            return outcome_on_success;
+        let RepairPermits { memory: _memory_permit, fetch: fetch_permit, reserved_shard } = match result {
+            TurnResult::Granted(permits) => permits,
+            TurnResult::NothingLeft => return outcome_on_success,
+            TurnResult::Yielded => return RepairOutcome::Yielded,
         };
 
         let turn_began_at = Instant::now();
@@ -239,6 +245,7 @@ impl StripeRepair<'_> {
                 Err(outcome) => return outcome,
             };
             drop(fetch_permit);
+            self.end_fetching();
             let placing = self.place_all(&header, shards, to_rebuild, is_urgent, ordered_at, changed_nodes);
             // The rebuilt shards match the header, which proves that k shards exist, so set the flag `complete` that
             // records this. An apparently abandoned upload does not get it, since k shards do not prove that it was
@@ -248,27 +255,34 @@ impl StripeRepair<'_> {
             let (outcome, _) = tokio::join!(placing, marking);
             outcome
         };
+        // Stop if a faster holder places the shard first. With several missing shards, this node's own placement of the
+        // first one would look the same.
+        let may_be_overtaken = still_missing == 1 && self.is_shared_repair(&header);
         let outcome = tokio::select! {
-                    biased;
-                    outcome = rebuild_and_place => {
-                        if outcome == RepairOutcome::Repaired && self.is_shared_repair(&header) {
-                            self.link_speeds.lock().record_repair(header.shard_len, turn_began_at.elapsed());
-                        }
-                        outcome
-                    }
-                    // Stop if a faster holder places the shard first. With several missing shards, this node's own
-                    // placement of the first one would look the same.
-        () = self.wait_until_overtaken(&header, reserved_shard), if still_missing == 1 && self.is_shared_repair(&header) => {
-        changed_nodes.insert(reserved_shard.target);
-        RepairOutcome::Repaired
-        }
+            biased;
+            outcome = rebuild_and_place => {
+                if outcome == RepairOutcome::Repaired && self.is_shared_repair(&header) {
+                    repair.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
+                }
+                outcome
+            }
+            () = self.wait_until_overtaken(&header, reserved_shard), if may_be_overtaken => {
+                tracing::debug!(stripe = %stripe.short(), by = %self.view.me.short(), "a repair was overtaken");
+                changed_nodes.insert(reserved_shard.target);
+                RepairOutcome::Repaired
+            }
         };
         if outcome == RepairOutcome::Repaired { outcome_on_success } else { outcome }
     }
 
+    /// Tells the survey that it may order the next repair.
+    fn end_fetching(&self) {
+        drop(self.fetching.lock().take());
+    }
+
     /// Returns how many slots a stripe of this size takes.
     fn slots_needed(&self, header: &SignedHeader) -> u32 {
-        self.link_speeds.lock().slots(header.data_len.into())
+        self.repair.links.lock().slots(header.data_len.into())
     }
 
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
@@ -285,7 +299,7 @@ impl StripeRepair<'_> {
         loop {
             let fetch_began_at = Instant::now();
             let source_shards = self.fetch(header, &bad_sources, is_urgent).await;
-            self.link_speeds.lock().record_transfer(
+            self.repair.links.lock().record_transfer(
                 fetch_began_at.elapsed(),
                 transfer_timeout(header.shard_len as usize),
                 Instant::now(),

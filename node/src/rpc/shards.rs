@@ -32,6 +32,7 @@ use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::FoundBy;
 use crate::repair::policy::census::live_indices;
+use crate::repair::policy::sharing::{IfReserved, RebuildOffer};
 use crate::store::{ShardInfo, ShardKey, ShardState, StoreError, VaultTag, VerifyBy};
 use crate::vaults::live_sets::calls::check_claimed_live_set;
 
@@ -91,7 +92,9 @@ pub(super) fn assign_rebuild(
     call: &wire::Rebuilding,
 ) -> Result<wire::RebuildingReply, wire::Error> {
     let shard = (wire::id("stripe", &call.stripe)?, call.index as usize);
-    Ok(rpc.repair.assign_rebuild(shard, node, Duration::from_millis(call.takes_ms.into())))
+    let estimate = Duration::from_millis(call.takes_ms.into());
+    let if_reserved = if call.yields { IfReserved::Yield } else { IfReserved::Compete };
+    Ok(rpc.repair.assign_rebuild(shard, RebuildOffer { node, estimate, if_reserved }))
 }
 
 /// Returns whether a local stripe is hidden from the caller. A hidden stripe is reported as absent.
@@ -186,9 +189,12 @@ async fn list_visible(
             let home = keeps_its_shards && is_home(&view, stripe, &shards);
             holdings.push(wire::Holding { home, ..describe_stripe(rpc, stripe, &shards, visibility) });
         }
+        let uplink = rpc.repair.links.lock().uplink.report();
+        let uplink_rate = uplink.rate.unwrap_or(0);
+        let backlog_ms = u32::try_from(uplink.backlog.as_millis()).unwrap_or(u32::MAX);
         // The lineage is an id that changes when this store may have lost shards. The caller then discards earlier
         // answers.
-        Ok(wire::HaveShardsReply { holdings, lineage: rpc.store.lineage() })
+        Ok(wire::HaveShardsReply { holdings, lineage: rpc.store.lineage(), uplink_rate, backlog_ms })
     })
     .await
 }

@@ -691,6 +691,12 @@ pub struct HaveShardsReply {
     /// identifies the disk's contents; changes after a loss of unknown stripes
     #[prost(bytes = "bytes", tag = "2")]
     pub lineage: ::prost::bytes::Bytes,
+    /// bytes per second that this node's repairs have measured; 0 if unknown
+    #[prost(uint64, tag = "3")]
+    pub uplink_rate: u64,
+    /// the time that its uplink needs for the rebuilt shards that it has yet to send
+    #[prost(uint32, tag = "4")]
+    pub backlog_ms: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Holding {
@@ -784,6 +790,9 @@ pub struct Rebuilding {
     /// the time that the caller expects to need
     #[prost(uint32, tag = "3")]
     pub takes_ms: u32,
+    /// the caller wants the shard only if no other node is rebuilding it
+    #[prost(bool, tag = "4")]
+    pub yields: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RebuildingReply {

@@ -27,12 +27,22 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 }
 
 pub(super) fn repair(effort: Effort) -> Result<Vec<Figure>> {
+    repair_by(&[&[20.0, 20.0, 20.0, 1.0], &[20.0, 10.0, 5.0, 1.0], &[20.0; 4]], effort)
+}
+
+/// Repairs with other uplinks than those for which the scheduling was designed. The last cluster uses 3+3.
+pub(super) fn repair_others(effort: Effort) -> Result<Vec<Figure>> {
+    repair_by(&[&[40.0, 10.0, 10.0, 2.0], &[30.0, 15.0, 8.0, 4.0], &[20.0, 20.0, 10.0, 10.0, 5.0, 2.0]], effort)
+}
+
+/// Measures a repair for each of the `clusters`, given as the uplinks of the remaining nodes.
+fn repair_by(clusters: &[&[f64]], effort: Effort) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     // Several lines work at once here, so it takes more stripes until the start and the end weigh as little.
-    for uplinks in [[20.0, 20.0, 20.0, 1.0], [20.0, 10.0, 5.0, 1.0], [20.0; 4]] {
-        let repair = repairing::repair(sim::seed(SEED), &uplinks, 3 * bytes(effort))?;
-        let time = plain(&format!("repair by {}, beside the limit", listed(&uplinks)), repair.seconds, "s");
-        figures.push(noted(Figure { floor: Some(repair.limit), goal: Some(Goal::AtMost(1.3)), ..time }));
+    for uplinks in clusters {
+        let repair = repairing::repair(sim::seed(SEED), uplinks, 3 * bytes(effort))?;
+        let time = plain(&format!("repair by {}, beside the limit", listed(uplinks)), repair.seconds, "s");
+        figures.push(noted(Figure { floor: Some(repair.limit), goal: Some(Goal::AtMost(1.25)), ..time }));
         figures.push(noted(plain("  bytes sent for each that must be", repair.sent, "x")));
     }
     Ok(figures)

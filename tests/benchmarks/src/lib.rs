@@ -51,6 +51,7 @@ const BENCHES: &[Bench] = &[
     ("homes-restore", homes::reading::run),
     ("homes-relay", homes::reading::relayed),
     ("homes-repair", homes::repair),
+    ("homes-repair-others", homes::repair_others),
     ("family", family::run),
     ("start", start::run),
     ("club", club::large_node),

@@ -85,7 +85,7 @@ pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Urgency {
     /// Reachable shards beyond k.
-    spare_shards: usize,
+    pub(super) spare_shards: usize,
     /// This node's position among the leaders. Its own stripes come before those that it takes over.
     turn: usize,
     /// The expected number of the absent holders that are up at any moment, in thousandths.

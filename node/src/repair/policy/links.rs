@@ -1,5 +1,5 @@
-//! Repair's measurements of the links that it fetches over. They decide which holders to ask, and how many stripes to
-//! repair at once.
+//! What repair knows of the links that it uses, from its own measurements and from its peers' reports. That decides
+//! which stripes to take, which holders to ask, and how many stripes to repair at once.
 //!
 //! Holders are ranked by the same estimator that clients use for reads. Each running repair takes one or two *slots* of
 //! a fixed pool, so twice as many run at once if each takes one.
@@ -10,6 +10,9 @@ use std::time::Duration;
 use potluck_proto::id::NodeId;
 use potluck_proto::placement::link_estimate::{ASSUMED_UPLINK_RATE, LinkEstimate};
 use tokio::time::Instant;
+
+use super::sharing::{SharedRepair, Suitability};
+use super::uplink::{OwnUplink, UplinkReport};
 
 /// `LinkEstimate` forgets old measurements at a pace that suits short reads. A whole shard takes seconds, so it would
 /// forget a slow link between two shards. Repair therefore gives it a clock that runs this many times slower. On that
@@ -31,6 +34,13 @@ const ASSUMED_TRANSFERS_PER_REPAIR: f64 = 4.0;
 /// One slow repair raises the estimated time by at most this factor.
 const MAX_ESTIMATE_GROWTH: f64 = 1.25;
 
+/// A peer's reported rate counts up to this many bytes per second. More must be measured, so that a false report cannot
+/// outweigh slow deliveries.
+const MAX_BELIEVED_RATE: u64 = 4 * ASSUMED_UPLINK_RATE;
+
+/// How many stripes with the largest shards are fetched at once.
+pub(crate) const CONCURRENT_FETCHES: u32 = 2;
+
 /// How many small stripes are repaired at once. On a slow link, many at once would all miss their deadline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Concurrency {
@@ -43,12 +53,15 @@ enum Concurrency {
 /// The upper limit of a repair's estimated time. A repair that took longer was probably paused.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 
-/// The measured speeds of the nodes that repair fetches from.
-pub(crate) struct SourceLinks {
+/// The speeds of this node's uplink, and of the nodes that repair fetches from.
+pub(crate) struct RepairLinks {
+    pub(crate) uplink: OwnUplink,
     /// The origin of the estimators' clock.
     began: Instant,
     /// One for each member that was asked, so the member table's limit bounds it.
     estimates: BTreeMap<NodeId, LinkEstimate>,
+    /// The latest report of each member that has answered a census.
+    reports: BTreeMap<NodeId, UplinkReport>,
     concurrency: Concurrency,
     /// The concurrency is not doubled before this time.
     backoff_until: Instant,
@@ -71,21 +84,53 @@ fn unmeasured() -> LinkEstimate {
     estimate
 }
 
-impl SourceLinks {
+impl RepairLinks {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
+            uplink: OwnUplink::default(),
             began: now,
             estimates: BTreeMap::new(),
+            reports: BTreeMap::new(),
             concurrency: Concurrency::Normal,
             backoff_until: now,
             seconds_per_byte: None,
         }
     }
 
-    /// Returns how long a node would take to deliver `bytes` more.
+    /// Records what a peer says about its uplink. The rate stands in until deliveries have been measured.
+    pub(crate) fn record_report(&mut self, node: NodeId, report: UplinkReport) {
+        let assumed_rate = report.rate.unwrap_or(ASSUMED_UPLINK_RATE).min(MAX_BELIEVED_RATE);
+        self.estimates.entry(node).or_default().set_baseline(Duration::ZERO, assumed_rate * u64::from(TIME_SCALE));
+        self.reports.insert(node, report);
+    }
+
+    /// Returns how long a node would take to deliver `bytes` more, without holding up its own rebuilt shards.
     pub(crate) fn delivers_in(&self, node: &NodeId, bytes: u64, now: Instant) -> Duration {
-        self.estimates.get(node).copied().unwrap_or_else(unmeasured).delivery_time(bytes, self.slow_clock(now))
-            * TIME_SCALE
+        let estimate = self.estimates.get(node).copied().unwrap_or_else(unmeasured);
+        let backlog = self.reports.get(node).map_or(Duration::ZERO, |report| report.backlog);
+        estimate.delivery_time(bytes, self.slow_clock(now)) * TIME_SCALE + backlog
+    }
+
+    /// Returns how long the best k - 1 peers would take to deliver their shards.
+    fn fetch_time(&self, repair: &SharedRepair, now: Instant) -> Duration {
+        let mut times =
+            Vec::from_iter(repair.peers.iter().map(|peer| self.delivers_in(peer, repair.shard_len.into(), now)));
+        times.sort_unstable();
+        times.into_iter().take(repair.k - 1).max().unwrap_or_default()
+    }
+
+    /// Returns how well a repair suits this node now.
+    pub(crate) fn suitability(&self, repair: &SharedRepair, now: Instant) -> Suitability {
+        let time_to_send = self.uplink.send_time(repair.shard_len.into()) * CONCURRENT_FETCHES;
+        let idle_time = self.fetch_time(repair, now).saturating_sub(time_to_send);
+
+        let rate_of = |peer| self.reports.get(peer).and_then(|report| report.rate).unwrap_or(ASSUMED_UPLINK_RATE);
+        let mut rates = Vec::from_iter(repair.peers.iter().map(rate_of));
+        rates.sort_unstable();
+        let substitute_rate = rates.into_iter().nth_back(repair.k - 1).unwrap_or(0);
+        // Without a substitute, the logarithm is minus infinity, and the cast saturates.
+        let substitute_speed = (substitute_rate as f64 / self.uplink.rate() as f64).log2().round() as i32;
+        Suitability { idle_time, substitute_speed }
     }
 
     /// Records the start of a request for `bytes`.
@@ -122,6 +167,11 @@ impl SourceLinks {
         let assumed_seconds_per_byte = ASSUMED_TRANSFERS_PER_REPAIR / ASSUMED_UPLINK_RATE as f64;
         let seconds = f64::from(shard_bytes) * self.seconds_per_byte.unwrap_or(assumed_seconds_per_byte);
         Duration::from_secs_f64(seconds.min(MAX_REPAIR_TIME.as_secs_f64()))
+    }
+
+    /// Returns how long this repair would take. That is longer than usual if it needs a slow or busy source.
+    pub(crate) fn expected_time(&self, repair: &SharedRepair, now: Instant) -> Duration {
+        self.repair_time(repair.shard_len).max(self.fetch_time(repair, now)).min(MAX_REPAIR_TIME)
     }
 
     /// Records a finished repair. The estimate falls at once but rises slowly, since a quick repair shows what an idle
@@ -169,7 +219,7 @@ mod tests {
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
         let [fast, slow] = [1, 2].map(|byte| NodeId([byte; 32]));
-        let mut links = SourceLinks::new(began);
+        let mut links = RepairLinks::new(began);
         for (node, seconds) in [(fast, 2), (slow, 20)] {
             let fetch = links.begin_fetch(node, SHARD, began);
             links.end_fetch(fetch, SHARD, after(seconds));
@@ -179,8 +229,35 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_that_reports_a_fast_uplink_is_judged_by_its_deliveries() {
+        let began = Instant::now();
+        let later = began + Duration::from_secs(10);
+        let liar = NodeId([1; 32]);
+        let silent = NodeId([2; 32]);
+        let mut links = RepairLinks::new(began);
+        let boast = UplinkReport { rate: Some(u64::MAX), backlog: Duration::ZERO };
+        links.record_report(liar, boast);
+        assert!(links.delivers_in(&liar, SHARD, began) < links.delivers_in(&silent, SHARD, began));
+        let fetch = links.begin_fetch(liar, SHARD, began);
+        links.end_fetch(fetch, SHARD / 100, later);
+        links.record_report(liar, boast);
+        assert!(links.delivers_in(&liar, SHARD, later) > 5 * links.delivers_in(&silent, SHARD, later));
+    }
+
+    #[test]
+    fn a_report_delays_only_the_repairs_that_need_its_node_and_only_within_a_limit() {
+        let now = Instant::now();
+        let busy = NodeId([1; 32]);
+        let mut links = RepairLinks::new(now);
+        links.record_report(busy, UplinkReport { rate: Some(1), backlog: Duration::from_millis(u32::MAX.into()) });
+        let time = |peers| links.expected_time(&SharedRepair { shard_len: u32::MAX / 100, k: 2, peers }, now);
+        assert_eq!(time(vec![busy]), MAX_REPAIR_TIME);
+        assert_eq!(time(vec![busy, NodeId([2; 32])]), links.repair_time(u32::MAX / 100));
+    }
+
+    #[test]
     fn more_stripes_run_at_once_only_while_they_are_small_and_far_from_their_deadline() {
-        let mut links = SourceLinks::new(Instant::now());
+        let mut links = RepairLinks::new(Instant::now());
         let slots = [30, 5, 30, 50, 5].map(|seconds| {
             links.record_transfer(Duration::from_secs(seconds), Duration::from_secs(60), links.began);
             assert_eq!(links.slots(16 << 20), MAX_SLOTS_PER_STRIPE);

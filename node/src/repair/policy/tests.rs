@@ -203,7 +203,7 @@ impl World {
         let began = self.now;
         loop {
             self.pass(ledger);
-            if ledger.queue.take(u64::MAX) == [STRIPE] {
+            if ledger.queue.take_all() == [STRIPE] {
                 return (self.now - began).as_secs() / 60;
             }
             self.now += self.config.survey_interval;

@@ -4,7 +4,9 @@
 //! A target's refusal is remembered, so that other repairs do not send it shards in vain.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::coding::block_tree::BlockTree;
@@ -12,9 +14,9 @@ use potluck_proto::id::NodeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::{RebuiltShard, SlowNodes, StripeRepair, transfer_timeout};
+use super::{RebuiltShard, SlowNodes, StripeRepair, TRANSFER_SLOTS, transfer_timeout};
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::repair::Repair;
@@ -27,6 +29,30 @@ use crate::throttle::cost::shard_cost;
 /// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
 /// out.
 const MAX_PLACEMENTS_PER_TARGET: usize = 2;
+
+/// How long after its start a placement gives a first measurement of the uplink. A slow node must not learn its rate
+/// only when the shard has arrived, a minute later.
+const FIRST_MEASUREMENT_AFTER: Duration = Duration::from_secs(2);
+
+/// Counts a rebuilt shard in the uplink's backlog until it is dropped.
+struct PendingUpload<'a> {
+    repair: &'a Repair,
+    bytes: u64,
+}
+
+impl<'a> PendingUpload<'a> {
+    fn new(repair: &'a Repair, shard_len: u32) -> Self {
+        let bytes = shard_len.into();
+        repair.links.lock().uplink.pending_bytes += bytes;
+        Self { repair, bytes }
+    }
+}
+
+impl Drop for PendingUpload<'_> {
+    fn drop(&mut self) {
+        self.repair.links.lock().uplink.pending_bytes -= self.bytes;
+    }
+}
 
 impl StripeRepair<'_> {
     /// Places each rebuilt shard on the first of its targets in `to_rebuild` that takes it, and adds those nodes to
@@ -48,6 +74,7 @@ impl StripeRepair<'_> {
         let mut used_targets = BTreeSet::new();
         let is_precaution = self.batch.placement(&repair.repair_context(), &stripe).is_precaution();
         'shards: for (RebuiltShard { index, bytes: shard, tree }, (_, targets)) in shards.into_iter().zip(to_rebuild) {
+            let _pending = PendingUpload::new(repair, header.shard_len);
             for target in targets {
                 if used_targets.contains(&target) || is_refusing(repair, header, target) {
                     continue;
@@ -55,7 +82,7 @@ impl StripeRepair<'_> {
                 // The first permit limits the placements on this target, and the second those on all targets. Both are
                 // held until the target has proved the shard.
                 let _target_permit = self.permits_of(target).acquire_owned().await;
-                let _placement_permit = self.placement_slots.acquire_many(self.slots_needed(header)).await;
+                let _placement_permit = self.placement_slots.acquire_many(self.slots_to_place(header)).await;
                 let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
                 if !self.send_paced(to_place, target, is_urgent).await {
                     continue;
@@ -69,13 +96,22 @@ impl StripeRepair<'_> {
                     repair.ctx.metrics.repaired_shards.inc();
                     repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = ordered_at.elapsed().as_millis() as u64;
-                    tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
+                    let by = view.me.short();
+                    tracing::debug!(stripe = %stripe.short(), index, %by, on = %target.short(), took_ms, "a shard was rebuilt");
                     continue 'shards;
                 }
             }
             outcome = RepairOutcome::Incomplete;
         }
         outcome
+    }
+
+    /// Returns how many slots a placement takes. On a slow uplink it takes all, since two large shards at once would
+    /// both miss their deadline.
+    fn slots_to_place(&self, header: &SignedHeader) -> u32 {
+        let allowed = transfer_timeout(header.shard_len as usize);
+        let can_share = self.repair.links.lock().uplink.can_share(header.shard_len, allowed);
+        if can_share || !self.is_shared_repair(header) { self.slots_needed(header) } else { TRANSFER_SLOTS as u32 }
     }
 
     /// Sends a shard within the rate limit for background work, and returns whether `target` has accepted it. Records
@@ -85,8 +121,10 @@ impl StripeRepair<'_> {
         // A refused shard counts against the limit too, since it was sent.
         self.repair.throttle.pace_transfer(shard_cost(shard_len), is_urgent).await;
         let sent_at = Instant::now();
-        let is_accepted = place(self.repair, self.view, self.slow_nodes, to_place, target).await;
-        self.link_speeds.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard_len), Instant::now());
+        let fills_uplink = target != self.view.me && self.is_shared_repair(to_place.header);
+        let placing = place(self.repair, self.view, self.slow_nodes, to_place, target);
+        let is_accepted = if fills_uplink { measure_uplink(self.repair, placing).await } else { placing.await };
+        self.repair.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard_len), Instant::now());
         is_accepted
     }
 
@@ -98,6 +136,28 @@ impl StripeRepair<'_> {
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_PLACEMENTS_PER_TARGET)))
             .clone()
     }
+}
+
+/// Awaits a placement, and returns whether it was accepted. Records what the uplink has carried meanwhile.
+async fn measure_uplink(repair: &Repair, placing: impl Future<Output = bool>) -> bool {
+    let began = Instant::now();
+    let delivered_before = repair.ctx.endpoint.delivered();
+    let record = || {
+        let bytes = repair.ctx.endpoint.delivered().saturating_sub(delivered_before);
+        repair.links.lock().uplink.record(bytes, began.elapsed());
+    };
+    let mut placing = pin!(placing);
+    let is_accepted = match timeout(FIRST_MEASUREMENT_AFTER, &mut placing).await {
+        Ok(is_accepted) => is_accepted,
+        Err(_elapsed) => {
+            record();
+            placing.await
+        }
+    };
+    if is_accepted {
+        record();
+    }
+    is_accepted
 }
 
 /// Returns whether `target` has recently refused a shard of this size or vault.

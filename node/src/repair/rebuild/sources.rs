@@ -60,7 +60,9 @@ impl Drop for PendingFetch<'_> {
     fn drop(&mut self) {
         // The link's estimate takes `u64::MAX` to mean that the whole shard has arrived.
         let arrived_bytes = if self.is_delivered { u64::MAX } else { self.arrived_bytes() };
-        self.stripe_repair.link_speeds.lock().end_fetch(self.fetch, arrived_bytes, Instant::now());
+        self.stripe_repair.repair.links.lock().end_fetch(self.fetch, arrived_bytes, Instant::now());
+        let by = self.stripe_repair.view.me.short();
+        tracing::trace!(%by, from = %self.fetch.node.short(), arrived_bytes, "a fetch has ended");
     }
 }
 
@@ -87,7 +89,7 @@ impl FetchProgress<'_> {
         }
         let (node, index) = self.next_source()?;
         let stripe_repair = self.stripe_repair;
-        let fetch = stripe_repair.link_speeds.lock().begin_fetch(node, self.header.shard_len.into(), Instant::now());
+        let fetch = stripe_repair.repair.links.lock().begin_fetch(node, self.header.shard_len.into(), Instant::now());
         let received_before = stripe_repair.repair.ctx.endpoint.received_from(node.into());
         self.pending.insert(
             (node, index),
@@ -117,11 +119,11 @@ impl FetchProgress<'_> {
         if self.header.shard_len < MIN_HEDGED_SHARD_LEN {
             return;
         }
-        let StripeRepair { view, link_speeds, .. } = self.stripe_repair;
+        let StripeRepair { view, repair, .. } = self.stripe_repair;
         for request in self.pending.values_mut().filter(|request| !request.is_hedged && request.fetch.node != view.me) {
             let arrived_bytes = request.arrived_bytes();
             if arrived_bytes >= MIN_BYTES_TO_JUDGE
-                && link_speeds.lock().should_hedge(request.fetch, arrived_bytes, next_node, Instant::now())
+                && repair.links.lock().should_hedge(request.fetch, arrived_bytes, next_node, Instant::now())
             {
                 request.is_hedged = true;
                 return;
@@ -188,7 +190,7 @@ impl StripeRepair<'_> {
     fn ranked_sources(&self, header: &SignedHeader) -> Vec<(NodeId, usize)> {
         let repair = self.repair;
         let now = Instant::now();
-        let delivers_in = |node: &NodeId| self.link_speeds.lock().delivers_in(node, header.shard_len.into(), now);
+        let delivers_in = |node: &NodeId| repair.links.lock().delivers_in(node, header.shard_len.into(), now);
         let cost = |node: &NodeId| {
             (self.slow_nodes.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))
         };

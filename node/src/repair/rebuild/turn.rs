@@ -2,8 +2,9 @@
 //!
 //! Any holder of a stripe with large shards may repair it, so that the fastest link does the work. Before it fetches,
 //! a node asks the shard's new holder, the *target*, to reserve the shard for it. The target lets one node go ahead. A
-//! second node starts too if it expects to be much faster, or if it has waited for too long. If the second node
-//! finishes sooner, it has *overtaken* the first. The rules are in `policy::sharing`.
+//! second node *yields*, and turns to other stripes. When it comes back to this one, it starts too if it expects to be
+//! much faster, or if it has waited for too long. If it finishes sooner, it has *overtaken* the first. The rules are in
+//! `policy::sharing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::{StripeRepair, delivers_intact};
 use crate::metrics::label::AuditResult;
 use crate::repair::challenge::{CALL_TIMEOUT, challenge_with_header};
-use crate::repair::policy::sharing;
+use crate::repair::policy::sharing::{self, IfReserved, RebuildOffer, SharedRepair};
 
 /// How often a node asks whether another one is done with a shard.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,8 +45,16 @@ pub(super) struct ShardTarget {
 pub(super) struct AwaitedTurn<'a> {
     /// How many shards other holders have rebuilt meanwhile.
     pub(super) rebuilt_by_others: usize,
-    /// `None` if no shard is left for this node.
-    pub(super) permits: Option<RepairPermits<'a>>,
+    pub(super) result: TurnResult<'a>,
+}
+
+/// Whether this node is to rebuild anything.
+pub(super) enum TurnResult<'a> {
+    Granted(RepairPermits<'a>),
+    /// No shard is left for this node.
+    NothingLeft,
+    /// Another holder has the reservation, and this node does not wait for it.
+    Yielded,
 }
 
 /// What a repair holds once its turn has come. The permits are guards that free their slots when dropped, so they need
@@ -81,14 +90,17 @@ impl StripeRepair<'_> {
             let is_slow = |node: &NodeId| self.slow_nodes.contains(node);
             self.batch.placement(&self.repair.repair_context(), &header.id()).choose_targets(missing_shards, is_slow);
             let Some((index, targets)) = missing_shards.first() else {
-                return AwaitedTurn { rebuilt_by_others, permits: None };
+                return AwaitedTurn { rebuilt_by_others, result: TurnResult::NothingLeft };
             };
             let target = targets[0];
             let shard = ShardTarget { index: *index, target };
-            let pause = match self.whose_turn(header, shard, waiting_since).await {
+            let pause = match self.whose_turn(header, shard, self.if_reserved, waiting_since).await {
                 Turn::Ours => {
-                    let permits = Some(RepairPermits { memory, fetch, reserved_shard: shard });
-                    return AwaitedTurn { rebuilt_by_others, permits };
+                    let result = TurnResult::Granted(RepairPermits { memory, fetch, reserved_shard: shard });
+                    return AwaitedTurn { rebuilt_by_others, result };
+                }
+                Turn::Theirs if self.if_reserved == IfReserved::Yield => {
+                    return AwaitedTurn { rebuilt_by_others, result: TurnResult::Yielded };
                 }
                 Turn::Theirs => POLL_INTERVAL,
                 Turn::Done => {
@@ -99,15 +111,16 @@ impl StripeRepair<'_> {
                     }
                     rebuilt_by_others += 1;
                     if missing_shards.is_empty() {
-                        return AwaitedTurn { rebuilt_by_others, permits: None };
+                        return AwaitedTurn { rebuilt_by_others, result: TurnResult::NothingLeft };
                     }
                     // That holder is probably placing the other shards now. Give it time for that, and restart the
                     // waiting time.
                     waiting_since = None;
-                    self.link_speeds.lock().repair_time(header.shard_len)
+                    self.repair.links.lock().repair_time(header.shard_len)
                 }
             };
             drop((memory, fetch));
+            self.end_fetching();
             waiting_since.get_or_insert_with(Instant::now);
             sleep(pause).await;
         }
@@ -123,7 +136,7 @@ impl StripeRepair<'_> {
     pub(super) async fn wait_until_overtaken(&self, header: &SignedHeader, shard: ShardTarget) {
         loop {
             sleep(5 * POLL_INTERVAL).await;
-            if matches!(self.whose_turn(header, shard, None).await, Turn::Done) {
+            if matches!(self.whose_turn(header, shard, IfReserved::Yield, None).await, Turn::Done) {
                 return;
             }
         }
@@ -136,17 +149,22 @@ impl StripeRepair<'_> {
         &self,
         header: &SignedHeader,
         ShardTarget { index, target }: ShardTarget,
+        if_reserved: IfReserved,
         waiting_since: Option<Instant>,
     ) -> Turn {
-        let duration = self.link_speeds.lock().repair_time(header.shard_len);
-        let Some(reply) = self.reserve_at_target(header, index, target, duration).await else { return Turn::Ours };
+        let me = self.view.me;
+        let census = self.batch.stripes.get(&header.id());
+        let Some(shared) = census.and_then(|census| SharedRepair::of(census, me)) else { return Turn::Ours };
+        let estimate = self.repair.links.lock().expected_time(&shared, Instant::now());
+        let offer = RebuildOffer { node: me, estimate, if_reserved };
+        let Some(reply) = self.reserve_at_target(header, index, target, offer).await else { return Turn::Ours };
         let was_being_rebuilt = waiting_since.is_some();
         let claims_shard = reply.is_held;
         if claims_shard && self.is_proved(header, index, target, was_being_rebuilt).await {
             return Turn::Done;
         }
         let is_overdue =
-            waiting_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(duration));
+            waiting_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(estimate));
         if is_overdue {
             // An honest target would have let this node overtake long ago.
             self.slow_nodes.add(target);
@@ -155,27 +173,27 @@ impl StripeRepair<'_> {
         if is_reserved_by_other && !is_overdue { Turn::Theirs } else { Turn::Ours }
     }
 
-    /// Asks the target to reserve the shard for this node, which expects to need `duration`. Returns `None` if the
-    /// shard is small, or the target is slow or does not answer.
+    /// Asks the target to reserve the shard for this node. Returns `None` if the target is slow or does not answer.
     async fn reserve_at_target(
         &self,
         header: &SignedHeader,
         index: usize,
         target: NodeId,
-        duration: Duration,
+        offer: RebuildOffer,
     ) -> Option<wire::RebuildingReply> {
         let repair = self.repair;
         let stripe = header.id();
-        if !self.is_shared_repair(header) || self.slow_nodes.contains(&target) {
+        if self.slow_nodes.contains(&target) {
             return None;
         }
         if target == self.view.me {
-            return Some(repair.assign_rebuild((stripe, index), target, duration));
+            return Some(repair.assign_rebuild((stripe, index), offer));
         }
         let call = request::Kind::Rebuilding(wire::Rebuilding {
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),
             index: index as u32,
-            takes_ms: u32::try_from(duration.as_millis()).unwrap_or(u32::MAX),
+            takes_ms: u32::try_from(offer.estimate.as_millis()).unwrap_or(u32::MAX),
+            yields: offer.if_reserved == IfReserved::Yield,
         });
         let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_TIMEOUT).await;
         let (reply::Kind::Rebuilding(reply), _) =

@@ -28,8 +28,8 @@ fn a_node_that_announces_every_repair_and_does_none_prevents_none() {
             for (stripe, index) in writer.put.keys().flat_map(|stripe| (0..5).map(move |index| (stripe, index))) {
                 let stripe = Bytes::copy_from_slice(stripe.as_bytes());
                 for peer in &peers {
-                    let call =
-                        request::Kind::Rebuilding(wire::Rebuilding { stripe: stripe.clone(), index, takes_ms: 0 });
+                    let offer = wire::Rebuilding { stripe: stripe.clone(), index, takes_ms: 0, yields: false };
+                    let call = request::Kind::Rebuilding(offer);
                     node.endpoint().call(peer, call, Vec::new(), seconds(30)).await.unwrap();
                 }
             }

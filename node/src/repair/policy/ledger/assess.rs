@@ -85,6 +85,8 @@ pub(crate) enum RepairOutcome {
     Incomplete,
     /// The rebuilt shards do not match the header.
     Malformed,
+    /// Another holder is rebuilding the shard. The stripe goes back into the queue.
+    Yielded,
 }
 
 /// The facts that all stripes of one assessment share.
@@ -395,6 +397,7 @@ impl RepairLedger {
                     Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failure_count));
             }
             RepairOutcome::Malformed => _ = self.malformed.insert(stripe),
+            RepairOutcome::Yielded => {}
         }
     }
 }

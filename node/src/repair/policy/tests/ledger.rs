@@ -38,7 +38,7 @@ fn a_lost_shard_is_repaired_at_once_and_costs_no_more_questions_in_a_larger_clus
         let (mut world, mut ledger) = World::settled(nodes, 0);
         world.held.remove(&4);
         assert!(world.look(&mut ledger, AssessmentCause::Loss).plans.is_empty());
-        assert_eq!(ledger.queue.take(u64::MAX), [STRIPE]);
+        assert_eq!(ledger.queue.take_all(), [STRIPE]);
         let steps = world.look(&mut ledger, AssessmentCause::Repair).plans.remove(0).1.steps;
         assert!(matches!(&steps[..], [RepairStep::Rebuild { index: 4, targets }] if targets[0] == world.walk[4]));
         assert_eq!(

@@ -183,7 +183,8 @@ fn queue_or_postpone(
         let within_grace = ledger.locations.within_grace(&stripe, absence_grace, now);
         let absent_holders = within_grace.filter(|(index, node)| has(&census.absent, node, *index));
         let uptimes = absent_holders.map(|(_, node)| context.scores.uptime(&node));
-        ledger.queue.insert(stripe, Urgency::new(short.summary.spare_shards, turn, uptimes), short.repair_bytes());
+        let urgency = Urgency::new(short.summary.spare_shards, turn, uptimes);
+        ledger.queue.insert(stripe, urgency, short.repair_bytes(), sharing::SharedRepair::of(census, context.view.me));
         return None;
     }
     shortage.reassess_at = shortage.reassess_at.min(due_at.max(now + config.survey_interval / 2));
