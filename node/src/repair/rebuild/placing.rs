@@ -97,7 +97,8 @@ impl StripeRepair<'_> {
                     repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = ordered_at.elapsed().as_millis() as u64;
                     let by = view.me.short();
-                    tracing::debug!(stripe = %stripe.short(), index, %by, on = %target.short(), took_ms, "a shard was rebuilt");
+                    let on = target.short();
+                    tracing::debug!(stripe = %stripe.short(), index, %by, %on, took_ms, "a shard was rebuilt");
                     continue 'shards;
                 }
             }
