@@ -1,7 +1,8 @@
 //! All of a node's metrics, with their names, units and help texts.
 //!
-//! Names begin with `potluck_` and end in their base unit (bytes, seconds). Tasks and calls write metrics, and the HTTP
-//! server reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
+//! Names begin with `potluck_`, apart from the standard `process_*` set, and end in their base unit (bytes, seconds).
+//! Tasks and calls write metrics, and the HTTP server reads them. No decision depends on one. Nothing here reads a
+//! clock: callers pass in the node's uptime.
 //!
 //! A *survey* is repair's scan of the local stripes, and *scrub* rereads the local shards to find damage.
 
@@ -14,6 +15,7 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::Code;
 use prometheus::core::Collector;
+use prometheus::proto::MetricFamily;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, TextEncoder,
@@ -30,6 +32,9 @@ const REQUEST_BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1
 
 /// Repair time buckets in seconds, up to three days.
 const REPAIR_BUCKETS: [f64; 10] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0, 259_200.0];
+
+/// The codes of calls that failed for a reason on this node. A caller's mistake, or a shard that is elsewhere, is none.
+const FAILURE_CODES: [Code; 4] = [Code::Corrupt, Code::Full, Code::Overloaded, Code::Internal];
 
 /// A metric's metadata, used to check that dashboards query only metrics that exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,6 +142,8 @@ pub struct Metrics {
     pub(crate) peers: Family<PeerTrust, IntGauge>,
     /// Bytes that scrub has read.
     pub(crate) scrubbed_bytes: IntCounter,
+    /// When scrub last finished a pass, in seconds since 1970; 0 if it never has.
+    pub(crate) scrub_completed_seconds: IntGauge,
     /// Segments of the store.
     pub(crate) store_segments: IntGauge,
     /// Bytes of the store's segments, live or awaiting compaction.
@@ -197,6 +204,7 @@ impl Metrics {
         let mut r = Registrar::default();
         let build = r.gauges::<Version>("build_info", "Always 1; the label says which version runs")?;
         build.with(Version).set(1);
+        r.process_metrics()?;
         let metrics = Self {
             capacity_bytes: r.gauge("node_capacity_bytes", "Disk space offered to the cluster")?,
             used_bytes: r.gauge("node_used_bytes", "Disk space taken by live shards")?,
@@ -245,6 +253,10 @@ impl Metrics {
             audits: r.counters("audits_total", "Audits of peers by this node, by result")?,
             peers: r.gauges("peers", "Other members, by how far this node trusts them with shards")?,
             scrubbed_bytes: r.counter("scrubbed_bytes_total", "Bytes of own shards re-read and checked by scrub")?,
+            scrub_completed_seconds: r.gauge(
+                "scrub_last_completed_timestamp_seconds",
+                "When scrub last finished checking all shards, in seconds since 1970; 0 if it never has",
+            )?,
             store_segments: r.gauge("store_segments", "Segments of the node's log")?,
             store_bytes: r
                 .gauges("store_bytes", "Bytes of the log's records, live or awaiting compaction")?,
@@ -290,8 +302,12 @@ impl Metrics {
             registry: Registry::new(),
         };
         for call in Call::ALL {
-            // Asking for a series creates it, so that it is shown at zero before the first call.
+            // Asking for a series creates it, so that it is shown at zero before the first call. Otherwise `rate`
+            // would miss the first failure.
             metrics.requests.with_label_values(&[call.text(), "ok"]);
+            for code in FAILURE_CODES {
+                metrics.requests.with_label_values(&[call.text(), &code_text(Some(code))]);
+            }
         }
         Ok(Self { descriptions: r.descriptions, registry: r.registry, ..metrics })
     }
@@ -300,12 +316,12 @@ impl Metrics {
     pub fn request_done(&self, call: Call, refused: Option<Code>, took: Duration) {
         self.requests.with_label_values(&[call.text(), &code_text(refused)]).inc();
         self.request_seconds.with(call).observe(took.as_secs_f64());
-        if matches!(refused, Some(Code::Corrupt | Code::Full | Code::Overloaded | Code::Internal)) {
+        if refused.is_some_and(|code| FAILURE_CODES.contains(&code)) {
             self.failed_requests.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// The calls that failed for a reason on this node. A caller's mistake, or a shard that is elsewhere, is none.
+    /// The calls that failed with one of the `FAILURE_CODES`.
     pub(crate) fn failed_requests(&self) -> u64 {
         self.failed_requests.load(Ordering::Relaxed)
     }
@@ -341,7 +357,9 @@ impl Metrics {
         }
         self.uptime_seconds.set(uptime.as_secs_f64());
         self.clock_seconds.set(since_epoch.as_secs_f64());
-        TextEncoder::new().encode_to_string(&self.registry.gather()).unwrap_or_else(|error| {
+        let mut families = self.registry.gather();
+        fill_in_start_time(&mut families, since_epoch.saturating_sub(uptime));
+        TextEncoder::new().encode_to_string(&families).unwrap_or_else(|error| {
             tracing::error!(%error, "the metrics cannot be written");
             String::new()
         })
@@ -350,6 +368,19 @@ impl Metrics {
     /// Describes every metric, including those without a value yet.
     pub fn descriptions(&self) -> &[Description] {
         &self.descriptions
+    }
+}
+
+/// Sets `process_start_time_seconds` to `started` if it is 0. The library needs `/proc/stat` for it, which the systemd
+/// unit hides.
+fn fill_in_start_time(families: &mut [MetricFamily], started: Duration) {
+    let Some(family) = families.iter_mut().find(|family| family.name() == "process_start_time_seconds") else { return };
+    for metric in family.mut_metric() {
+        if metric.get_gauge().get_value() == 0.0 {
+            let mut gauge = prometheus::proto::Gauge::default();
+            gauge.set_value(started.as_secs() as f64);
+            metric.set_gauge(gauge);
+        }
     }
 }
 
@@ -396,6 +427,17 @@ impl Registrar {
         }
         self.registry.register(Box::new(collector.clone()))?;
         Ok(collector)
+    }
+
+    /// Registers the standard `process_*` metrics, if the platform has them.
+    fn process_metrics(&mut self) -> Result<(), prometheus::Error> {
+        let Some(collector) = crate::os::process_collector() else { return Ok(()) };
+        for desc in collector.desc() {
+            let name = desc.fq_name.clone();
+            let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
+            self.descriptions.push(Description { name, help: desc.help.clone(), kind, labels: BTreeMap::new() });
+        }
+        self.registry.register(collector)
     }
 
     /// Returns a label's name and all its values.
@@ -487,6 +529,7 @@ mod tests {
         }
         assert!(text.contains(&format!("potluck_build_info{{version=\"{}\"}} 1\n", env!("CARGO_PKG_VERSION"))));
         assert!(text.contains("potluck_requests_total{call=\"put_shard\",code=\"ok\"} 0\n"));
+        assert!(text.contains("potluck_requests_total{call=\"put_shard\",code=\"internal\"} 0\n"));
         assert!(!text.contains("potluck_loop_age_seconds{"), "a loop that was not started has no age");
     }
 
@@ -518,11 +561,24 @@ mod tests {
     }
 
     #[test]
+    fn an_unknown_start_time_is_filled_in() {
+        let start_time = |known: i64| {
+            let gauge = IntGauge::new("process_start_time_seconds", "Start").unwrap();
+            gauge.set(known);
+            let mut families = gauge.collect();
+            fill_in_start_time(&mut families, Duration::from_secs(70));
+            TextEncoder::new().encode_to_string(&families).unwrap()
+        };
+        assert!(start_time(0).ends_with(" 70\n"));
+        assert!(start_time(50).ends_with(" 50\n"));
+    }
+
+    #[test]
     fn names_follow_the_rules() {
         let metrics = Metrics::new().unwrap();
         let gathered = metrics.registry.gather();
         for Description { name, help, kind, .. } in metrics.descriptions() {
-            assert!(name.starts_with("potluck_") && !help.is_empty(), "{name}");
+            assert!((name.starts_with("potluck_") || name.starts_with("process_")) && !help.is_empty(), "{name}");
             assert_eq!(name.ends_with("_total"), *kind == Kind::Counter, "{name}: counters alone end in _total");
             assert!(*kind != Kind::Histogram || name.ends_with("_seconds"), "{name}");
         }

@@ -17,6 +17,8 @@ pub(crate) use self::system::disk_error;
 pub(crate) use self::system::inherit;
 /// Whether standard error goes to systemd's journal.
 pub(crate) use self::system::is_stderr_the_journal;
+/// The collector of Prometheus' standard `process_*` metrics, where the platform has one.
+pub(crate) use self::system::process_collector;
 /// File I/O that bypasses the page cache.
 pub use self::system::unbuffered;
 /// For port mapping: the kernel's routing tables, and the default gateway where those tables are not files.

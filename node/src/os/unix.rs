@@ -88,6 +88,14 @@ pub(crate) fn is_stderr_the_journal() -> bool {
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
+/// Returns the collector of the `process_*` metrics. It reads `/proc`, so only Linux has one.
+pub(crate) fn process_collector() -> Option<Box<dyn prometheus::core::Collector>> {
+    #[cfg(target_os = "linux")]
+    return Some(Box::new(prometheus::process_collector::ProcessCollector::for_self()));
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
 /// Reads the Linux network table `/proc/self/net/NAME`; empty elsewhere. Avoids `/proc/net`, which systemd's
 /// `ProcSubset=pid` hides.
 pub(crate) fn network_table(name: &str) -> String {

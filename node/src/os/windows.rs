@@ -97,6 +97,11 @@ pub(crate) fn is_stderr_the_journal() -> bool {
     false
 }
 
+/// The library has no collector of the `process_*` metrics for Windows.
+pub(crate) fn process_collector() -> Option<Box<dyn prometheus::core::Collector>> {
+    None
+}
+
 /// On Linux, reads a routing table from `/proc`. Windows has no such files, so the result is empty.
 pub(crate) fn network_table(_: &str) -> String {
     String::new()

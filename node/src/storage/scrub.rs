@@ -1,7 +1,7 @@
 //! The scrub task, which reads the whole log once in each period to find damage before a reader does.
 //!
 //! A damaged shard is reported to repair. A damaged head, member record or live set is written again from memory. The
-//! position in the log is saved, so that a restart does not begin the pass again.
+//! position in the log is saved, so that a restart does not begin the pass again, and so is the time of the last pass.
 //!
 //! If the log is small enough, scrub reads only in the *disk hours*, the one hour in five that is for routine disk
 //! work. The disk can then spin down for the other four.
@@ -29,8 +29,39 @@ use crate::throttle::disk_hours;
 /// while the node was off.
 const STARTUP_SCRUB_TIME: Duration = Duration::from_secs(600);
 
-/// The cursor's file in the data folder.
-const CURSOR_FILE: &str = "scrub";
+/// The file with the `ScrubProgress`, in the data folder.
+const PROGRESS_FILE: &str = "scrub";
+
+/// What scrub remembers across a restart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct ScrubProgress {
+    /// Where the next step begins.
+    cursor: ScrubCursor,
+    /// When the last pass ended, in milliseconds since 1970; 0 if none is known to have.
+    completed_ms: u64,
+}
+
+impl ScrubProgress {
+    fn encode(self) -> Vec<u8> {
+        let mut encoder = Encoder::new();
+        encoder.u64(self.cursor.segment).u64(self.cursor.offset).u64(self.completed_ms);
+        encoder.as_slice().to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut decoder = Decoder::new(bytes);
+        let cursor = ScrubCursor { segment: decoder.u64("segment").ok()?, offset: decoder.u64("offset").ok()? };
+        // Before version 0.7, the file ends here.
+        let completed_ms = decoder.u64("completed").unwrap_or(0);
+        decoder.finish().ok().map(|()| Self { cursor, completed_ms })
+    }
+
+    /// Shows the progress in the metrics and on the node's page.
+    fn publish(self, storage: &Storage) {
+        *storage.scrub_cursor.lock() = self.cursor;
+        storage.ctx.metrics.scrub_completed_seconds.set((self.completed_ms / 1000).cast_signed());
+    }
+}
 
 /// How fast scrub should read the log at its present size.
 struct Pace {
@@ -80,7 +111,8 @@ struct StepOutcome {
 /// Reads the whole log once in each period, until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Scrub, storage.ctx.uptime());
-    let mut cursor = read_cursor(&storage.ctx.identity.folder);
+    let mut progress = read_progress(&storage.ctx.identity.folder);
+    progress.publish(&storage);
     let mut saved_at = Instant::now();
     let mut pause = schedule::MIN_PAUSE;
     while sleep_unless_stopped(&mut stop, pause).await {
@@ -92,12 +124,15 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         }
 
         let began = Instant::now();
-        let start = cursor;
+        let start = progress.cursor;
         let step = scrub_step(&storage, start).await;
-        cursor = step.next.unwrap_or_default();
-        *storage.scrub_cursor.lock() = cursor;
+        progress.cursor = step.next.unwrap_or_default();
+        if step.next.is_none() {
+            progress.completed_ms = storage.ctx.now_ms();
+        }
+        progress.publish(&storage);
         if saved_at.elapsed() >= disk_hours::SAVE_INTERVAL {
-            save_cursor(&storage, cursor).await;
+            save_progress(&storage, progress).await;
             saved_at = Instant::now();
         }
 
@@ -105,7 +140,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         pause = pace.pause_after(&step, start, began.elapsed()).max(storage.throttle.idle_time_after_seeks(1));
         storage.ctx.metrics.loop_ran(Loop::Scrub, began.elapsed(), storage.ctx.uptime());
     }
-    save_cursor(&storage, cursor).await;
+    save_progress(&storage, progress).await;
 }
 
 /// Verifies the next part of the log from `start` on, and handles any damage. After a failure, the next step begins at
@@ -157,23 +192,30 @@ pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: RecordKind, key: [u8; 
     }
 }
 
-/// Returns the saved cursor, or the beginning of the log.
-fn read_cursor(folder: &Path) -> ScrubCursor {
-    let read = || {
-        let bytes = durable::read(&folder.join(CURSOR_FILE)).ok()??;
-        let mut decoder = Decoder::new(&bytes);
-        let cursor = ScrubCursor { segment: decoder.u64("segment").ok()?, offset: decoder.u64("offset").ok()? };
-        decoder.finish().ok().map(|()| cursor)
-    };
-    read().unwrap_or_default()
+/// Returns the saved progress, or the beginning of the first pass.
+fn read_progress(folder: &Path) -> ScrubProgress {
+    let bytes = durable::read(&folder.join(PROGRESS_FILE)).ok().flatten();
+    bytes.and_then(|bytes| ScrubProgress::decode(&bytes)).unwrap_or_default()
 }
 
-async fn save_cursor(storage: &Arc<Storage>, cursor: ScrubCursor) {
-    let path = storage.ctx.identity.folder.join(CURSOR_FILE);
-    let mut encoder = Encoder::new();
-    encoder.u64(cursor.segment).u64(cursor.offset);
-    let saved = storage.ctx.executor.run(move || durable::replace(&path, encoder.as_slice())).await;
+async fn save_progress(storage: &Arc<Storage>, progress: ScrubProgress) {
+    let path = storage.ctx.identity.folder.join(PROGRESS_FILE);
+    let saved = storage.ctx.executor.run(move || durable::replace(&path, &progress.encode())).await;
     if let Ok(Err(error)) = saved {
         tracing::warn!(%error, "scrub's progress cannot be saved: a restart will lose it");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_progress_is_read_back_and_a_file_of_version_0_6_keeps_its_cursor() {
+        let progress = ScrubProgress { cursor: ScrubCursor { segment: 3, offset: 4096 }, completed_ms: 77 };
+        let bytes = progress.encode();
+        assert_eq!(ScrubProgress::decode(&bytes), Some(progress));
+        assert_eq!(ScrubProgress::decode(&bytes[..16]), Some(ScrubProgress { completed_ms: 0, ..progress }));
+        assert_eq!(ScrubProgress::decode(&bytes[..15]), None);
     }
 }
