@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `ClusterOverview` | the `Verdict` on the whole cluster with the figures for `status`, or on one vault alone |
 //! | `ClusterAssessment` | the overview and a verdict on every vault, for a node's monitoring |
+//! | `RiskEstimate` | the annual probability of loss, and the time to rebuild each node, for the metrics |
 //! | `MemberVerdict` | one member's verdict as a `VerdictText`, worded both for the terminal and for the web UI |
 //!
 //! A node that has not answered is called *silent* or *away*. A *lost* node has been declared permanently gone.
@@ -21,6 +22,7 @@ mod entry_points;
 mod findings;
 mod members;
 mod quorums;
+mod risk;
 mod rules;
 pub mod shortfall;
 mod spare;
@@ -33,8 +35,9 @@ use serde::Serialize;
 
 use self::cluster::ClusterFacts;
 use self::findings::Findings;
-pub use self::members::{MemberState, MemberSummary, VaultUsageSummary};
+pub use self::members::{MemberState, MemberSummary, VaultUsageSummary, confirmed_absences_ms};
 pub use self::quorums::MissingQuorum;
+pub use self::risk::RiskEstimate;
 use self::rules::{Audience, ReadingPlace};
 pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
 pub use self::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};

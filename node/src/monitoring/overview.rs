@@ -15,7 +15,7 @@ use potluck_proto::capacity::planner::FreeCapacity;
 use potluck_proto::capacity::shares::Shares;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{ClusterOverview, Verdict, VerdictText};
+use potluck_proto::verdict::{ClusterOverview, RiskEstimate, Verdict, VerdictText};
 use potluck_proto::wire;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -48,6 +48,8 @@ pub(crate) struct GatheredOverview {
     pub(crate) scheme: Scheme,
     /// How much more data fits with that scheme.
     pub(crate) free_capacity: FreeCapacity,
+    /// The annual probability of loss, and the time to rebuild each node.
+    pub(crate) risk: RiskEstimate,
     /// The space that each person contributes, uses, and may use.
     pub(crate) shares: Shares,
     /// The time of each vault's last backup as its devices have reported it, in milliseconds since 1970.

@@ -2,11 +2,13 @@
 //!
 //! The figures come from the nodes' own status replies, so each is capped at the capacity in the node's signed record.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Replies, VAULTS_LIMIT, total, vault_prefix};
 use crate::id::{NodeId, VaultId};
 use crate::member::{FILL_PARTS, MemberStatus, MemberTable, SignedRecord};
+use crate::wire::StatusReply;
 
 /// The state of a node, as the overview shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +115,24 @@ pub(super) fn summarize_members(
     members.sort_by(|left, right| (&left.zone, &left.label).cmp(&(&right.zone, &right.label)));
     estimate_usage_of_absent(&mut members, replies);
     members
+}
+
+/// Returns, for each node that some reply calls absent, the longest absence that more than half of the replies confirm.
+#[must_use]
+pub fn confirmed_absences_ms<'a>(replies: impl IntoIterator<Item = &'a StatusReply>) -> BTreeMap<NodeId, u64> {
+    let replies = Vec::from_iter(replies);
+    let mut reported_lengths_ms: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    for absence in replies.iter().flat_map(|status| &status.absences) {
+        if let Some(node) = NodeId::from_slice(&absence.node) {
+            reported_lengths_ms.entry(node).or_default().push(absence.ms);
+        }
+    }
+    let mut confirmed_ms = BTreeMap::new();
+    for (node, mut lengths_ms) in reported_lengths_ms {
+        lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
+        confirmed_ms.insert(node, lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
+    }
+    confirmed_ms
 }
 
 /// Counts for each node how many of the answering members refuse to give it shards.

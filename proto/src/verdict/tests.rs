@@ -1,5 +1,7 @@
 //! The verdict's sentences, and that it promises no more than a model cluster keeps.
 
+mod risk;
+
 use std::sync::LazyLock;
 
 use proptest::collection::{btree_set, vec};

@@ -39,8 +39,14 @@ fn a_lost_disk_is_repaired_and_the_metrics_say_so() -> Result<()> {
     fs::write(cluster.path("photo"), &photo)?;
     client.run(["put".into(), cluster.path("photo"), "photo".into()])?.ok()?;
     cluster.until("the metrics say Yes", PATIENCE, |cluster| {
-        Ok(scrape(cluster, 0, "/metrics/cluster")?.contains("answer=\"yes\"} 1\n"))
+        let page = scrape(cluster, 0, "/metrics/cluster")?;
+        Ok(page.contains("answer=\"yes\"} 1\n") && page.contains("\npotluck_cluster_annual_loss_probability{"))
     })?;
+    let page = scrape(&cluster, 0, "/metrics/cluster")?;
+    assert_eq!(page.matches("\npotluck_cluster_node_rebuild_seconds{").count(), 5, "{page}");
+    if cfg!(target_os = "linux") {
+        assert!(metric(&cluster, 0, "process_resident_memory_bytes")? > 1 << 20);
+    }
 
     // One node has no shard of the photo. The fullest has one.
     let used = |number: &usize| metric(&cluster, *number, "potluck_node_used_bytes").unwrap();

@@ -13,7 +13,6 @@
 //!
 //! An overview whose verdict may soon change is refreshed and awaited earlier than that. See `overview_lifetime`.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::capacity::planner::FreeCapacity;
 use potluck_proto::capacity::shares::Shares;
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::verdict::{ClusterAssessment, SafetyAnswer, Verdict};
+use potluck_proto::verdict::{ClusterAssessment, RiskEstimate, SafetyAnswer, Verdict, confirmed_absences_ms};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
 use tokio::sync::watch;
@@ -136,6 +135,7 @@ impl Monitor {
         // The overview has expired, or has no replies. Keep its figures, but replace all verdicts by "unknown".
         expired.summary.verdict = Verdict::pending("this node is asking the other machines");
         expired.dashboard_verdict = None;
+        expired.risk.yearly_loss = None;
         for verdict in expired.vault_verdicts.values_mut() {
             verdict.clone_from(&expired.summary.verdict);
         }
@@ -192,7 +192,7 @@ impl EarlierReports {
         now_ms: u64,
     ) {
         // These are lengths of time, unlike the other values here, which are times since 1970.
-        let confirmed_absence_ms = confirmed_absences_ms(replies);
+        let confirmed_absence_ms = confirmed_absences_ms(replies.iter().map(|(_, status)| status));
         let has_no_gap = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
         let absent_since_ms = |node: NodeId| {
             let reported_since_ms = now_ms.saturating_sub(confirmed_absence_ms.get(&node).copied().unwrap_or(0));
@@ -238,11 +238,12 @@ impl EarlierReports {
     ) -> GatheredOverview {
         let statuses = replies.iter().map(|(node, status)| (*node, status));
         let (assessment, dashboard_verdict) =
-            ClusterAssessment::new(&view.table, &view.ring, statuses, self.cluster_min_stripe_width(&view));
+            ClusterAssessment::new(&view.table, &view.ring, statuses.clone(), self.cluster_min_stripe_width(&view));
 
         let status_by_node: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = view.capacity_model().scheme();
         let free_capacity = FreeCapacity::of(&view.table, scheme, |node| status_by_node.get(node).copied());
+        let risk = RiskEstimate::of(&view.table, &assessment.overview, statuses, scheme);
 
         let counters =
             |status: &StatusReply| NodeCounters { repaired_bytes: status.repaired_bytes, other_counters: status.work };
@@ -253,6 +254,7 @@ impl EarlierReports {
             vaults_without_quorum: assessment.vaults_without_quorum,
             scheme,
             free_capacity,
+            risk,
             shares: current_shares(&view, replies),
             last_backup_ms: self.last_backup_ms.clone(),
             node_counters: replies.iter().map(|(node, status)| (*node, counters(status))).collect(),
@@ -262,22 +264,6 @@ impl EarlierReports {
             started_at,
         }
     }
-}
-
-/// Returns, for each node that some reply calls absent, the longest absence that more than half of the replies confirm.
-fn confirmed_absences_ms(replies: &[(NodeId, StatusReply)]) -> BTreeMap<NodeId, u64> {
-    let mut reported_lengths_ms: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
-    for absence in replies.iter().flat_map(|(_, status)| &status.absences) {
-        if let Some(node) = NodeId::from_slice(&absence.node) {
-            reported_lengths_ms.entry(node).or_default().push(absence.ms);
-        }
-    }
-    let mut confirmed_ms = BTreeMap::new();
-    for (node, mut lengths_ms) in reported_lengths_ms {
-        lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
-        confirmed_ms.insert(node, lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
-    }
-    confirmed_ms
 }
 
 /// Computes how much space each person contributes and uses. It omits those who have departed and store next to

@@ -35,6 +35,7 @@ impl Monitor {
         let age = overview.started_at.elapsed();
         render_summary(table.cluster(), &overview.summary, overview.vaults_without_quorum, age)
             + &render_verdict_text(&overview)
+            + &render_risk(&overview)
             + &render_shares(table, &overview.shares)
             + &render_vault_states(&overview)
             + &nodes::render(&overview)
@@ -154,6 +155,21 @@ fn render_verdict_text(overview: &GatheredOverview) -> String {
         .and("advice", &single_line(verdict.advice.as_deref().unwrap_or_default()));
     let mut gauges = cluster_gauges(overview.view.table.cluster());
     gauges.add("verdict_info", "The verdict in words, and what to do.", [(labels, 1)]);
+    gauges.into_text()
+}
+
+/// Renders the annual probability of loss, and the time to rebuild each node.
+fn render_risk(overview: &GatheredOverview) -> String {
+    let mut gauges = cluster_gauges(overview.view.table.cluster());
+    let yearly_loss = overview.risk.yearly_loss.map(|probability| (Labels::default(), format!("{probability:e}")));
+    let help = "Estimated probability that the weakest vault loses data within a year; absent while unknown.";
+    gauges.add("annual_loss_probability", help, yearly_loss);
+
+    let rebuild_times = nodes::label_nodes(&overview.summary.members)
+        .into_iter()
+        .filter_map(|node| Some((node.labels, overview.risk.transfer_ms.get(&node.summary.id)?.div_ceil(1000))));
+    let help = "Estimated time to rebuild a node's shards on the others, from when repair begins.";
+    gauges.add("node_rebuild_seconds", help, rebuild_times);
     gauges.into_text()
 }
 

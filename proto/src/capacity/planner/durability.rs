@@ -126,16 +126,19 @@ impl SchemePlanner {
         DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, transfer_ms, total_bytes) }
     }
 
-    /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes`. For each shard, one of them
-    /// reads k shards and writes one, at the median of the known `rates`. The result is at least `MIN_TRANSFER_MS`.
+    /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes`, but at least `MIN_TRANSFER_MS`.
     pub(crate) fn transfer_time_ms(&self, scheme: Scheme, lost_bytes: u64, rates: impl Iterator<Item = u64>) -> u64 {
+        ((lost_bytes as f64 * 1e3 / self.rebuild_rate(scheme.k(), rates)) as u64).max(MIN_TRANSFER_MS)
+    }
+
+    /// Returns the bytes of a failed node's shards that the others rebuild in a second. For each shard, one of them
+    /// reads `k` shards and writes one, at the median of the known `rates`.
+    pub(crate) fn rebuild_rate(&self, k: usize, rates: impl Iterator<Item = u64>) -> f64 {
         let mut rates = Vec::from_iter(rates.filter(|rate| *rate > 0));
         rates.sort_unstable();
         let median_rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(ASSUMED_REPAIR_RATE);
         let survivor_count = self.nodes.len().saturating_sub(1).max(1);
-        let transferred_bytes = lost_bytes as f64 * (scheme.k() + 1) as f64;
-        let total_rate = survivor_count as f64 * median_rate as f64;
-        ((transferred_bytes * 1e3 / total_rate) as u64).max(MIN_TRANSFER_MS)
+        survivor_count as f64 * median_rate as f64 / (k + 1) as f64
     }
 
     /// Estimates a scheme whose rebuild transfers data for `transfer_ms`. `total_bytes` is the bytes of shards on all

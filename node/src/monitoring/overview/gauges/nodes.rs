@@ -20,13 +20,13 @@ pub(super) fn render(overview: &GatheredOverview) -> String {
 }
 
 /// A node, with the labels that identify its series.
-struct LabelledNode<'a> {
-    summary: &'a MemberSummary,
-    labels: Labels,
+pub(super) struct LabelledNode<'a> {
+    pub(super) summary: &'a MemberSummary,
+    pub(super) labels: Labels,
 }
 
 /// Gives each node the labels `id` and `machine`.
-fn label_nodes(nodes: &[MemberSummary]) -> Vec<LabelledNode<'_>> {
+pub(super) fn label_nodes(nodes: &[MemberSummary]) -> Vec<LabelledNode<'_>> {
     let machines = machine_labels(nodes);
     let labels = |node: &MemberSummary| label("id", &node.id.short()).and("machine", &machines[&node.id]);
     nodes.iter().map(|summary| LabelledNode { summary, labels: labels(summary) }).collect()
