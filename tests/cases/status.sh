@@ -27,10 +27,13 @@ case_the_verdict_and_the_exit_code_follow_the_machines() {
     says 'machines +2 up, 1 away'
     ends 8 potluck cluster status
     says '^"attic" +[0-9a-f]{8} +z3 +away'
+    says '^total +about .* 15(\.0)? GB +1 % +[0-9]+$'
+    says '^scheme +1\+2 \(this vault uses 2\+1\)'
     ends 8 potluck status --json
     says '"answer":"careful"'
     ends 0 potluck cluster status --json
     says '"name":"attic".*"state":"down"'
+    says '"scheme":"1\+2".*"total_used_percent":1\b'
     says '"safety":.*"answer":"careful".*"verdict":"(at risk|not yet known)"'
     stop 2
     all_tell 9 'No: .*"attic"'

@@ -4,6 +4,7 @@
 //! nodes, and warnings.
 
 pub(crate) mod dashboard;
+mod figures;
 mod json;
 pub(crate) mod plan;
 pub(crate) mod reports;
@@ -60,8 +61,9 @@ async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::R
         session.close().await;
         found
     };
+    let away_since_ms = figures::away_since_ms(&reports, crate::system::now_ms());
     if screen.json {
-        for object in &json::objects(&reports) {
+        for object in &json::objects(&reports, &away_since_ms) {
             screen.object(object)?;
         }
         // Scripts read the verdict from the output, and take any other exit code for a failure.
@@ -70,7 +72,7 @@ async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::R
     verdict::print(
         screen,
         &reports.overview.verdict,
-        &[tables::node_table(&reports), tables::cluster_table(&reports)],
+        &[tables::node_table(&reports, &away_since_ms), tables::cluster_table(&reports)],
     )?;
     for warning in risks::warnings(&reports).into_iter().chain(scheme_warning) {
         screen.warn(warning);

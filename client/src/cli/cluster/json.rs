@@ -9,14 +9,15 @@ use potluck_proto::member::MemberStatus;
 use potluck_proto::wire::Shortfall;
 use serde_json::{Value, json};
 
+use super::figures::{AwaySince, used_percent};
 use super::risks::{Distrust, distrusted_nodes};
 
-pub(super) fn objects(reports: &NodeReports) -> Vec<Value> {
+pub(super) fn objects(reports: &NodeReports, away_since_ms: &AwaySince) -> Vec<Value> {
     let distrust = distrusted_nodes(reports);
-    let nodes = reports
-        .nodes
-        .iter()
-        .map(|node| node_object(reports, node, distrust.get(&node.node).copied().unwrap_or_default()));
+    let nodes = reports.nodes.iter().map(|node| {
+        let distrust = distrust.get(&node.node).copied().unwrap_or_default();
+        node_object(reports, node, distrust, away_since_ms.get(&node.node).copied())
+    });
     nodes.chain([cluster_object(reports)]).collect()
 }
 
@@ -26,6 +27,10 @@ fn cluster_object(reports: &NodeReports) -> Value {
     let stripes = &reports.overview.stripes;
     json!({
         "cluster": reports.cluster.to_string(),
+        "scheme": reports.cluster_scheme().to_string(),
+        "total_used_bytes": reports.overview.used_bytes,
+        "total_capacity_bytes": reports.overview.capacity_bytes,
+        "total_used_percent": used_percent(reports.overview.used_bytes, reports.overview.capacity_bytes),
         "safety": reports.overview.verdict,
         "verdict": stripes.worst_condition(),
         "stripes": Value::from_iter(stripes.conditions()),
@@ -68,14 +73,17 @@ fn state(node: &NodeStatus) -> &'static str {
 
 /// Describes one node. `distrust` counts the other nodes that give it shards only as a last resort (`suspect`), or not
 /// at all (`excluded`).
-fn node_object(reports: &NodeReports, node: &NodeStatus, distrust: Distrust) -> Value {
+fn node_object(reports: &NodeReports, node: &NodeStatus, distrust: Distrust, away_since_ms: Option<u64>) -> Value {
     let member = reports.member(node.node);
+    let counted = member.filter(|_| node.status == MemberStatus::Member);
     let mut value = json!({
         "node": node.node.to_string(),
         "name": member.and_then(|member| member.name.as_ref()),
         "label": reports.label(node.node),
         "zone": node.record.cert.zone(),
         "state": state(node),
+        "away_since_ms": away_since_ms,
+        "used_percent": counted.and_then(|member| used_percent(member.used_bytes, member.capacity_bytes)),
         "addresses": node.record.addresses,
         "may_invite": reports.inviters.contains(&node.node),
         "suspect_to": distrust.suspect,

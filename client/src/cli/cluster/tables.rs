@@ -15,33 +15,55 @@ use potluck_engine::human;
 use potluck_proto::member::{FILL_PARTS, MemberStatus};
 use potluck_proto::verdict::{MemberState, MemberSummary, shortfall};
 
+use super::figures::{AwaySince, used_percent};
 use crate::cli::terminal::table::{Cell, Table};
 
 /// The longest list of nodes in one cell, in columns.
 const LIST_COLUMNS: usize = 400;
 
-/// Returns a table with a row for each node, sorted by zone. Nodes that have left, and lost nodes that have a
-/// successor, have no `MemberSummary` and are omitted.
-pub(super) fn node_table(reports: &NodeReports) -> Table {
+/// Returns a table with a row for each node, sorted by zone, and their total. Nodes that have left, and lost nodes that
+/// have a successor, have no `MemberSummary` and are omitted.
+pub(super) fn node_table(reports: &NodeReports, away_since_ms: &AwaySince) -> Table {
     let is_listed = |node: &&NodeStatus| node.status == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
-    let numeric_columns = [4, 5, 6];
+    let numeric_columns = [4, 5, 6, 7];
     let mut table = Table::new(0, &numeric_columns);
-    table.header(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
+    table.header(&["machine", "node", "zone", "state", "used", "of", "use", "shards", "version", "reached"]);
     for node in nodes {
         let member = reports.member(node.node);
         let names = [reports.label(node.node), node.node.short(), human::name(node.record.cert.zone().as_bytes())];
         let usage_cells =
             member.filter(|member| member.state != MemberState::Lost).map(|member| usage_cells(node, member));
-        let cells = names.into_iter().map(Cell::from).chain([state(member)]);
+        let cells = names.into_iter().map(Cell::from).chain([state(member, away_since_ms.get(&node.node).copied())]);
         table.row(cells.chain(usage_cells.into_iter().flatten().map(Cell::from)));
     }
+    table.row(total_cells(reports).map(Cell::from));
     table
 }
 
+/// Returns the last row, which sums the nodes that are not lost. It lacks the shards of nodes that have not replied.
+fn total_cells(reports: &NodeReports) -> [String; 8] {
+    let overview = &reports.overview;
+    let qualifier = if overview.stripes.silent_node_count > 0 { "about " } else { "" };
+    [
+        "total".into(),
+        String::new(),
+        String::new(),
+        String::new(),
+        format!("{qualifier}{}", human::size(overview.used_bytes)),
+        human::size(overview.capacity_bytes),
+        percent_cell(overview.used_bytes, overview.capacity_bytes),
+        reports.sum(|status| status.shards).to_string(),
+    ]
+}
+
+fn percent_cell(used_bytes: u64, capacity_bytes: u64) -> String {
+    used_percent(used_bytes, capacity_bytes).map(|percent| format!("{percent} %")).unwrap_or_default()
+}
+
 /// Returns the cell with a node's state. An evicted node has no `member`.
-fn state(member: Option<&MemberSummary>) -> Cell {
+fn state(member: Option<&MemberSummary>, away_since_ms: Option<u64>) -> Cell {
     let Some(MemberSummary { state, .. }) = member else {
         return Cell::styled("evicted", Style::new().dimmed());
     };
@@ -50,11 +72,14 @@ fn state(member: Option<&MemberSummary>) -> Cell {
         MemberState::Away | MemberState::Full | MemberState::Leaving => Style::new().yellow(),
         MemberState::Lost | MemberState::Excluded => Style::new().red(),
     };
-    Cell::styled(state.name(), style)
+    match away_since_ms {
+        Some(ms) if *state == MemberState::Away => Cell::styled(format!("away since {}", human::date(ms)), style),
+        _ => Cell::styled(state.name(), style),
+    }
 }
 
 /// Returns the cells from "used" to "reached".
-fn usage_cells(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
+fn usage_cells(node: &NodeStatus, member: &MemberSummary) -> [String; 6] {
     // For a node that has not replied, its last member record gives the rough usage, but no shard count.
     let used = match (node.reply(), member.used_bytes) {
         (Some(_), used) => human::size(used),
@@ -66,6 +91,7 @@ fn usage_cells(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
     [
         used,
         human::size(member.capacity_bytes),
+        percent_cell(member.used_bytes, member.capacity_bytes),
         node.reply().map(|status| status.shards.to_string()).unwrap_or_default(),
         human::name(member.software.as_bytes()),
         member.reachability.clone().unwrap_or_default(),
@@ -99,7 +125,7 @@ fn stripe_conditions(reports: &NodeReports) -> String {
     if phrases.is_empty() { "none".into() } else { phrases.join(", ") }
 }
 
-/// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
+/// Returns the cluster-wide figures: the scheme, the stripes by condition, repair, rebalancing and trash.
 pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     let stripes = &reports.overview.stripes;
     let mut facts = Table::new(0, &[]);
@@ -111,6 +137,11 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
         facts.labelled_row(name, human::truncate_middle(&list.join(", "), LIST_COLUMNS).into_owned());
     }
+    let mut scheme = reports.cluster_scheme().to_string();
+    if reports.scheme != reports.cluster_scheme() {
+        scheme += &format!(" (this vault uses {})", reports.scheme);
+    }
+    facts.labelled_row("scheme", scheme);
     facts.labelled_row("stripes", stripe_conditions(reports));
     if let Some(failure_tolerance) = failure_tolerance(&stripes.by_spare) {
         facts

@@ -146,7 +146,9 @@ impl NodeReports {
         replies(&self.nodes)
     }
 
-    pub(in crate::health) fn cluster_scheme(&self) -> Scheme {
+    /// Returns the cluster's scheme. A vault may have chosen another one for its own data.
+    #[must_use]
+    pub fn cluster_scheme(&self) -> Scheme {
         self.capacity_model.scheme()
     }
 
