@@ -2,40 +2,34 @@
 //! changed.
 //!
 //! Nodes announce themselves under a *topic*: an info hash derived from the cluster's or vault's id and the day.
-//! Anybody can write to the DHT, so a result is only a *hint* where to dial; the peer's certificate decides. A `Dht` is
-//! a short-lived, read-only client on a port of its own. Layout: FORMAT.md, "DHT".
+//! Anybody can write to the DHT, so a result is only a *hint* where to dial; the peer's certificate decides. Potluck is
+//! a read-only client, which keeps no routing table and no socket between its lookups. Layout: FORMAT.md, "DHT".
 
 mod announcer;
+mod krpc;
+mod traversal;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, SocketAddrV4};
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
 use mainline::Id;
-use mainline::async_dht::AsyncDht;
 use potluck_proto::human::Address;
 use potluck_proto::records::advertisement::is_global;
 use potluck_proto::time_units::DAY_MS;
 use rand::Rng;
 use rand::seq::SliceRandom;
-use tokio::time::{sleep, timeout};
 
-pub use self::announcer::{Announcer, extract_token};
+pub use self::announcer::Announcer;
+pub use self::krpc::{PeersResponse, extract_token};
+use self::traversal::{Responder, find_responders};
 use super::lookup::look_up;
 
 /// The environment variable that lists the DHT's bootstrap nodes, separated by commas. If it is empty, the DHT is never
 /// used.
 pub const BOOTSTRAP_VARIABLE: &str = "POTLUCK_DHT_BOOTSTRAP";
 const BOOTSTRAP_PORT: u16 = 6881;
-
-/// Timeout for one search or announcement.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Most answers that a search reads. Each is one packet from one node.
-const MAX_ANSWERS: usize = 256;
 
 /// Most addresses that a search returns.
 const MAX_HINTS: usize = 8;
@@ -49,8 +43,10 @@ fn failed(why: impl ToString) -> DhtError {
     DhtError(why.to_string())
 }
 
-/// A client of the DHT. Its thread ends when it is dropped.
-pub struct Dht(AsyncDht);
+/// A client of the DHT.
+pub struct Dht {
+    bootstrap_nodes: Vec<SocketAddrV4>,
+}
 
 impl Dht {
     /// Returns false if the DHT is disabled by an empty list of bootstrap nodes.
@@ -59,37 +55,38 @@ impl Dht {
         !bootstrap_names().is_empty()
     }
 
-    /// Joins the DHT through its bootstrap nodes.
-    pub(crate) async fn join() -> Result<Self, DhtError> {
+    /// Looks up the addresses of the bootstrap nodes.
+    async fn resolve_bootstrap_nodes() -> Result<Self, DhtError> {
         let addresses = bootstrap_names().into_iter().map(|name| Address::parse(&name, BOOTSTRAP_PORT));
         let addresses: Vec<_> =
             addresses.collect::<Result<_, _>>().map_err(|why| failed(format!("{BOOTSTRAP_VARIABLE}: {why}")))?;
         let found = join_all(addresses.iter().map(look_up)).await.into_iter().flatten().flatten();
-        let nodes = Vec::from_iter(found.filter(SocketAddr::is_ipv4));
-        if nodes.is_empty() {
+        let bootstrap_nodes = Vec::from_iter(found.filter_map(|address| match address {
+            SocketAddr::V4(address) => Some(address),
+            SocketAddr::V6(_) => None,
+        }));
+        if bootstrap_nodes.is_empty() {
             return Err(failed("no bootstrap node has an IPv4 address"));
         }
-        Ok(Self(mainline::Dht::builder().bootstrap(&nodes).port(0).build().map_err(failed)?.as_async()))
+        Ok(Self { bootstrap_nodes })
     }
 
-    /// Returns the DHT nodes that are nearest to a topic, the nearest first. Some may not answer.
-    async fn nearest(&self, topic: Id) -> Result<Vec<SocketAddrV4>, DhtError> {
-        let dht = self.0.clone();
-        // The library panics if its thread has died. A task of its own turns that into an error.
-        let search = tokio::spawn(timeout(SEARCH_TIMEOUT, async move { dht.find_node(topic).await }));
-        Ok(search.await.map_err(failed)?.map_err(failed)?.iter().map(mainline::Node::address).collect())
+    /// Looks a topic up, and returns the DHT nodes that have answered, the nearest first.
+    async fn responders(&self, topic: Id) -> Vec<Responder> {
+        let attempt = || find_responders(topic, &self.bootstrap_nodes, move |node| krpc::get_peers(node, topic));
+        let responders = attempt().await;
+        // With a single bootstrap node, one lost packet ends a lookup.
+        if responders.is_empty() { attempt().await } else { responders }
     }
 
     /// Returns a few public addresses that were announced for `id`, the likeliest first. Searches the topics of three
     /// days, since clocks may differ.
     pub async fn hints(id: [u8; 32], now_ms: u64) -> Result<Vec<SocketAddr>, DhtError> {
-        let Self(dht) = Self::join().await?;
+        let dht = Self::resolve_bootstrap_nodes().await?;
         let today = now_ms / DAY_MS;
-        let search = async move {
-            let days = [today, today.saturating_sub(1), today + 1].map(|day| dht.get_peers(topic(&id, day)));
-            stream::select_all(days).take_until(sleep(SEARCH_TIMEOUT)).take(MAX_ANSWERS).collect().await
-        };
-        Ok(choose_hints(tokio::spawn(search).await.map_err(failed)?, &mut rand::rng()))
+        let lookups = [today, today.saturating_sub(1), today + 1].map(|day| dht.responders(topic(&id, day)));
+        let answers = join_all(lookups).await.into_iter().flatten().map(|responder| responder.peers).collect();
+        Ok(choose_hints(answers, &mut rand::rng()))
     }
 }
 

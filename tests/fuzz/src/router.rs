@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use potluck_net::dht::extract_token;
+use potluck_net::dht::{PeersResponse, extract_token};
 use potluck_node::network::mapping::{parse_pcp, parse_upnp};
 
 /// Takes any bytes.
@@ -13,6 +13,7 @@ pub fn run(data: &[u8]) {
 /// Runs every parser for both IP versions. Returns whether any accepted the bytes.
 pub(crate) fn parse(data: &[u8]) -> bool {
     let mut accepted = extract_token(data).is_some();
+    accepted |= PeersResponse::parse(data).is_some();
     for own in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
         let (requests, has_value) = parse_upnp(own, data);
         for request in &requests {

@@ -1,34 +1,23 @@
 //! Announces this node's port on BitTorrent's DHT, under a *topic*: an info hash derived from a cluster's or vault's id
 //! and the day. The few DHT nodes that are nearest to the topic store the announcement. This file remembers those
-//! *holders*, so that renewals need no search.
-//!
-//! The `mainline` crate searches anew for each announcement, which costs ten times as much traffic. This file
-//! implements only the two queries of BEP 5 that a renewal needs.
+//! *holders*, so that renewals need no search, which costs ten times as much traffic.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddrV4};
-use std::time::Duration;
+use std::net::SocketAddrV4;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mainline::Id;
 use potluck_proto::time_units::DAY_MS;
-use tokio::net::UdpSocket;
-use tokio::time::timeout;
 
+use super::krpc::announce_peer;
 use super::{Dht, DhtError, failed, topic};
 
 /// The number of DHT nodes that store an announcement, as in BEP 5.
 const HOLDERS: usize = 8;
 
-/// The time that a node has to answer one query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Most topics that are announced at once.
 const MAX_CONCURRENT_TOPICS: usize = 8;
-
-/// Longer tokens are refused. Real ones have 4 to 20 bytes.
-const TOKEN_LIMIT: usize = 64;
 
 /// Renews announcements. It holds no socket between two rounds.
 #[derive(Debug, Default)]
@@ -46,7 +35,7 @@ impl Announcer {
         if unannounced.is_empty() {
             return Ok(());
         }
-        let dht = &Dht::join().await?;
+        let dht = &Dht::resolve_bootstrap_nodes().await?;
         let searches =
             stream::iter(unannounced).map(|topic| async move { (topic, announce_to_nearest(dht, topic, port).await) });
         let mut outcome = Ok(());
@@ -74,8 +63,8 @@ impl Announcer {
 }
 
 /// Announces to the nearest nodes that answer, and returns them.
-pub(super) async fn announce_to_nearest(dht: &Dht, topic: Id, port: u16) -> Result<Vec<SocketAddrV4>, DhtError> {
-    let nearest = dht.nearest(topic).await?;
+async fn announce_to_nearest(dht: &Dht, topic: Id, port: u16) -> Result<Vec<SocketAddrV4>, DhtError> {
+    let nearest = Vec::from_iter(dht.responders(topic).await.into_iter().map(|responder| responder.address));
     let mut untried = &nearest[..];
     let mut holders = Vec::new();
     while holders.len() < HOLDERS && !untried.is_empty() {
@@ -88,69 +77,19 @@ pub(super) async fn announce_to_nearest(dht: &Dht, topic: Id, port: u16) -> Resu
 
 /// Announces to `nodes`, and returns those that accepted.
 async fn announce_to(nodes: &[SocketAddrV4], topic: Id, port: u16) -> Vec<SocketAddrV4> {
-    let each = nodes.iter().map(|node| async move { announce_to_node(*node, topic, port).await.map(|()| *node) });
+    let each = nodes.iter().map(|node| async move { announce_peer(*node, topic, port).await.map(|()| *node) });
     join_all(each).await.into_iter().flatten().collect()
-}
-
-/// Gets a write token from one node with `get_peers`, and sends it `announce_peer`.
-async fn announce_to_node(node: SocketAddrV4, topic: Id, port: u16) -> Option<()> {
-    // A connected socket receives only from that node, so answers need not be matched by transaction id.
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
-    socket.connect(node).await.ok()?;
-    let common_arguments =
-        [bencode(b"id"), bencode(Id::random().as_bytes()), bencode(b"info_hash"), bencode(topic.as_bytes())].concat();
-    let answer = send_query(&socket, b"get_peers", &common_arguments).await?;
-    let announcement = [
-        common_arguments,
-        bencode(b"port"),
-        format!("i{port}e").into(),
-        bencode(b"token"),
-        bencode(extract_token(&answer)?),
-    ];
-    send_query(&socket, b"announce_peer", &announcement.concat()).await.map(drop)
-}
-
-/// Sends one KRPC query and returns the response, or `None` after a timeout or an error. `ro` marks this client as
-/// read-only (BEP 43).
-async fn send_query(socket: &UdpSocket, query: &[u8], arguments: &[u8]) -> Option<Vec<u8>> {
-    // A bencoded dictionary: the arguments (a), the query's name (q), ro, a transaction id (t), and the type "query"
-    // (y).
-    let parts: [&[u8]; 7] =
-        [b"d1:ad", arguments, b"e1:q", &bencode(query), b"2:roi1e1:t", &bencode(&query[..2]), b"1:y1:qe"];
-    socket.send(&parts.concat()).await.ok()?;
-    let mut answer = vec![0; 2048];
-    let length = timeout(QUERY_TIMEOUT, socket.recv(&mut answer)).await.ok()?.ok()?;
-    answer.truncate(length);
-    // The type "r" is a response, as opposed to an error.
-    after(&answer, b"1:y1:r").is_some().then_some(answer)
-}
-
-/// Encodes a bencode string.
-fn bencode(bytes: &[u8]) -> Vec<u8> {
-    [format!("{}:", bytes.len()).as_bytes(), bytes].concat()
-}
-
-/// Returns the bytes after the first occurrence of `key`.
-fn after<'a>(bytes: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    bytes.windows(key.len()).position(|window| window == key).map(|at| &bytes[at + key.len()..])
-}
-
-/// Extracts the write token from an answer to `get_peers`, without parsing the bencode. A node that embeds the key in
-/// other data only breaks the announcement to itself.
-#[must_use]
-pub fn extract_token(answer: &[u8]) -> Option<&[u8]> {
-    let value = after(answer, b"5:token")?;
-    let (digits, rest) = value.split_at(value.iter().position(|byte| *byte == b':')?);
-    let length = str::from_utf8(digits).ok()?.parse().ok().filter(|length| *length <= TOKEN_LIMIT)?;
-    rest[1..].get(..length)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
+    use std::net::{Ipv4Addr, SocketAddr};
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use tokio::net::UdpSocket;
+
+    use super::super::krpc::{after, bencode};
     use super::*;
 
     /// A node that answers as libtorrent's do, and counts the bytes in both directions with their headers.
@@ -188,13 +127,5 @@ mod tests {
         assert_eq!((announcer.holders.len(), taken.load(Ordering::Relaxed)), (13, 13 * HOLDERS));
         let daily = 72 * bytes.load(Ordering::Relaxed);
         assert!(daily < 7_000_000, "{daily} bytes a day");
-    }
-
-    #[test]
-    fn a_token_is_whole_or_absent() {
-        let answer = b"d1:rd2:id2:ab5:token4:a:cde1:y1:re";
-        assert_eq!(extract_token(answer), Some(&b"a:cd"[..]));
-        assert!((0..26).all(|length| extract_token(&answer[..length]).is_none()));
-        assert_eq!([extract_token(b"5:token99999999999999999999999:a"), extract_token(b"5:tokeni3e1:y")], [None, None]);
     }
 }
