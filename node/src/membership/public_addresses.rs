@@ -5,16 +5,18 @@
 //!
 //! The addresses are ordered like this: the machine's address in a VPN, if the members meet only there; its own IPv4
 //! and IPv6 addresses; and the addresses that peers report. A typical list is 192.168.1.2, 2001:db8::2, and then the
-//! router's 203.0.113.7.
+//! router's 203.0.113.7. A machine's own addresses are those of its default routes. Without one for IPv4, the addresses
+//! of its interfaces follow them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use potluck_proto::id::NodeId;
+use potluck_proto::invite::TOKEN_ADDRESS_LIMIT;
 use potluck_proto::records::advertisement::is_global_ipv4;
 use potluck_proto::sync::Mutex;
 
-use crate::os::route::{IpFamily, own_address, same_network};
+use crate::os::route::{IpFamily, interface_addresses, own_address, same_network};
 
 /// The maximum number of peers whose latest report is kept.
 const MAX_REPORTS: usize = 256;
@@ -25,6 +27,9 @@ const MIN_AGREEING_REPORTS: usize = 2;
 /// The maximum number of accepted addresses. That is enough for the current and the previous address of each IP
 /// version. If there are more, the lowest are taken.
 const MAX_ADDRESSES: usize = 4;
+
+/// The maximum number of addresses that are taken from the interfaces. A token has room for no more.
+const MAX_INTERFACE_ADDRESSES: usize = TOKEN_ADDRESS_LIMIT;
 
 /// The address that each peer last reported.
 #[derive(Debug, Default)]
@@ -67,9 +72,15 @@ impl PublicAddresses {
             return vec![listening];
         }
         let own_ipv6 = listening.is_ipv6().then(|| own_address(IpFamily::V6)).flatten();
+        let own_ipv4 = own_address(IpFamily::V4);
+        let mut interface_ips = if own_ipv4.is_none() { interface_addresses() } else { Vec::new() };
+        // The default route has already selected the best IPv6 address, if there is such a route.
+        interface_ips.retain(|ip| ip.is_ipv4() || (listening.is_ipv6() && own_ipv6.is_none()));
+        interface_ips.truncate(MAX_INTERFACE_ADDRESSES);
         let ips = merge_addresses(
-            own_address(IpFamily::V4),
+            own_ipv4,
             own_ipv6,
+            interface_ips,
             with_last_router_address(self.agreed_ips(peer_count), last_published),
         );
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
@@ -95,10 +106,16 @@ fn with_last_router_address(mut reported: Vec<IpAddr>, last_published: &[SocketA
 ///
 /// The machine's own address is normally first, for peers on the LAN. But if the members meet only in a VPN, the
 /// address in the VPN is first, because tokens and recovery sheets use the first one.
-fn merge_addresses(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut reported: Vec<IpAddr>) -> Vec<IpAddr> {
-    reported.retain(|ip| adds_information(*ip, own_ipv4, own_ipv6));
+fn merge_addresses(
+    own_ipv4: Option<IpAddr>,
+    own_ipv6: Option<IpAddr>,
+    interface_ips: Vec<IpAddr>,
+    mut reported: Vec<IpAddr>,
+) -> Vec<IpAddr> {
+    reported.retain(|ip| !interface_ips.contains(ip) && adds_information(*ip, own_ipv4, own_ipv6));
     let vpn_ip = take_vpn_address(&mut reported, own_ipv4);
-    let ips: Vec<IpAddr> = vpn_ip.into_iter().chain(own_ipv4).chain(own_ipv6).chain(reported).collect();
+    let ips: Vec<IpAddr> =
+        vpn_ip.into_iter().chain(own_ipv4).chain(own_ipv6).chain(interface_ips).chain(reported).collect();
     if ips.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { ips }
 }
 
@@ -145,8 +162,10 @@ mod tests {
             ("192.168.2.2", "", "100.64.0.2 203.0.113.7", "192.168.2.2 100.64.0.2 203.0.113.7"),
             ("192.168.2.2", "", "192.168.2.1", "192.168.2.2 192.168.2.1"),
         ] {
-            assert_eq!(merge_addresses(ipv4.parse().ok(), ipv6.parse().ok(), ips(reported)), ips(expected));
+            assert_eq!(merge_addresses(ipv4.parse().ok(), ipv6.parse().ok(), vec![], ips(reported)), ips(expected));
         }
+        let without_route = merge_addresses(None, None, ips("10.7.0.1 10.8.0.1"), ips("10.8.0.1 10.9.0.1"));
+        assert_eq!(without_route, ips("10.7.0.1 10.8.0.1 10.9.0.1"));
     }
 
     #[test]

@@ -88,6 +88,22 @@ pub fn own_address(family: IpFamily) -> Option<IpAddr> {
     }
 }
 
+/// Returns the addresses of this machine's running network interfaces, for use where no default route selects one.
+#[must_use]
+pub fn interface_addresses() -> Vec<IpAddr> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    usable_by_peers(interfaces.iter().filter(|interface| interface.is_oper_up()).map(if_addrs::Interface::ip))
+}
+
+/// Drops the addresses that no other machine can dial. Puts IPv4 before IPv6, and self-assigned IPv4 addresses last.
+fn usable_by_peers(ips: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+    // A link-local IPv6 address works only with the caller's own interface index.
+    let needs_scope = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let mut usable = Vec::from_iter(ips.filter(|ip| !ip.is_loopback() && !ip.is_unspecified() && !needs_scope(ip)));
+    usable.sort_by_key(|ip| (matches!(ip, IpAddr::V4(ip) if ip.is_link_local()), ip.is_ipv6()));
+    usable
+}
+
 /// Returns whether `ip` is this machine's address in a private network other than its LAN, as with Tailscale or
 /// WireGuard.
 #[must_use]
@@ -190,6 +206,13 @@ mod tests {
             0 00 0 00 fe800000000000000000000000000001 00000400 1 0 3 eth0";
         let found = ipv6_router("2001:db8:1::3".parse().unwrap(), ADDRESSES, routes);
         assert_eq!(found, Some(("fe80::1".parse().unwrap(), 12)));
+    }
+
+    #[test]
+    fn interfaces_contribute_only_addresses_that_peers_can_dial() {
+        let ips = |text: &'static str| text.split(' ').map(|ip| ip.parse::<IpAddr>().unwrap());
+        let usable = usable_by_peers(ips("127.0.0.1 ::1 fe80::1 169.254.3.4 fd00::1 192.168.0.2 172.17.0.1"));
+        assert_eq!(usable, Vec::from_iter(ips("192.168.0.2 172.17.0.1 fd00::1 169.254.3.4")));
     }
 
     #[test]

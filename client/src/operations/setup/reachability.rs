@@ -5,11 +5,13 @@
 //! user types. The *bootstrap addresses* are those that an invite contains. The parameter `join` holds what was found
 //! on this computer before the setup, and has the methods that change the node's settings.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use potluck_net::dht::Dht;
 use potluck_node::admin::{NodeInfo, Setting};
-use potluck_node::network::route::{IpFamily, is_in_private_network, own_address, port_forwarding_advice};
+use potluck_node::network::route::{
+    IpFamily, interface_addresses, is_in_private_network, own_address, port_forwarding_advice,
+};
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 use potluck_proto::records::advertisement::is_global;
@@ -31,7 +33,10 @@ fn is_behind_router() -> bool {
 
 /// Returns the address at which other computers on the LAN reach a local program that listens on `listen_address`.
 pub(crate) fn lan_address(listen_address: SocketAddr) -> SocketAddr {
-    let lan_ip = own_address(IpFamily::V4).filter(|_| listen_address.ip().is_unspecified());
+    if !listen_address.ip().is_unspecified() {
+        return listen_address;
+    }
+    let lan_ip = own_address(IpFamily::V4).or_else(|| interface_addresses().into_iter().find(IpAddr::is_ipv4));
     SocketAddr::new(lan_ip.unwrap_or(listen_address.ip()), listen_address.port())
 }
 
