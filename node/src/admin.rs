@@ -80,12 +80,13 @@ pub enum Reply {
     LeaveBlocker(Option<String>),
 }
 
-/// Resolves a node's name, or a prefix of its id, as a person has typed it.
-pub fn find_node(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
+/// Resolves a node's name, or a prefix of its id, as a person has typed it. Of several nodes with that name, takes the
+/// only absent one.
+pub fn find_absent_node(table: &MemberTable, typed: &str, is_up: impl Fn(&NodeId) -> bool) -> Result<NodeId, String> {
     let selector = typed.parse::<selector::NodeSelector>().map_err(|error| error.to_string())?;
     match selector.full_id() {
         Some(id) => Ok(id),
-        None => selector.find(table).map_err(|error| error.to_string()),
+        None => selector.find_absent(table, is_up).map_err(|error| error.to_string()),
     }
 }
 

@@ -17,6 +17,7 @@ mod exchange;
 mod labels;
 mod loss_reports;
 mod merge;
+mod namesakes;
 pub mod peer;
 mod record;
 mod removal;
@@ -36,6 +37,7 @@ pub use self::exchange::{EndlessTable, MEMBER_LIMIT, TableRequester, TableRespon
 pub use self::labels::NodeNames;
 pub use self::loss_reports::{LossKind, LossReport, LossReports, NodeOfComputer};
 pub use self::merge::MergeStats;
+pub use self::namesakes::ReplacementOffer;
 pub use self::record::{ADDRESS_LIMIT, FILL_PARTS, MemberRecord, SignedRecord};
 pub use self::removal::{RemovalReason, RemovalStatement};
 pub use self::routes::Routes;

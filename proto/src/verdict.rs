@@ -42,7 +42,7 @@ use self::rules::{Audience, ReadingPlace};
 pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
 pub use self::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};
 use crate::id::{NodeId, VaultId};
-use crate::member::{MemberStatus, MemberTable};
+use crate::member::{MemberStatus, MemberTable, ReplacementOffer};
 use crate::placement::ring::Ring;
 use crate::wire::StatusReply;
 
@@ -131,6 +131,8 @@ pub struct ClusterOverview {
     pub vaults: Vec<VaultUsageSummary>,
     /// The members, and the lost nodes without a successor, ordered by zone and label.
     pub members: Vec<MemberSummary>,
+    /// The absent nodes that seem to have been set up anew.
+    pub replacement_offers: Vec<ReplacementOffer>,
 }
 
 /// Everything that a node shows about its cluster, computed in one pass.
@@ -223,6 +225,7 @@ impl ClusterOverview {
             at_risk_bytes: if cluster.is_at_risk(&worst) { worst.weakest.bytes } else { 0 },
             unreadable_bytes: worst.unreadable.map_or(0, |amount| amount.bytes),
             vaults: members::summarize_vaults(cluster.table, &cluster.replies, &cluster.members),
+            replacement_offers: cluster.table.names().replacement_offers(|node| cluster.replies.contains_key(node)),
             stripes: cluster.stripes,
             members: cluster.members,
         }

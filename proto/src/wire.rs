@@ -3,6 +3,7 @@
 //! Ids and signed records are plain bytes here. The code that uses them decodes and verifies them.
 
 use crate::encoding::DecodeError;
+use crate::id::NodeId;
 
 #[allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 #[rustfmt::skip]
@@ -47,6 +48,14 @@ impl Error {
     /// An error with a code and a human-readable message.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into() }
+    }
+}
+
+impl StatusReply {
+    /// Returns whether the reporting node sees `node` as up. A brief status lists no nodes.
+    #[must_use]
+    pub fn is_up(&self, node: &NodeId) -> bool {
+        self.up.iter().any(|id| **id == node.0)
     }
 }
 

@@ -99,3 +99,37 @@ case_the_data_of_a_member_who_has_gone_blocks_no_leave_and_stays_readable() {
     stop 2
     potluck cat a | cmp - f/a
 }
+
+case_a_node_that_is_set_up_anew_is_offered_as_the_replacement() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 3 --scheme 2+1
+    potluck put f/a a
+    old=$(id_of 3)
+    stop 3
+    start 3 --name nas
+    eventually listed '"nas" .* up'
+    stop 3
+    rm -r node3
+    eventually sees 1 2
+    token=$(potluck node invite --zone z3 --data node1 2>note)
+    grep 'away in that zone: "nas".*node lost' note
+    potluck node join "$token" --data node3 --listen "$loopback:4813" --http off --capacity 5GB --name nas
+    start 3
+    offer="is away, and the newer node .* 'potluck node lost ${old::8}'"
+    eventually listed "$offer"
+    # The name alone changes nothing.
+    says "${old::8} .* away"
+    eventually eval "grep \"\$offer\" <(potluck status)"
+    eventually eval "grep \"\$offer\" <(potluck node status --data node1)"
+    ends 1 potluck node evict nas --data node1
+    says "${old::16} \(zone z3, away\)"
+
+    ends 0 potluck node lost nas --data node1
+    says "${old::8} is lost"
+    eventually listed '^stripes +[0-9]+ whole$'
+    never_says 'node lost'
+    ends 1 potluck node lost nas --data node1
+    says 'that node is up'
+    stop 2
+    potluck cat a | cmp - f/a
+}

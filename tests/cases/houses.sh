@@ -95,18 +95,23 @@ case_a_token_for_the_own_house_says_so_and_works_with_an_address() {
     grep 'limit.upload = "5MB"' bob/keys/.node/node.toml
 }
 
-case_a_token_made_without_a_route_says_so() {
+case_a_token_needs_a_network_but_no_default_route() {
     lab
     house ann
     host bob ann-router
     photo bob
-    on ann ip route del default
+    # This also removes the default route for good.
+    on ann ip link set out down
     enters ann found
     ends 0 at ann potluck invite bob
     says 'only on this machine.*--advertise'
-    at ann potluck join --yes --no-service --advertise "${ip4[ann]}"
-    enters bob join "$(at ann potluck invite bob 2>warning)"
-    grep 'only inside this network' warning
+    ends 0 at ann potluck node invite
+    says 'only on this machine.*advertise'
+    on ann ip link set out up
+    silent on ann ip route show default
+    eventually eval "ends 0 at ann potluck invite cat && says 'only inside this network, as it leads to ${ip4[ann]}:'"
+    enters bob join "$(at ann potluck invite bob)"
+    at bob potluck node join "$(at ann potluck node invite)" --data second
 }
 
 club() {

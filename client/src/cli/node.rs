@@ -36,7 +36,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_node::admin::client::AdminClient;
-use potluck_node::admin::selector::NodeSelector;
+use potluck_node::admin::selector::{NodeSelector, NodeSelectorError};
 use potluck_node::identity;
 use potluck_process::output;
 use potluck_proto::human::error_line;
@@ -88,7 +88,8 @@ pub(crate) enum NodeCommand {
     Confirm(trust::ConfirmArgs),
     /// Remove a node from the cluster permanently, and list those that it has admitted (on the founding node)
     Evict(TargetNodeArgs),
-    /// Declare a node and its data lost (on the founding node, or on the other machine of two)
+    /// Declare a node and its data lost (on the founding node, or on the other machine of two). Of several nodes with
+    /// the given name, this takes the one that is away
     Lost(TargetNodeArgs),
     /// List the cluster's vaults with their quotas and their usage on this node, or end a vault
     Vaults(vaults::VaultsArgs),
@@ -209,7 +210,29 @@ async fn find_node(admin_client: &AdminClient, selector: &NodeSelector) -> anyho
     if let Some(node) = selector.full_id() {
         return Ok(node);
     }
-    Ok(selector.find(&admin_client.members().await?)?)
+    let table = admin_client.members().await?;
+    // A status can take a second, so it is fetched only to describe an ambiguity.
+    if let Ok(node) = selector.find(&table, |_| true) {
+        return Ok(node);
+    }
+    let status = admin_client.status().await?;
+    Ok(selector.find(&table, |node| status.is_up(node))?)
+}
+
+/// Like `find_node`, for a command that applies only to an absent node. Of several nodes with the given name, takes the
+/// only absent one, and says so.
+async fn find_absent_node(admin_client: &AdminClient, selector: &NodeSelector) -> anyhow::Result<NodeId> {
+    let error = match find_node(admin_client, selector).await {
+        Ok(node) => return Ok(node),
+        Err(error) => error,
+    };
+    if !matches!(error.downcast_ref(), Some(NodeSelectorError::Ambiguous { .. })) {
+        return Err(error);
+    }
+    let status = admin_client.status().await?;
+    let node = selector.find_absent(&admin_client.members().await?, |node| status.is_up(node))?;
+    eprintln!("note: several nodes have that name, and {} is the one that is away", node.short());
+    Ok(node)
 }
 
 #[cfg(test)]

@@ -57,10 +57,11 @@ impl<'a> Inviter<'a> {
         labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()
     }
 
-    /// Finds a node by its name or by a prefix of its id.
-    pub(crate) fn find(&self, typed: &str) -> Result<NodeId, SystemError> {
+    /// Finds the node to replace, by its name or by a prefix of its id.
+    pub(crate) fn find_absent(&self, typed: &str) -> Result<NodeId, SystemError> {
         let table = self.node_info.member_table().ok_or(SystemError::NoNode)?;
-        admin::find_node(&table, typed).map_err(SystemError::Process)
+        let is_up = |node: &NodeId| !self.node_info.absent_nodes.contains(&node.to_string());
+        admin::find_absent_node(&table, typed, is_up).map_err(SystemError::Process)
     }
 
     /// Returns how the cluster would change if a node joined on these terms.

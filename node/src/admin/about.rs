@@ -205,7 +205,7 @@ impl RunningNode {
     /// Returns the ids of the nodes that are not up. That includes nodes that were voted lost, since they may come
     /// back.
     fn absent_node_ids(&self) -> Vec<String> {
-        let is_up = |node: &NodeId| self.status.up.iter().any(|id| **id == node.0);
-        self.table.members_including_voted_lost().filter(|node| !is_up(node)).map(|node| node.to_string()).collect()
+        let absent_nodes = self.table.members_including_voted_lost().filter(|node| !self.status.is_up(node));
+        absent_nodes.map(|node| node.to_string()).collect()
     }
 }

@@ -133,13 +133,21 @@ async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str
 
     let mut warnings = Vec::new();
     let mut has_public_entry_node = false;
-    let mut address_warning = None;
+    let address_warning;
     if terms.scope == InviteScope::Both {
         if let Some(table) = &table {
             warnings.extend(existing_vault_warning(table, terms));
             has_public_entry_node = has_public_bootstrap_node(table);
         }
         address_warning = status.reach.as_ref().and_then(|reach| bootstrap_address_warning(token, reach));
+    } else {
+        address_warning = loopback_warning(token, &status);
+    }
+    if let Some(table) = &table
+        && terms.scope == InviteScope::Node
+        && terms.replaces.is_none()
+    {
+        warnings.extend(absent_node_note(table, &status, &terms.name));
     }
 
     let is_behind_nat = status.reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
@@ -151,6 +159,38 @@ async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str
     }
     warnings.extend(clock_warning(&status));
     warnings
+}
+
+/// Warns if a token has only loopback addresses, although the node was not configured to listen only there.
+fn loopback_warning(token: &str, status: &wire::StatusReply) -> Option<String> {
+    let addresses = token.parse::<Invitation>().ok()?.bootstrap_addresses();
+    // A node that counts as public with a loopback address was configured to listen there.
+    let is_unintended = !status.reach.as_ref()?.way().is_public();
+    (is_unintended && addresses.iter().all(is_loopback)).then(|| {
+        "warning: this token works only on this machine, because the node has found no network address. Connect the \
+         machine, or set 'advertise' and restart the node. Then make a new invite"
+            .into()
+    })
+}
+
+fn is_loopback(address: &Address) -> bool {
+    matches!(address, Address::Numeric(address) if address.ip().is_loopback())
+}
+
+/// Points out the absent members in the zone of a new invite, since the new node may be meant to replace one.
+fn absent_node_note(table: &MemberTable, status: &wire::StatusReply, invited_zone: &str) -> Option<String> {
+    let labels = table.names().labels();
+    let in_zone = table.members().filter(|record| zone::is_same(record.cert.zone(), invited_zone));
+    let absent_nodes = in_zone.map(|record| record.node()).filter(|node| !status.is_up(node));
+    let absent_labels = Vec::from_iter(absent_nodes.filter_map(|node| labels.get(&node).map(String::as_str)));
+    // An empty list of nodes that are up means that the status could not be fetched.
+    (!absent_labels.is_empty() && !status.up.is_empty()).then(|| {
+        format!(
+            "note: away in that zone: {}. If the new node is a replacement, run 'potluck node lost NAME' for the old \
+             one on the founder, so that repair starts without waiting",
+            absent_labels.join(", ")
+        )
+    })
 }
 
 /// Warns if the invite replaces a node whose member already has a vault, since the invite admits another vault.
@@ -207,7 +247,7 @@ fn address_problem(addresses: &[Address], reach: &wire::Reach) -> Option<String>
     let first_address = addresses.first()?;
     let is_node_public = reach.way().is_public();
     // A node that counts as public with a loopback address was configured to listen there.
-    if is_node_public && matches!(first_address, Address::Numeric(address) if address.ip().is_loopback()) {
+    if is_node_public && is_loopback(first_address) {
         return None;
     }
 

@@ -40,7 +40,7 @@ pub enum NodeSelectorError {
     Ambiguous {
         /// What was typed.
         digits: NodeSelector,
-        /// The candidates, each with its id prefix and zone.
+        /// The candidates, each with its id prefix, its zone, and whether it is up.
         nodes: Vec<String>,
     },
 }
@@ -90,15 +90,14 @@ impl NodeSelector {
     }
 
     /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
-    /// current one.
-    pub fn find(&self, table: &MemberTable) -> Result<NodeId, NodeSelectorError> {
-        // Node names are compared like zone names, so case and surrounding blanks and quotes do not matter.
-        let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0));
+    /// current one. `is_up` only serves to describe the candidates if there are several.
+    pub fn find(&self, table: &MemberTable, is_up: impl Fn(&NodeId) -> bool) -> Result<NodeId, NodeSelectorError> {
+        let is_named = |node: &NodeId| self.is_name_of(table, node);
         // Nodes that were voted lost still count as current, because they may come back.
         let named: Vec<NodeId> = table.members_including_voted_lost().filter(is_named).collect();
         let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
-            by_name || (self.0.len() >= MIN_PREFIX_LEN && node.to_string().starts_with(&self.0))
+            by_name || self.is_prefix_of(node)
         };
         let mut found = table.records().filter(|record| matches_node(record.node()));
         let Some(first) = found.next() else { return Err(self.unknown(table)) };
@@ -109,10 +108,37 @@ impl NodeSelector {
         let show = |id: NodeId, zone: &str| {
             let mut digits = id.to_string();
             digits.truncate(SHOWN_PREFIX_LEN.max(self.0.len() + 1));
-            format!("{digits} (zone {zone})")
+            let state = if is_up(&id) { "up" } else { "away" };
+            format!("{digits} (zone {zone}, {state})")
         };
         let nodes = [first].into_iter().chain(others).map(|record| show(record.node(), record.cert.zone()));
         Err(NodeSelectorError::Ambiguous { digits: self.clone(), nodes: nodes.collect() })
+    }
+
+    /// Like `find`, for a command that applies only to an absent node. If several current nodes have this name and only
+    /// one of them is absent, returns that one.
+    pub fn find_absent(
+        &self,
+        table: &MemberTable,
+        is_up: impl Fn(&NodeId) -> bool,
+    ) -> Result<NodeId, NodeSelectorError> {
+        let named = Vec::from_iter(table.members_including_voted_lost().filter(|node| self.is_name_of(table, node)));
+        let absent = Vec::from_iter(named.iter().filter(|node| !is_up(node)));
+        // A name that is also the start of some node's id stays ambiguous.
+        let is_id_prefix = table.records().any(|record| self.is_prefix_of(record.node()));
+        match absent[..] {
+            [node] if !is_id_prefix => Ok(*node),
+            _ => self.find(table, is_up),
+        }
+    }
+
+    /// Node names are compared like zone names, so case and surrounding blanks and quotes do not matter.
+    fn is_name_of(&self, table: &MemberTable, node: &NodeId) -> bool {
+        table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0))
+    }
+
+    fn is_prefix_of(&self, node: NodeId) -> bool {
+        self.0.len() >= MIN_PREFIX_LEN && node.to_string().starts_with(&self.0)
     }
 }
 
@@ -149,26 +175,31 @@ mod tests {
             ids.push(NodeId::from(key.public()));
         }
         for id in &ids {
-            assert_eq!(id.short().parse::<NodeSelector>().unwrap().find(&table), Ok(*id));
+            assert_eq!(id.short().parse::<NodeSelector>().unwrap().find(&table, |_| true), Ok(*id));
             assert_eq!(id.to_string().to_uppercase().parse::<NodeSelector>().unwrap().full_id(), Some(*id));
         }
-        let of_member = "attic".parse::<NodeSelector>().unwrap().find(&table).unwrap_err().to_string();
+        let of_member = "attic".parse::<NodeSelector>().unwrap().find(&table, |_| true).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
             let advertisement = Advertisement { display_name: name.parse().ok(), ..Advertisement::default() };
             table.add_advertisement(advertisement.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
-        assert_eq!("attic".parse::<NodeSelector>().unwrap().find(&table), Ok(ids[0]));
-        assert!(ids[0].short()[..3].parse::<NodeSelector>().unwrap().find(&table).is_err());
+        assert_eq!("attic".parse::<NodeSelector>().unwrap().find(&table, |_| true), Ok(ids[0]));
+        assert!(ids[0].short()[..3].parse::<NodeSelector>().unwrap().find(&table, |_| true).is_err());
         let shared = ids[1];
-        let error = NodeSelector("twin".into()).find(&table).unwrap_err();
+        let error = NodeSelector("twin".into()).find(&table, |_| true).unwrap_err();
         let text = error.to_string();
         assert!(text.contains(&shared.short()) && text.contains("zone attic") && text.contains(" or "), "{text}");
+        let twin = NodeSelector("twin".into());
+        assert_eq!(twin.find_absent(&table, |node| *node != shared), Ok(shared));
+        assert_eq!(twin.find_absent(&table, |_| true), Err(error));
+        let both_away = twin.find_absent(&table, |_| false).unwrap_err().to_string();
+        assert_eq!(both_away.matches("(zone attic, away)").count(), 2, "{both_away}");
         let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));
         let nobody =
             nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();
         let unknown: NodeSelector = nobody.parse().unwrap();
-        assert_eq!(unknown.find(&table), Err(NodeSelectorError::Unknown(unknown.clone())));
+        assert_eq!(unknown.find(&table, |_| true), Err(NodeSelectorError::Unknown(unknown.clone())));
         for wrong in ["", &"a".repeat(65)] {
             assert_eq!(wrong.parse::<NodeSelector>(), Err(NodeSelectorError::Invalid), "{wrong:?}");
         }

@@ -220,6 +220,6 @@ impl<'a> AdminRecords<'a> {
 }
 
 /// Whether a zone's name was generated from a node's id, such as `node-1a2b3c4d`, rather than given by a person.
-fn is_generated_zone(zone: &str) -> bool {
+pub(super) fn is_generated_zone(zone: &str) -> bool {
     zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok())
 }

@@ -12,7 +12,7 @@ use crate::text::node_name::{NodeName, is_one_word};
 /// A read-only view of the nodes' names and labels.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeNames<'a> {
-    table: &'a MemberTable,
+    pub(super) table: &'a MemberTable,
 }
 
 impl MemberTable {
@@ -75,7 +75,7 @@ impl<'a> NodeNames<'a> {
         }
     }
 
-    fn node_name(self, node: &NodeId) -> Option<&'a NodeName> {
+    pub(super) fn node_name(self, node: &NodeId) -> Option<&'a NodeName> {
         self.table.advertisement(node)?.content.display_name.as_ref()
     }
 }

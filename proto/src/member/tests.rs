@@ -9,15 +9,15 @@ use crate::id::Digest;
 use crate::key::SecretKey;
 use crate::wire;
 
-fn cluster() -> SecretKey {
+pub(super) fn cluster() -> SecretKey {
     SecretKey::from_seed(&[1; 32])
 }
 
-fn node(number: u8) -> SecretKey {
+pub(super) fn node(number: u8) -> SecretKey {
     SecretKey::from_seed(&[number; 32])
 }
 
-fn record(number: u8, generation: u64) -> SignedRecord {
+pub(super) fn record(number: u8, generation: u64) -> SignedRecord {
     let key = node(number);
     let cert = MemberCert::issue(&cluster(), key.public().into(), "attic", 0, 0);
     let addresses = vec![([127, 0, 0, 1], u16::from(number)).into(), (std::net::Ipv6Addr::LOCALHOST, 9).into()];
@@ -41,7 +41,7 @@ fn record(number: u8, generation: u64) -> SignedRecord {
     .sign(&key)
 }
 
-fn empty() -> MemberTable {
+pub(super) fn empty() -> MemberTable {
     MemberTable::new(cluster().public().into())
 }
 

@@ -145,7 +145,10 @@ impl HealthStatus {
         let Some(overview) = overview else { return lines };
         lines.extend(pending_work::cluster_work(&overview.stripes));
         if self.own_node_down_reason.is_none() {
-            lines.extend(pending_work::offline_node_advice(overview));
+            if overview.replacement_offers.is_empty() {
+                lines.extend(pending_work::offline_node_advice(overview));
+            }
+            lines.extend(overview.replacement_offers.iter().map(ToString::to_string));
             lines.extend(pending_work::partition_advice(overview));
         }
         lines

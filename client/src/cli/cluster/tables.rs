@@ -151,6 +151,9 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     for short in &stripes.shortfalls {
         facts.labelled_row("short", short.message());
     }
+    for offer in &reports.overview.replacement_offers {
+        facts.labelled_row("replace", offer.to_string());
+    }
     // The excess is what a node holds beyond the capacity that it offers.
     for (node, status) in reports.replies().filter(|(_, status)| status.excess > 0) {
         let node = reports.label(node);

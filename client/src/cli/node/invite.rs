@@ -69,7 +69,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         return list_or_cancel(admin_client, &args).await;
     }
     let replaces = match &args.replace {
-        Some(selector) => Some(super::find_node(&admin_client, selector).await?),
+        Some(selector) => Some(super::find_absent_node(&admin_client, selector).await?),
         None => None,
     };
     let terms = InviteTerms {

@@ -65,6 +65,11 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
     }
     rows.add("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     rows.add("members", format!("{} up of {}", status.members_up, status.members));
+    if let Some(table) = members {
+        for offer in table.names().replacement_offers(|node| status.is_up(node)) {
+            rows.add("replace", offer.to_string());
+        }
+    }
     if let Some(reachability) = &status.reach {
         rows.add("reached", reach::describe(reachability));
         if reachability.is_on_dht {

@@ -136,7 +136,7 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
 /// Declares a node lost, so that the other nodes take its place on the ring.
 pub(super) async fn declare_lost(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let mut admin_client = super::connect(&args.data_dir.data)?;
-    let node = super::find_node(&admin_client, &args.node).await?;
+    let node = super::find_absent_node(&admin_client, &args.node).await?;
     // In a cluster of two, the surviving node may declare the other lost without the cluster key.
     if admin_client.members().await?.other_of_two(admin_client.peer.key.into()) == Some(node) {
         admin_client.key_prompt = None;

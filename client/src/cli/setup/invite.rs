@@ -57,7 +57,7 @@ pub(crate) fn invite(context: &CommandContext<'_>, args: &Invite) -> anyhow::Res
         return Ok(ExitCode::Success);
     }
     let replaces = match (&args.replace, &args.name) {
-        (Some(typed), _) => Some(inviter.find(typed)?),
+        (Some(typed), _) => Some(inviter.find_absent(typed)?),
         (None, Some(name)) => {
             confirm_same_member(screen, &inviter, name)?;
             offer_replacement(screen, &inviter, name)?
