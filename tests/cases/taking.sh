@@ -108,6 +108,7 @@ case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
     noise ann/f/film 30M
     as ann put ann/f/film /
     as ann join --yes --no-backup --disk old
+    as ann node disks | grep 'keys/.node/store: .* free'
     noise ann/f/song 9M
     as ann put ann/f/song /
     ends 1 as ann join --yes --disk tiny --move
@@ -121,6 +122,7 @@ case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
     umount old
     silent find ann/keys -name '*.segment' -o -name '*.dropped'
     as ann put ann/f/song /again
+    silent find ann/keys -name '*.segment' -o -name in-use
     kill "$(<ann/keys/.node.pid)"
     eventually as ann node fsck
     as ann join --yes --no-backup

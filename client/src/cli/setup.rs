@@ -79,7 +79,7 @@ pub(super) struct SetupArgs {
     /// Disk space to give, e.g. 500GB, or none. Default: a quarter of what is free
     #[arg(long, value_name = "SIZE", value_parser = parse_space)]
     space: Option<ByteSize>,
-    /// Give the space on the disk of this folder; may be repeated. Default: on the system's disk
+    /// Store shards on the disk of this folder: a new node only there, an existing one there too; may be repeated
     #[arg(long, value_name = "DIR")]
     disk: Vec<PathBuf>,
     /// Also move all that this machine keeps for the others to that disk, in the background

@@ -242,6 +242,9 @@ impl<'a> LocalSetup<'a> {
     pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
         let node_disks = self.node_before.iter().flat_map(|node_info| &node_info.disks);
         let mut distinct_disks: Vec<PathBuf> = Vec::new();
+        if self.node_before.as_ref().is_some_and(|node_info| node_info.uses_data_disk) {
+            distinct_disks.push(self.node.data().into());
+        }
         for disk in node_disks.chain(disks).filter(|disk| disk.exists()) {
             if !distinct_disks.iter().any(|counted| os::is_same_disk(counted, disk)) {
                 distinct_disks.push(disk.clone());

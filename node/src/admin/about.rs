@@ -49,6 +49,9 @@ pub struct NodeInfo {
     pub maps_port: bool,
     /// The shard directories on additional disks.
     pub disks: Vec<PathBuf>,
+    /// Whether the disk of the data folder takes new shards.
+    #[serde(default)]
+    pub uses_data_disk: bool,
     /// The address of the node's HTTP server.
     pub http: Option<SocketAddr>,
     /// The pair `(reachable members, all members)`, or `None` if the node does not answer.
@@ -127,6 +130,7 @@ pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Opt
         listen: config.listen,
         maps_port: config.port_mapping,
         disks: data_dirs::listed(&data.join(STORE_FOLDER))?,
+        uses_data_disk: data_dirs::is_own_folder_in_use(&data.join(STORE_FOLDER))?,
         member_counts: running.map(|running| (running.status.members_up, running.status.members)),
         absent_nodes: running.map(RunningNode::absent_node_ids).unwrap_or_default(),
         is_leaving_or_left,

@@ -177,7 +177,7 @@ fn disk_added(moves_old_shards: bool) -> EventText {
     let text = if moves_old_shards {
         "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it."
     } else {
-        "New shards go to that disk. To move the older ones there too, repeat this command with --move."
+        "The node now uses that disk too. To move all shards there instead, repeat this command with --move."
     };
     EventText::Progress(text.into())
 }

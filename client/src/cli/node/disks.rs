@@ -22,7 +22,7 @@ use super::{DataDirArgs, EXIT_OK};
 pub(crate) struct DisksArgs {
     #[command(flatten)]
     data_dir: DataDirArgs,
-    /// Keep new shards on the disk of this folder, from the next start on; may be repeated
+    /// Store shards on the disk of this folder too, from the next start on; may be repeated
     #[arg(long, value_name = "DIR", value_parser = path())]
     add: Vec<PathBuf>,
     /// Also move all shards there in the background, and then give the other disks up
@@ -60,8 +60,17 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
     for folder in listed.iter().chain([&store]).filter(|folder| data_dirs::is_draining(folder)) {
         say!("{}: {} still have to move", folder.display(), format_size(segment_bytes_in(folder)?));
     }
+    if listed.is_empty() {
+        return Ok(EXIT_OK);
+    }
     for dir in data_dirs::writable(&store)? {
-        match data_dirs::file_names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
+        // Only an added disk has the marker that tells it from an empty mountpoint.
+        let segment_count = if dir == store {
+            data_dirs::segments_in(&dir).map(|segments| segments.len())
+        } else {
+            data_dirs::file_names(&dir).map(|names| names.len())
+        };
+        match segment_count.and_then(|count| Ok((count as u64, os::disk_space(&dir)?.free))) {
             Ok((count, free)) => {
                 say!("{}: {}, {} free", dir.display(), pluralize(count, "segment", "segments"), format_size(free))
             }

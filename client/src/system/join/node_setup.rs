@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::local::shortcuts;
+use potluck_engine::nightly::waits_for_first_friend;
 use potluck_engine::session::Session;
 use potluck_node::admin::{NodeInfo, Request, Setting};
 use potluck_proto::human::Address;
@@ -22,6 +23,8 @@ impl LocalSetup<'_> {
     pub(crate) fn start_node(&self, options: &JoinOptions) -> Result<Option<NodeInfo>, SystemError> {
         let JoinOptions { space, disks, moves_shards, .. } = options;
         let is_new_node = self.node_before.is_none();
+        // A founder who has postponed backups because the node shares a disk with the files adds one to get off it.
+        let moves_shards = *moves_shards || (!is_new_node && waits_for_first_friend(&self.vault));
         if is_new_node && space.0 == 0 {
             return Ok(None);
         }
@@ -35,7 +38,7 @@ impl LocalSetup<'_> {
         let peer_addresses = self.peer_addresses();
         self.node.prepare(disks)?;
         // Check the disks with a dry run first, because the invite works only once.
-        self.node.check_disks(disks, *moves_shards)?;
+        self.node.check_disks(disks, moves_shards)?;
         let needs_restart = match &self.node_before {
             Some(node_info) => self.update_settings(node_info, options)?,
             None => {
@@ -43,7 +46,7 @@ impl LocalSetup<'_> {
                 true
             }
         };
-        self.node.add_disks(disks, *moves_shards)?;
+        self.node.add_disks(disks, moves_shards)?;
 
         let mut node_info = self.node.start(needs_restart, &peer_addresses)?;
         if let Admission::ByClusterKey(readmission) = &self.admission {
@@ -52,7 +55,7 @@ impl LocalSetup<'_> {
             node_info = self.node.require_running()?;
         }
         if !is_new_node && !disks.is_empty() {
-            self.host.listener.report(SetupEvent::DiskAdded { moves: *moves_shards });
+            self.host.listener.report(SetupEvent::DiskAdded { moves: moves_shards });
         }
         self.warn_about_unreachable_members(&node_info);
         Ok(Some(node_info))

@@ -64,7 +64,11 @@ impl OwnRecord {
         let folder = &self.ctx.identity.folder;
         // The store may be on a separate disk.
         let store = folder.join(STORE_FOLDER);
-        let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::writable(&store)?)?;
+        let disk = if store.is_dir() {
+            data_dirs::space(&store, &data_dirs::writable(&store)?)?
+        } else {
+            data_dirs::space(folder, &[])?
+        };
         let usage = self.store.usage();
         let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
         let updated = MeasuredCapacity::next(*saved, measured, self.ctx.running_ms());

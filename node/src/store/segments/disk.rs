@@ -33,6 +33,9 @@ pub const INDEX_FOLDER: &str = "index";
 /// The file in the store's folder that keeps a second process out.
 const LOCK: &str = "lock";
 
+/// The files in the store's folder that only `FolderDisk` uses, and hides from the store.
+const UNLISTED_FILES: [&str; 4] = [LOCK, data_dirs::LIST_FILE, data_dirs::DRAINING_MARKER, data_dirs::IN_USE_MARKER];
+
 /// Space on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreSpace {
@@ -111,6 +114,8 @@ pub struct FolderDisk {
     io: Arc<unbuffered::Disk>,
     /// The data directories on additional disks, including retired ones.
     data_dirs: Vec<DataDir>,
+    /// The folders that receive new segments, which may include `folder`.
+    writable: Vec<PathBuf>,
     /// The folders that were draining when the disk was opened.
     draining: Vec<DrainingFolder>,
     /// Closing the file releases the lock.
@@ -154,8 +159,9 @@ impl FolderDisk {
         acquire_lock(folder, || lock.try_lock())?;
         let data_dirs = open_data_dirs(folder, |dir, _| unbuffered::Disk::new(dir))?;
         let io = Arc::new(unbuffered::Disk::new(folder)?);
-        let draining = find_draining_folders(folder)?;
-        Ok(Self { folder: folder.into(), data_dirs, draining, io, _lock: Some(lock) })
+        let writable = data_dirs::writable(folder)?;
+        let draining = find_draining_folders(folder, &writable)?;
+        Ok(Self { folder: folder.into(), data_dirs, writable, draining, io, _lock: Some(lock) })
     }
 
     /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
@@ -174,7 +180,8 @@ impl FolderDisk {
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
         let io = Arc::new(unbuffered::Disk::read_only(sample.as_deref()));
         let data_dirs = open_data_dirs(folder, |_, sample| Ok(unbuffered::Disk::read_only(sample)))?;
-        Ok(Self { folder: folder.into(), data_dirs, draining: Vec::new(), io, _lock: lock })
+        let writable = data_dirs::writable(folder)?;
+        Ok(Self { folder: folder.into(), data_dirs, writable, draining: Vec::new(), io, _lock: lock })
     }
 
     /// Returns the data directories that may hold segments. The disks of retired ones may have been unplugged.
@@ -182,11 +189,6 @@ impl FolderDisk {
         self.data_dirs
             .iter()
             .filter(|dir| !self.draining.iter().any(|folder| folder.is_retired() && folder.path == dir.path))
-    }
-
-    /// Returns the data directories that are not draining.
-    fn writable_data_dirs(&self) -> impl Iterator<Item = &DataDir> {
-        self.data_dirs.iter().filter(|dir| self.draining.iter().all(|folder| folder.path != dir.path))
     }
 
     /// Returns a file's path, and the means to access it. A name that does not exist yet resolves to the store's own
@@ -234,11 +236,11 @@ fn open_data_dirs(
 }
 
 /// Returns those of the store's folder and its data directories that are marked as draining.
-fn find_draining_folders(store: &Path) -> io::Result<Vec<DrainingFolder>> {
+fn find_draining_folders(store: &Path, writable: &[PathBuf]) -> io::Result<Vec<DrainingFolder>> {
     let mut folders = data_dirs::listed(store)?;
     folders.push(store.into());
     // Drain nothing if no target is left: its disk may have been removed since the move was requested.
-    if data_dirs::writable(store)?.is_empty() {
+    if writable == [store] {
         return Ok(Vec::new());
     }
     folders.retain(|path| data_dirs::is_draining(path));
@@ -268,10 +270,11 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut io) = self.find(name)?;
-        // A new segment goes to the data directory with the most free space.
+        // A new segment goes to the folder with the most free space.
         if data_dirs::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
-            if let Some(dir) = self.writable_data_dirs().max_by_key(|dir| free(&dir.path)) {
+            let emptiest = self.writable.iter().max_by_key(|folder| free(folder));
+            if let Some(dir) = self.data_dirs.iter().find(|dir| Some(&dir.path) == emptiest) {
                 path = dir.path.join(name);
                 io = &dir.io;
             }
@@ -289,9 +292,7 @@ impl Disk for FolderDisk {
         for entry in fs::read_dir(&self.folder)? {
             // A name that is not UTF-8 is not one of ours.
             let name = entry?.file_name().into_string().ok();
-            names.extend(
-                name.filter(|name| ![LOCK, data_dirs::LIST_FILE, data_dirs::DRAINING_MARKER].contains(&name.as_str())),
-            );
+            names.extend(name.filter(|name| !UNLISTED_FILES.contains(&name.as_str())));
         }
         for dir in self.active_data_dirs() {
             names.extend(data_dirs::file_names(&dir.path)?);
@@ -329,7 +330,7 @@ impl Disk for FolderDisk {
     }
 
     fn space(&self) -> io::Result<StoreSpace> {
-        data_dirs::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|dir| dir.path.clone())))
+        data_dirs::space(&self.folder, &self.writable)
     }
 
     fn segments_to_move(&self) -> io::Result<Vec<String>> {

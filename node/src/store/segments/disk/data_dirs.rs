@@ -5,6 +5,9 @@
 //! so an operator may move one while the node is stopped. The store refuses to open while a data directory is absent,
 //! since it could not distinguish that from data loss.
 //!
+//! Once there are data directories, the store's own folder takes new segments only if a marker says so. That lets an
+//! operator keep shards off the system disk.
+//!
 //! A directory is *draining* while its segments move to the others. It is *dropped* if the operator gives it up, with
 //! whatever segments it still has.
 
@@ -28,6 +31,9 @@ pub(crate) const DROPPED_MARKER: &str = ".dropped";
 /// A marker file in a data directory or the store's folder: the segments there must move to the other directories.
 pub(super) const DRAINING_MARKER: &str = "emptying";
 
+/// A marker file in the store's folder: that folder takes new segments although there are data directories.
+pub(super) const IN_USE_MARKER: &str = "in-use";
+
 /// The longest segment, in bytes. This much space may stay unused on each disk.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
@@ -43,9 +49,42 @@ pub fn listed(store: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(String::from_utf8_lossy(&bytes).lines().filter(|line| !line.is_empty()).map(PathBuf::from).collect())
 }
 
-/// Returns the data directories that receive new segments.
+/// Returns the folders that receive new segments: the data directories that are not draining, and the store's own
+/// folder if it is marked as in use, or if there is no other.
 pub fn writable(store: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(listed(store)?.into_iter().filter(|dir| !is_draining(dir)).collect())
+    let mut folders = Vec::from_iter(listed(store)?.into_iter().filter(|dir| !is_draining(dir)));
+    if folders.is_empty() || store.join(IN_USE_MARKER).try_exists()? {
+        folders.push(store.into());
+    }
+    Ok(folders)
+}
+
+/// Returns whether the store writes to its own folder today. A store that was never opened does not.
+pub(crate) fn is_own_folder_in_use(store: &Path) -> io::Result<bool> {
+    if !store.is_dir() || is_draining(store) {
+        return Ok(false);
+    }
+    let is_only_folder = writable(store)? == [store];
+    Ok(store.join(IN_USE_MARKER).try_exists()? || (is_only_folder && !segments_in(store)?.is_empty()))
+}
+
+/// Makes the store's own folder take new segments beside the data directories.
+pub(crate) fn keep_using_own_folder(store: &Path) -> io::Result<()> {
+    durable::replace(&store.join(IN_USE_MARKER), &[])
+}
+
+/// Undoes `keep_using_own_folder`.
+pub(crate) fn stop_using_own_folder(store: &Path) -> io::Result<()> {
+    remove_marker(&store.join(IN_USE_MARKER))
+}
+
+/// Removes a marker file durably, if it exists.
+fn remove_marker(marker: &Path) -> io::Result<()> {
+    if marker.try_exists()? {
+        fs::remove_file(marker)?;
+        durable::sync_name(marker)?;
+    }
+    Ok(())
 }
 
 /// Returns whether the segments of this folder are being moved elsewhere.
@@ -54,7 +93,7 @@ pub fn is_draining(folder: &Path) -> bool {
 }
 
 /// Returns the name and the length of each segment in a data directory, or in the store's folder.
-pub(crate) fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
+pub fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
     let entries: Vec<_> = fs::read_dir(folder).and_then(Iterator::collect)?;
     let segment = |entry: &fs::DirEntry| {
         let name = entry.file_name().into_string().ok().filter(|name| name.ends_with(".segment"))?;
@@ -67,10 +106,14 @@ pub(crate) fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
 /// Marks `folders` as draining, so that their segments move to the `targets` once the store is opened again. Removes
 /// that mark from the targets.
 pub(crate) fn begin_draining(folders: &[PathBuf], targets: &[PathBuf]) -> io::Result<()> {
-    for marker in targets.iter().filter(|target| is_draining(target)).map(|target| target.join(DRAINING_MARKER)) {
-        fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker))?;
+    for target in targets {
+        remove_marker(&target.join(DRAINING_MARKER))?;
     }
-    folders.iter().try_for_each(|folder| durable::replace(&folder.join(DRAINING_MARKER), &[]))
+    for folder in folders {
+        remove_marker(&folder.join(IN_USE_MARKER))?;
+        durable::replace(&folder.join(DRAINING_MARKER), &[])?;
+    }
+    Ok(())
 }
 
 /// Removes the markers from a folder that is empty and no longer listed, so that it can be used again.
@@ -99,7 +142,7 @@ pub fn file_names(dir: &Path) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// Returns the space for new segments: in `dirs`, or if there are none, in the store's own folder.
+/// Returns the space for new segments: in `dirs`, or if there are none, in the folder `store`.
 pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let folders = if dirs.is_empty() { vec![store] } else { dirs.iter().map(PathBuf::as_path).collect() };
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
