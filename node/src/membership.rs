@@ -126,6 +126,8 @@ pub struct Membership {
     pub(crate) public_addresses: PublicAddresses,
     /// How the peers' clocks compare with this node's.
     pub(crate) clocks: PeerClocks,
+    /// The time until all members are vetted, as of the vetting task's latest check.
+    pub(crate) vetting_left: Mutex<Duration>,
     /// Becomes true when the vetting task has first reported which nodes are vetted.
     is_vetting_known: watch::Sender<bool>,
     view: watch::Sender<Arc<View>>,
@@ -163,6 +165,7 @@ impl Membership {
             rival_sighting: Mutex::default(),
             public_addresses: PublicAddresses::default(),
             clocks: PeerClocks::default(),
+            vetting_left: Mutex::default(),
             is_vetting_known: watch::Sender::new(false),
         })
     }

@@ -34,6 +34,7 @@ use self::policy::context::RepairContext;
 use self::policy::counts::StripeCounts;
 use self::policy::failed_audits::FailedAudits;
 use self::policy::links::RepairLinks;
+use self::policy::moves::OldCopies;
 use self::policy::progress::RepairProgress;
 use self::policy::refusals::Refusals;
 use self::policy::sharing::{RebuildOffer, RebuildReservations};
@@ -82,6 +83,8 @@ pub struct Repair {
     pub(crate) progress: watch::Sender<Option<Arc<RepairProgress>>>,
     /// The measured throughput of repair.
     pub(crate) speed: Mutex<RepairSpeed>,
+    /// The old copies of moved shards that were still live in the latest pass.
+    pub(crate) live_old_copies: Mutex<OldCopies>,
     /// The result of the latest pass, if one has finished.
     pub(crate) last_survey: Mutex<Option<SurveyResult>>,
 }
@@ -135,6 +138,7 @@ impl Repair {
             refusals: &self.refusals,
             config: &self.ctx.config,
             leaving: self.own_record.is_leaving(),
+            is_short_of_space: self.store.space.is_short(),
             uptime: self.ctx.uptime(),
             now: Instant::now(),
         }

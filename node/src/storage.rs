@@ -22,6 +22,7 @@ use crate::context::{NodeContext, Subsystem};
 use crate::membership::Membership;
 use crate::membership::own_record::OwnRecord;
 use crate::metrics::label::FoundBy;
+use crate::repair::policy::moves::OldCopies;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::scrub::ScrubCursor;
 use crate::throttle::Throttle;
@@ -39,6 +40,8 @@ pub(crate) struct Storage {
 
     /// Notified when an incoming shard lacks space that emptying the trash could free.
     pub(crate) space_wanted: Notify,
+    /// The old copies of moved shards that are in the trash and not reclaimable, as of the trash's latest round.
+    pub(crate) trashed_old_copies: Mutex<OldCopies>,
     /// The position in the log that scrub reads next.
     pub(crate) scrub_cursor: Mutex<ScrubCursor>,
     /// The number of log files (segments) that were deleted under the running node, and are still served from open

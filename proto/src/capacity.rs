@@ -3,5 +3,6 @@
 //! `planner` evaluates schemes, `shares` divides the space, and `cluster` combines both to decide on changes.
 
 pub mod cluster;
+mod old_copies;
 pub mod planner;
 pub mod shares;

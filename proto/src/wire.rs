@@ -14,7 +14,7 @@ pub use messages::{
     EnrollReply, Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowLiveSet, FollowLiveSetReply,
     GetShard, GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings,
     HoldingsChanged, HoldingsReply, Introduce, Introduced, KeyBundle, Knock, Knocked, LastBackup, LastBackups,
-    LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OpenInvite, PastHead, ProveShard,
+    LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OldCopies, OpenInvite, PastHead, ProveShard,
     ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed,
     ReplicaList, Reply, Request, Share, Shortfall, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps,
     StoreStatus, Succeed, Summon, Summoned, Table, UsageReport, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work,

@@ -128,6 +128,8 @@ case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
     as ann join --yes --no-backup
     as ann cat film | cmp - ann/f/film
     as ann cat song | cmp - ann/f/song
+    ends 0 as ann join --yes --no-backup --space 20MB
+    says 'This node holds [34][0-9.]* MB, which is [12][0-9.]* MB more'
 }
 
 case_a_disk_is_tried_before_the_token_is_used_and_rebuilt_when_it_is_dropped() {

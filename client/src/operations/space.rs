@@ -61,6 +61,19 @@ impl SpaceChange<'_> {
         if is_node_running(self.join) { self.join.node.preview_capacity(self.space.0) } else { None }
     }
 
+    /// Returns a warning if the node holds more than the new capacity, so that its disk is not freed at once.
+    pub(crate) fn excess_warning(&self) -> Option<Message> {
+        let held = self.join.stored_bytes.filter(|held| *held > self.space.0)?;
+        let amounts = format!("holds {}, which is {} more", human::size(held), human::size(held - self.space.0));
+        Some(Message::new(
+            format!("This machine {amounts}. That stays on its disk until other machines can take it over."),
+            format!(
+                "This node {amounts}. That stays on its disk until other nodes take it over, which needs a node with \
+                 free space and no shard of the same stripe. 'potluck node status' shows whether there is one."
+            ),
+        ))
+    }
+
     /// Applies the new capacity. A running node is restarted only if it cannot be resized live.
     pub(crate) fn apply(&self) -> Result<(), SystemError> {
         let Self { join, space } = *self;

@@ -130,7 +130,10 @@ mod tests {
 
     impl TwoDisks {
         fn new() -> Self {
-            let disks = Self { data: tempfile::tempdir().unwrap(), second: tempfile::tempdir_in("/dev/shm").unwrap() };
+            let disks = Self {
+                data: tempfile::tempdir_in("/var/tmp").unwrap(),
+                second: tempfile::tempdir_in("/dev/shm").unwrap(),
+            };
             assert!(!os::is_same_disk(disks.data.path(), disks.second.path()));
             disks
         }

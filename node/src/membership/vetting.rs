@@ -41,7 +41,9 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
         is_unsaved |= is_caught_up && arrivals.observe(&view.table, now);
         // Use the last wall clock time that peers have confirmed, so that no node becomes new again while they cannot.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
-        membership.set_vetted_nodes(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
+        let confirmed_now = DualTimestamp { wall_ms: confirmed_ms, ..now };
+        *membership.vetting_left.lock() = arrivals.vetting_left(&view.table, confirmed_now);
+        membership.set_vetted_nodes(arrivals.aged(confirmed_now));
         if is_unsaved {
             let bytes = arrivals.encode();
             let path = ctx.config.data.join(ARRIVALS_FILE);

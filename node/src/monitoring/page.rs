@@ -123,6 +123,8 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
         "used_bytes": status.used,
         "trash_bytes": status.trash,
         "trash_ready_bytes": status.trash_ready,
+        "old_copies_bytes": status.old_copies.map_or(0, |copies| copies.bytes),
+        "old_copies_left_ms": status.old_copies.map(|copies| copies.left_ms),
         "shards": status.shards,
         "stripes": {
             "whole": status.stripes_whole,

@@ -215,6 +215,7 @@ impl Monitor {
         status.used = usage.live;
         status.trash = usage.trash;
         status.trash_ready = self.store.reclaimable_trash();
+        status.old_copies = self.old_copies();
         status.shards = usage.shards;
         status.corrupt_shards = self.store.lost_count();
         status.full = self.store.is_full();
@@ -229,6 +230,20 @@ impl Monitor {
             failures: stats.failures,
             deleted: self.storage.deleted_segments.load(Ordering::Relaxed),
         });
+    }
+
+    /// Returns the old copies of moved shards whose space cannot be used yet, if there are any.
+    fn old_copies(&self) -> Option<wire::OldCopies> {
+        let mut copies = *self.repair.live_old_copies.lock();
+        if copies.awaits_vetting {
+            copies.wait += *self.membership.vetting_left.lock();
+        }
+        copies.add(*self.storage.trashed_old_copies.lock());
+        (copies.bytes > 0).then_some(wire::OldCopies {
+            bytes: copies.bytes,
+            left_ms: copies.wait.as_millis() as u64,
+            awaits_vetting: copies.awaits_vetting,
+        })
     }
 
     /// Fills in the last survey's totals of stripes by health, and returns them. `status.shards` must already be set.

@@ -192,6 +192,7 @@ impl Subsystems {
             uploads: Default::default(),
             progress: Default::default(),
             speed: Default::default(),
+            live_old_copies: Default::default(),
             last_survey: Default::default(),
         });
         let storage = Arc::new(Storage {
@@ -204,6 +205,7 @@ impl Subsystems {
             alerts,
             space_wanted: Default::default(),
             scrub_cursor: Default::default(),
+            trashed_old_copies: Default::default(),
             deleted_segments: Default::default(),
         });
         let network = Arc::new(Network {

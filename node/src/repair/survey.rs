@@ -25,7 +25,8 @@ use potluck_proto::id::{NodeId, StripeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use self::pass::{CompletedPass, describe_from_inventory};
+use self::pass::CompletedPass;
+pub(crate) use self::pass::describe_from_inventory;
 use self::rounds::RunningRepairs;
 use self::shedding::Shedding;
 use super::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};

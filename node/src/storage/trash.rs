@@ -1,12 +1,14 @@
-//! The task that empties the trash. Shards are deleted after `trash_time`, and garbage earlier if space is short.
+//! The task that empties the trash. Shards are deleted after `trash_time`, and earlier if their space is needed.
 //!
 //! The trash holds two kinds of shards. *Garbage* is *condemned*: its vault's live set omits it. It always stays for a
 //! day, long enough to notice that the wrong snapshot was forgotten. After that its space is *reclaimable*, and a node
-//! with such space accepts new shards. A *surplus* copy, whose shard has moved to another node, stays for the whole
-//! trash time, and is deleted only after another node proves that it holds the shard.
+//! with such space accepts new shards. An *old copy*, whose shard has moved to another node, is deleted only after
+//! another node proves that it holds the shard. `old_copies` does that ahead of time, under stricter conditions.
 //!
 //! All times are *running time*, which advances only while the node runs. Each *round* of the task retries some
-//! unreadable shards, deletes one batch of expired shards, and then deletes garbage as needed.
+//! unreadable shards, deletes one batch of expired shards, and then deletes garbage and old copies as needed.
+
+mod old_copies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::old_copies::EarlyDeletion;
 use super::Storage;
 use crate::context::Subsystem;
 use crate::membership::View;
@@ -95,6 +98,7 @@ impl Reclaimable {
 pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Trash, storage.ctx.uptime());
     let mut after = None;
+    let mut early_deletion = EarlyDeletion::default();
     let mut earliest_round_at = Instant::now() + MIN_ROUND_INTERVAL;
     let mut next_round_at = Instant::now() + STARTUP_DELAY;
     loop {
@@ -119,7 +123,7 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
                 storage.alerts.add_loss(key.stripe);
             }
         }
-        after = match run_round(&storage, &repair, after, &stop).await {
+        after = match run_round(&storage, &repair, &mut early_deletion, after, &stop).await {
             Ok(after) => after,
             Err(error) => {
                 tracing::error!(%error, "the trash cannot be emptied");
@@ -143,9 +147,11 @@ pub(crate) async fn wait_for_space(storage: &Storage, bytes: u64) {
 async fn run_round(
     storage: &Arc<Storage>,
     repair: &Arc<Repair>,
+    early_deletion: &mut EarlyDeletion,
     after: Option<ShardKey>,
     stop: &watch::Receiver<bool>,
 ) -> Result<Option<ShardKey>, StoreError> {
+    early_deletion.count(storage, repair).await?;
     // A node that reaches no more than half of the ring deletes nothing.
     if !storage.membership.view().has_majority() {
         storage.store.space.set_reclaimable_trash(0);
@@ -153,6 +159,7 @@ async fn run_round(
     }
     let after = delete_expired(storage, repair, after).await?;
     while !*stop.borrow() && reclaim_space(storage).await? {}
+    early_deletion.free_space(storage, repair, stop).await?;
     Ok(after)
 }
 
@@ -271,6 +278,10 @@ fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
 
 /// Deletes a shard if it is still in the trash, and has been since `cutoff_ms` or earlier.
 async fn delete(storage: &Arc<Storage>, key: ShardKey, cutoff_ms: u64) -> Result<bool, StoreError> {
+    // The majority may have been lost since the round began.
+    if !storage.membership.view().has_majority() {
+        return Ok(false);
+    }
     let was_deleted = storage.blocking(move |storage| storage.store.delete(key, cutoff_ms)).await??;
     if storage.store.shards_of(&key.stripe).is_empty() {
         storage.vaults.live_sets.clear_trashed_as_garbage(&key.stripe);

@@ -86,6 +86,17 @@ impl Arrivals {
         AgedNodes(self.0.iter().filter(|(_, arrival)| is_old(arrival.first_seen)).map(|(node, _)| *node).collect())
     }
 
+    /// Returns the time until all members are vetted.
+    #[must_use]
+    pub fn vetting_left(&self, table: &MemberTable, now: DualTimestamp) -> Duration {
+        let unconfirmed =
+            table.members().map(SignedRecord::node).filter(|node| !table.delegations().is_confirmed(node));
+        let left = |node| {
+            self.0.get(&node).map_or(VETTING_PERIOD, |arrival| arrival.first_seen.remaining(VETTING_PERIOD, now))
+        };
+        unconfirmed.map(left).max().unwrap_or_default()
+    }
+
     /// Returns when a node joined, in milliseconds since 1970; `None` if it was in the first table that was seen.
     #[must_use]
     pub fn joined_ms(&self, node: &NodeId) -> Option<u64> {

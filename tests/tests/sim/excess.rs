@@ -1,5 +1,7 @@
 //! Nodes that offer less than they hold, on the simulated network: the excess moves to other nodes and stays there.
 
+mod old_copies;
+
 use std::time::Duration;
 
 use potluck_node::config::Settings;
@@ -31,16 +33,9 @@ async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, 
     let lazy = Some(Span(seconds(600)));
     let lost_after = Some(Span(seconds(1800)));
     let survey_interval = Some(Span(seconds(60)));
-    let trash_time = Some(Span(seconds(60)));
     let budget = Some(ByteSize(1 << 20));
-    let patient = Settings {
-        repair_lazy_after: lazy,
-        lost_after,
-        trash_time,
-        survey_interval,
-        background_budget: budget,
-        ..quick()
-    };
+    let patient =
+        Settings { repair_lazy_after: lazy, lost_after, survey_interval, background_budget: budget, ..quick() };
     let mut cluster = SimCluster::found(network, seed(), patient).await.unwrap();
     cluster.grow(count, count).await.unwrap();
     for number in 0..count {
@@ -94,6 +89,8 @@ fn a_node_that_offers_less_than_it_holds_hands_on_what_is_too_much() {
         let left = status(&cluster, 4);
         let shard = (1 << 19) + (64 << 10);
         assert!((LESS - 2 * shard..=LESS).contains(&left.used), "no more went than had to: {left:?}");
+        let is_freed = |cluster: &SimCluster| status(cluster, 4).trash == 0;
+        cluster.until("its disk is freed without the trash time", seconds(300), is_freed).await.unwrap();
         // Each shard moved once, none was rebuilt, and none is sent back later.
         let sent = moved(&cluster);
         assert!(sent[0] <= (held - LESS) / (1 << 19) + 2 && sent[1] == 0, "seed {}: {sent:?}", seed());

@@ -42,6 +42,8 @@ fn cluster_object(reports: &NodeReports) -> Value {
         "moving_shards": stripes.moving_shards,
         "trash_bytes": reports.sum(|status| status.trash),
         "trash_ready_bytes": reports.sum(|status| status.trash_ready),
+        "old_copies_bytes": reports.old_copies().map_or(0, |copies| copies.bytes),
+        "old_copies_left_ms": reports.old_copies().map(|copies| copies.left_ms),
         "nodes": stripes.member_count,
         "nodes_silent": stripes.silent_node_count,
         "nodes_unsurveyed": stripes.unsurveyed_node_count,

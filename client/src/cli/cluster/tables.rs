@@ -181,6 +181,9 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
             format!("has about {left} of work, once it no longer waits for nodes that may come back"),
         );
     }
+    if let Some(copies) = reports.old_copies() {
+        facts.labelled_row("held", copies.to_string());
+    }
     // `trash_ready` is the part of the trash that is deleted as soon as its space is needed.
     match (reports.sum(|status| status.trash), reports.sum(|status| status.trash_ready)) {
         (0, _) => {}

@@ -86,6 +86,9 @@ fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
     if status.excess > 0 {
         rows.add("too much", excess_message(status.excess, status.excess_left_ms));
     }
+    if let Some(copies) = status.old_copies {
+        rows.add("held", copies.to_string());
+    }
     let ready = match status.trash_ready {
         0 => String::new(),
         ready => format!(", of which {} go as soon as space is needed", format_size(ready)),

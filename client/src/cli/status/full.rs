@@ -214,6 +214,9 @@ fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReport
         }
     };
     table.labelled_row("room for files", format!("about {}{limit}", human::size(free_bytes)));
+    if let Some(copies) = reports.old_copies() {
+        table.labelled_row("", copies.to_string());
+    }
     if let Some(reclaimable) = status.reclaimable {
         table.labelled_row("", reclaimable.text());
     }

@@ -258,8 +258,10 @@ pub(super) fn confirm_change<P: Prompter>(
     if space.0 == 0 || join.current_capacity() == Some(space.0) {
         return Ok(());
     }
-    let Some(consequences) = (SpaceChange { join, space }).preview() else { return Ok(()) };
-    let text = format!("If this machine gives {space}:\n{consequences}");
+    let change = SpaceChange { join, space };
+    let Some(consequences) = change.preview() else { return Ok(()) };
+    let excess = change.excess_warning().map(|warning| format!("\n  {warning}")).unwrap_or_default();
+    let text = format!("If this machine gives {space}:\n{consequences}{excess}");
     if !wizard.is_interactive || !consequences.is_harmful() {
         join.host().listener.report(SetupEvent::Preview(text));
     } else if !wizard.confirm(YesNoQuestion::AcceptHarm { consequences: &text })? {

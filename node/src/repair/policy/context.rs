@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::refusals::{Refusals, RefusingNodes};
 use crate::config::Config;
 use crate::membership::View;
-use crate::membership::scores::PeerScores;
+use crate::membership::scores::{PeerScores, Trust};
 
 /// The cluster as one node sees it at one moment.
 pub(crate) struct RepairContext<'a> {
@@ -26,6 +26,8 @@ pub(crate) struct RepairContext<'a> {
     pub(crate) config: &'a Config,
     /// Whether this node is leaving the cluster.
     pub(crate) leaving: bool,
+    /// Whether this node has so little free space that it gives up old copies of moved shards early.
+    pub(crate) is_short_of_space: bool,
     /// Time since this node started.
     pub(crate) uptime: Duration,
     /// The current time.
@@ -36,6 +38,11 @@ impl RepairContext<'_> {
     /// Returns the stripe's preference list: all nodes of the ring in its order.
     pub(crate) fn preference_list(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
         self.view.ring.stripe_preference_list(stripe, scheme).iter().collect()
+    }
+
+    /// Returns whether a node's shards can count: it is up, is still a member, and is not excluded for failing audits.
+    pub(crate) fn is_usable(&self, node: &NodeId) -> bool {
+        self.view.is_up(node) && !self.view.is_gone(node) && self.scores.trust(node) != Trust::Excluded
     }
 
     /// Returns whether `node` has free space and is not among those `refusing`.

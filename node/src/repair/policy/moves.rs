@@ -8,6 +8,8 @@
 //! been a member for long enough, or the cluster key has confirmed it. Only then is it trusted with the only copy of a
 //! shard. To *recode* a stripe is to rewrite it with another scheme, which only its vault's owner can do.
 
+mod old_copies;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
+pub(crate) use self::old_copies::OldCopies;
 use super::census::{Census, has, shards};
 use super::context::RepairContext;
 use super::excess::{ShedAction, shed_action};
@@ -94,9 +97,7 @@ pub(super) fn would_move(
     census: &Census,
     is_full: bool,
 ) -> bool {
-    !Placement { context: RepairContext { view: context.view.clone(), ..*context }, up, stripe, census }
-        .rebalance(is_full)
-        .is_empty()
+    !Placement::new(context, up, stripe, census).rebalance(is_full).is_empty()
 }
 
 /// One stripe's holders as an assessment has found them, with everything needed to choose sources and targets.
@@ -105,6 +106,18 @@ pub(crate) struct Placement<'a> {
     up: &'a BTreeSet<NodeId>,
     stripe: &'a StripeId,
     census: &'a Census,
+}
+
+impl<'a> Placement<'a> {
+    /// Returns the placement of a stripe with this `census`. Only the shards on the nodes in `up` count.
+    pub(crate) fn new(
+        context: &RepairContext<'a>,
+        up: &'a BTreeSet<NodeId>,
+        stripe: &'a StripeId,
+        census: &'a Census,
+    ) -> Self {
+        Self { context: RepairContext { view: context.view.clone(), ..*context }, up, stripe, census }
+    }
 }
 
 impl Placement<'_> {
@@ -128,6 +141,7 @@ impl Placement<'_> {
         let mut moves = plan::moves_to_homes(&census.facts(&preference_list, up), context.view.me);
         let may_send = !self.is_needed_as_holder() && (is_store_full || !self.awaits_recode());
         let may_release = !self.involves_unvetted_node(&preference_list);
+        let needs_space = is_store_full || context.is_short_of_space;
         moves.retain(|(index, shard_move)| match shard_move {
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
             ShardMove::Send { home } => {
@@ -136,16 +150,17 @@ impl Placement<'_> {
             ShardMove::Release { home } => {
                 may_release
                     && census.homes.contains(home)
-                    && (is_store_full || (self.is_steady(home) && !self.keeps_copy_for(home)))
+                    && (needs_space || (self.time_until_steady(home).is_zero() && !self.keeps_copy_for(home)))
             }
         });
         moves
     }
 
-    /// Returns whether a home has been up for long enough that other copies of its shards may be dropped.
-    fn is_steady(&self, home: &NodeId) -> bool {
+    /// Returns for how much longer a home must be up before other copies of its shards may be dropped.
+    fn time_until_steady(&self, home: &NodeId) -> Duration {
         let steady_after = STEADY_AFTER.min(self.context.config.lost_after);
-        self.context.view.up.get(home).is_some_and(|since| self.context.now - *since >= steady_after)
+        let up_for = self.context.view.up.get(home).map_or(Duration::ZERO, |since| self.context.now - *since);
+        steady_after.saturating_sub(up_for)
     }
 
     /// Returns whether another home or holder is not vetted. The local copy stays then, or a thief who can invite nodes

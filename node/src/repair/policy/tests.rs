@@ -123,6 +123,7 @@ impl World {
             refusals,
             config,
             leaving: false,
+            is_short_of_space: false,
             uptime: Duration::MAX,
             now: self.now,
         }

@@ -32,6 +32,7 @@ use crate::repair::policy::census::live_indices;
 use crate::repair::policy::context::RepairContext;
 use crate::repair::policy::counts::StripeCounts;
 use crate::repair::policy::ledger::{InventoriedStripe, RepairLedger};
+use crate::repair::policy::moves::OldCopies;
 use crate::repair::{Repair, departure};
 use crate::store::ShardInfo;
 use crate::vaults::shares::UnchargedBytes;
@@ -80,7 +81,7 @@ fn scaled_by_shard_count(repair: &Repair, time: Duration) -> Duration {
 
 /// Returns a local stripe as the inventory describes it, corrected by its `local_shards` and by failed
 /// audits. Returns `None` if this node's inventory has no entry for it, or its upload may still be running.
-pub(super) fn describe_from_inventory(
+pub(crate) fn describe_from_inventory(
     repair: &Repair,
     view: &View,
     stripe: StripeId,
@@ -110,12 +111,18 @@ pub(super) fn describe_from_inventory(
     })
 }
 
-/// Passes one local stripe with its `local_shards` to the ledger, and adds its uncharged bytes.
+/// The sums that a pass computes beside the ledger.
+struct PassTotals {
+    uncharged: UnchargedBytes,
+    old_copies: OldCopies,
+}
+
+/// Passes one local stripe with its `local_shards` to the ledger, and adds it to the `totals`.
 fn visit_stripe(
     repair: &Repair,
     context: &RepairContext<'_>,
     ledger: &mut RepairLedger,
-    uncharged: &mut UnchargedBytes,
+    totals: &mut PassTotals,
     stripe: StripeId,
     local_shards: &[ShardInfo],
     is_store_full: bool,
@@ -125,7 +132,7 @@ fn visit_stripe(
         && repair.vaults.live_sets.is_in_grace_period(&stripe, local_shards);
     if is_pruned_without_parity {
         for shard in local_shards {
-            uncharged.add_parityless(shard);
+            totals.uncharged.add_parityless(shard);
         }
     }
     let Some(entry) = describe_from_inventory(repair, &context.view, stripe, local_shards) else {
@@ -133,13 +140,14 @@ fn visit_stripe(
         return ledger.visit(context, stripe);
     };
     if !is_pruned_without_parity {
-        uncharged.add(entry.local_shard.vault, entry.copied_bytes(&context.view));
+        totals.uncharged.add(entry.local_shard.vault, entry.copied_bytes(&context.view));
     }
+    totals.old_copies.add(entry.old_copies(context));
     // The ledger counts a healthy stripe. One that needs work becomes a candidate for an assessment.
     ledger.triage(context, entry, is_store_full);
 }
 
-/// Visits all local stripes, and returns their uncharged bytes. It begins after `resume_after`, where the last pass
+/// Visits all local stripes, and returns their totals. It begins after `resume_after`, where the last pass
 /// reached its limit of assessments, and wraps around.
 async fn scan_local_stripes(
     repair: &Repair,
@@ -147,8 +155,8 @@ async fn scan_local_stripes(
     ledger: &mut RepairLedger,
     resume_after: Option<StripeId>,
     is_store_full: bool,
-) -> UnchargedBytes {
-    let mut uncharged = UnchargedBytes::new(&context.view);
+) -> PassTotals {
+    let mut totals = PassTotals { uncharged: UnchargedBytes::new(&context.view), old_copies: OldCopies::default() };
     let up_to_end = (resume_after, None);
     let from_beginning = resume_after.map(|resume_after| (None, Some(resume_after)));
     for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
@@ -159,13 +167,13 @@ async fn scan_local_stripes(
             after = Some(*last);
             for (stripe, local_shards) in &page {
                 if !repair.vaults.live_sets.is_abandoned(stripe, local_shards) {
-                    visit_stripe(repair, context, ledger, &mut uncharged, *stripe, local_shards, is_store_full);
+                    visit_stripe(repair, context, ledger, &mut totals, *stripe, local_shards, is_store_full);
                 }
             }
             tokio::task::yield_now().await;
         }
     }
-    uncharged
+    totals
 }
 
 impl Survey<'_> {
@@ -226,8 +234,9 @@ impl Survey<'_> {
             // A node that has arrived or gained space may also take this node's excess shards.
             self.shedding.retry_now();
         }
-        *repair.vaults.shares.uncharged.lock() =
-            scan_local_stripes(repair, &context, ledger, resume_after, is_store_full).await;
+        let totals = scan_local_stripes(repair, &context, ledger, resume_after, is_store_full).await;
+        *repair.vaults.shares.uncharged.lock() = totals.uncharged;
+        *repair.live_old_copies.lock() = totals.old_copies;
         // The ledger has capacity for only some of the candidates. Put those on its agenda, and assess them.
         for stripe in ledger.select_candidates() {
             if let Some(entry) =

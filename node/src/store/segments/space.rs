@@ -46,6 +46,10 @@ const MAX_SEGMENT_MISMATCH: u64 = 4;
 /// The target headroom for puts is the capacity divided by this. Below it, freeing trash and dead records pays off.
 const HEADROOM_DIVISOR: u64 = 20;
 
+/// Space is *short* if the headroom is below the capacity divided by this. A large backup may then not fit, so old
+/// copies of moved shards become reclaimable.
+const SHORT_DIVISOR: u64 = 4;
+
 /// A tenth of a segment is assumed to be headers and padding, which compaction cannot free.
 const OVERHEAD_DIVISOR: u64 = 10;
 
@@ -160,8 +164,10 @@ pub(crate) struct SpaceAccounting {
     /// Bytes that the store may use.
     capacity: AtomicU64,
     cached_headroom: Mutex<Option<HeadroomEstimate>>,
-    /// Bytes of trash that can be freed on demand.
-    reclaimable_trash: AtomicU64,
+    /// Bytes of garbage in the trash that can be freed on demand.
+    reclaimable_garbage: AtomicU64,
+    /// The same for old copies of shards that have moved to other nodes.
+    reclaimable_copies: AtomicU64,
     /// Whether the last put found no space.
     was_out_of_space: AtomicBool,
 }
@@ -181,7 +187,8 @@ impl SpaceAccounting {
             segment_bytes,
             capacity: capacity.into(),
             cached_headroom: Mutex::default(),
-            reclaimable_trash: AtomicU64::new(0),
+            reclaimable_garbage: AtomicU64::new(0),
+            reclaimable_copies: AtomicU64::new(0),
             was_out_of_space: AtomicBool::new(false),
         }
     }
@@ -286,9 +293,32 @@ impl SpaceAccounting {
         self.budget_after_compaction(&space).lacking(self.target_headroom(space.total))
     }
 
-    /// Sets how many bytes of trash can be freed on demand. They count as headroom in `is_full`.
+    /// Returns whether less than a quarter of the capacity is free, without counting what can be reclaimed.
+    #[must_use]
+    pub(crate) fn is_short(&self) -> bool {
+        let Ok(space) = self.disk.space() else { return false };
+        let short_below = (self.capacity().min(space.total) / SHORT_DIVISOR).max(self.target_headroom(space.total));
+        self.budget(&space).headroom() < short_below
+    }
+
+    /// Sets how many bytes of garbage can be freed on demand. They count as headroom in `is_full`.
     pub(crate) fn set_reclaimable_trash(&self, bytes: u64) {
-        self.reclaimable_trash.store(bytes, Ordering::Relaxed);
+        self.reclaimable_garbage.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The same for old copies of moved shards.
+    pub(crate) fn set_reclaimable_copies(&self, bytes: u64) {
+        self.reclaimable_copies.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Lowers that figure. Only the task that sets it may call this.
+    pub(crate) fn subtract_reclaimable_copies(&self, bytes: u64) {
+        self.set_reclaimable_copies(self.reclaimable_copies.load(Ordering::Relaxed).saturating_sub(bytes));
+    }
+
+    /// Returns the bytes of trash that can be freed on demand.
+    fn reclaimable_trash(&self) -> u64 {
+        self.reclaimable_garbage.load(Ordering::Relaxed) + self.reclaimable_copies.load(Ordering::Relaxed)
     }
 
     /// Returns whether a put of `bytes` should wait: the last put found no space, but enough can be freed.
@@ -308,7 +338,7 @@ impl SpaceAccounting {
         }
         let Ok(space) = self.disk.space() else { return false };
         let budget = self.budget_after_compaction(&space);
-        budget.after_freeing(self.reclaimable_trash.load(Ordering::Relaxed)).headroom() >= bytes
+        budget.after_freeing(self.reclaimable_trash()).headroom() >= bytes
     }
 }
 
@@ -342,7 +372,7 @@ impl SegmentStore {
     /// Returns the bytes of trash that can be freed on demand.
     #[must_use]
     pub(crate) fn reclaimable_trash(&self) -> u64 {
-        self.space.reclaimable_trash.load(Ordering::Relaxed)
+        self.space.reclaimable_trash()
     }
 
     /// Returns whether a put of the largest shard would be refused: space is short, no segment can be created, or the

@@ -13,7 +13,7 @@ use potluck_proto::member::{AgedNodes, MemberTable};
 use potluck_proto::placement::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{ClusterOverview, MemberState, MemberSummary, MemberVerdict, MissingQuorum, Verdict};
-use potluck_proto::wire::StatusReply;
+use potluck_proto::wire::{OldCopies, StatusReply};
 
 use crate::cluster::NodeStatus;
 use crate::session::{Session, SessionError};
@@ -155,6 +155,12 @@ impl NodeReports {
     /// Returns the sum of one figure over all replies.
     pub fn sum(&self, figure: fn(&StatusReply) -> u64) -> u64 {
         self.replies().map(|(_, status)| figure(status)).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the space that old copies of moved shards still hold on the nodes, if any.
+    #[must_use]
+    pub fn old_copies(&self) -> Option<OldCopies> {
+        OldCopies::of_nodes(self.replies().map(|(_, status)| status))
     }
 
     /// Returns the overview's entry for a node, unless the node has left or was evicted.

@@ -160,6 +160,9 @@ impl HealthStatus {
         {
             advice += &format!(" The room of pruned data returns by {}.", human::date(grace_period_end_ms));
         }
+        if is_limited_by_disks && let Some(copies) = self.reports.as_ref().and_then(|reports| reports.old_copies()) {
+            advice += &format!(" {copies}.");
+        }
         if let Some(offer) = &self.cluster_facts.higher_capacity_scheme {
             advice += &format!(" {}", super::cluster::describe_scheme(offer));
         }

@@ -115,7 +115,8 @@ pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 
     let change = SpaceChange { join: &local_setup, space: new_offer };
     let amount = human::size(new_offer.0);
-    let confirmation = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
+    let confirmation = Form::new(format!("If you give {amount}"), &format!("Give {amount}"))
+        .paragraphs(change.excess_warning().map(|warning| warning.plain));
     ui.show(match change.preview() {
         Some(consequences) => confirmation.consequences(&consequences),
         None => confirmation.warn(NO_FORECAST),

@@ -1,5 +1,7 @@
 //! Where shards come from and go to.
 
+mod old_copies;
+
 use super::*;
 use crate::repair::policy::moves::{Handoff, STEADY_AFTER};
 use crate::repair::policy::plan::ShardMove;
@@ -114,20 +116,25 @@ fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
     assert_eq!(handoff, Handoff::Send(vec![world.walk[6], world.walk[0]]));
 }
 
-#[test]
-fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
-    let (mut world, mut ledger) = as_fallback();
+/// Makes the node at `place` one that is not vetted yet.
+fn make_new(world: &mut World, place: usize) {
     let keys = Vec::from_iter((0..=10).map(|seed| SecretKey::from_seed(&[seed; 32])));
     let key_at = |place: usize| keys.iter().find(|key| world.walk[place] == key.public().into()).unwrap();
-    let mut table = table_without(&world, 4);
+    let mut table = table_without(world, place);
     // Only a delegate's guest is new.
     table.merge(&table.delegations().sign_permission(&keys[0], world.walk[0]));
     let delegate =
         potluck_proto::cert::Issuer { key: key_at(0), delegation: table.delegations().permission(&world.walk[0]) };
-    let cert = MemberCert::issue(delegate, world.walk[4], "", 0, 0);
-    let guest = MemberRecord { cert, ..MemberRecord::clone(world.view.table.record(&world.walk[4]).unwrap()) };
-    assert!(table.add_record(guest.sign(key_at(4))));
+    let cert = MemberCert::issue(delegate, world.walk[place], "", 0, 0);
+    let guest = MemberRecord { cert, ..MemberRecord::clone(world.view.table.record(&world.walk[place]).unwrap()) };
+    assert!(table.add_record(guest.sign(key_at(place))));
     world.view = Arc::new(View::new(world.view.me, &table, world.view.ring.clone(), world.view.up.clone()));
+}
+
+#[test]
+fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
+    let (mut world, mut ledger) = as_fallback();
+    make_new(&mut world, 4);
     world.held.insert(4, 4);
     let handoff = world
         .look(&mut ledger, AssessmentCause::Search)

@@ -16,6 +16,7 @@ use super::{InventoriedStripe, InventoryFindings, RepairLedger, Tally, Work};
 use crate::membership::View;
 use crate::repair::policy::census::Census;
 use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::moves::{OldCopies, Placement};
 use crate::repair::policy::plan::{StripeCondition, leader_rank, preference_position};
 use crate::repair::policy::{grace, moves};
 use crate::store::ShardInfo;
@@ -140,23 +141,45 @@ impl RepairLedger {
         if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
             return false;
         }
-        // Simulate the census that an assessment would take, with the inventory's holders as the only claims.
-        let is_vault_being_deleted = false;
-        let Some(mut census) = Census::new(context.view.me, &[inventoried.local_shard], is_vault_being_deleted) else {
+        let Some(census) = inventoried.census(&context.view, |node| self.usable_nodes.contains(node)) else {
             return false;
         };
-        census.live.clear();
-        census.trash.clear();
-        census.homes = homes.iter().copied().collect();
-        for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
-            let holdings = if self.usable_nodes.contains(node) { &mut census.live } else { &mut census.absent };
-            holdings.entry(*node).or_default().insert(*index);
-        }
         moves::would_move(context, &self.usable_nodes, &inventoried.stripe, &census, is_store_full)
     }
 }
 
 impl InventoriedStripe {
+    /// Simulates the census that an assessment would take, with the inventory's holders as the only claims. The holders
+    /// that fail `is_usable` count as absent.
+    pub(crate) fn census(&self, view: &View, is_usable: impl Fn(&NodeId) -> bool) -> Option<Census> {
+        let is_vault_being_deleted = false;
+        let mut census = Census::new(view.me, &[self.local_shard], is_vault_being_deleted)?;
+        census.live.clear();
+        census.trash.clear();
+        census.homes =
+            view.ring.stripe_preference_list(&self.stripe, census.scheme).iter().take(census.scheme.n()).collect();
+        for (node, index) in self.shards.iter().filter(|(node, _)| !view.is_gone(node)) {
+            let holdings = if is_usable(node) { &mut census.live } else { &mut census.absent };
+            holdings.entry(*node).or_default().insert(*index);
+        }
+        Some(census)
+    }
+
+    /// Returns the live local shards that have moved to their homes.
+    pub(crate) fn old_copies(&self, context: &RepairContext<'_>) -> OldCopies {
+        let me = context.view.me;
+        let is_held_elsewhere = |index: usize| self.shards.iter().any(|shard| shard.0 != me && shard.1 == index);
+        // In the common case there is no duplicate, and the census can be skipped.
+        if !self.shards.iter().any(|(node, index)| *node == me && is_held_elsewhere(*index)) {
+            return OldCopies::default();
+        }
+        let Some(census) = self.census(&context.view, |node| context.is_usable(node)) else {
+            return OldCopies::default();
+        };
+        let up = census.live.keys().copied().collect();
+        Placement::new(context, &up, &self.stripe, &census).live_old_copies()
+    }
+
     /// Returns the bytes of the local shards that a node earlier in the stripe's preference list holds too. These
     /// copies do not count against the vault's quota.
     pub(crate) fn copied_bytes(&self, view: &View) -> u64 {

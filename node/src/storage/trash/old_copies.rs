@@ -1,0 +1,224 @@
+//! Deletes *old copies* from the trash ahead of their time, if their space is needed. An old copy is a shard that has
+//! moved to another node, its *keeper*. `Placement::keeper_for_early_deletion` has the rules.
+//!
+//! The inventory gives an estimate of what can be deleted, so that the space counts as free. A deletion relies on
+//! nothing of that. It needs a new census, and the keeper must re-read its whole shard and then pass several audits.
+//!
+//! Two nodes never both delete a shard on each other's proof. A node that answers an audit takes the shard out of its
+//! trash, and a copy is deleted only if it has been in the trash since before its keeper was asked. So each node would
+//! have had to answer before it asked, and hence before the other one answered.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::{BATCH_SIZE, ROUND_INTERVAL, delete, poll_other_copies, trashed_before};
+use crate::context::Subsystem;
+use crate::repair::policy::census::Census;
+use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::moves::{OldCopies, Placement};
+use crate::repair::survey::describe_from_inventory;
+use crate::repair::{Repair, challenge};
+use crate::storage::Storage;
+use crate::store::{ShardKey, StoreError};
+
+/// The number of trashed shards that share one census. It is small, so that the census is recent at each deletion.
+const CENSUS_BATCH: usize = 32;
+
+/// The time that a copy must have spent in the trash. Any positive time ensures that a copy which is revived and
+/// trashed again during its keeper's proof is too recent to be deleted.
+const MIN_COPY_AGE: Duration = Duration::from_secs(1);
+
+/// What the inventory suggests about the early deletion of a trashed shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Estimate {
+    Deletable,
+    Kept,
+    /// The inventory lacks the stripe, so only a census can tell.
+    Unknown,
+}
+
+/// The state of early deletion between rounds.
+#[derive(Debug, Default)]
+pub(super) struct EarlyDeletion {
+    /// The shard after which the current *lap* over the trash resumes.
+    resume_after: Option<ShardKey>,
+    /// Whether the last lap could not free the space that was needed because a keeper failed its proof. No copy counts
+    /// as reclaimable then.
+    has_fallen_short: bool,
+}
+
+impl EarlyDeletion {
+    /// Counts the old copies in the trash. Tells the store how many bytes are reclaimable, and publishes the others.
+    pub(super) async fn count(&self, storage: &Arc<Storage>, repair: &Arc<Repair>) -> Result<(), StoreError> {
+        let repair = repair.clone();
+        let has_fallen_short = self.has_fallen_short;
+        let count = move |storage: &Storage| {
+            let context = repair.repair_context();
+            let running_ms = storage.ctx.running_ms();
+            let mut reclaimable_bytes = 0;
+            let mut held = OldCopies::default();
+            let may_reclaim = context.is_short_of_space && !has_fallen_short;
+            for key in trashed_copies(&repair, u64::MAX, None) {
+                let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) else { continue };
+                let age = Duration::from_millis(running_ms.saturating_sub(shard.since_ms));
+                let wait = context.config.trash_time.saturating_sub(age);
+                if may_reclaim && estimate(&repair, &context, key) == Estimate::Deletable {
+                    reclaimable_bytes += shard.record_bytes;
+                } else if !wait.is_zero() {
+                    // A copy that has outlasted its time has no keeper, so its space is not on its way.
+                    held.add(OldCopies { bytes: shard.record_bytes, wait, awaits_vetting: false });
+                }
+            }
+            storage.store.space.set_reclaimable_copies(reclaimable_bytes);
+            *storage.trashed_old_copies.lock() = held;
+        };
+        Ok(storage.blocking(count).await?)
+    }
+
+    /// Deletes old copies until enough space is free, the lap ends, or a round's time is over.
+    pub(super) async fn free_space(
+        &mut self,
+        storage: &Arc<Storage>,
+        repair: &Arc<Repair>,
+        stop: &watch::Receiver<bool>,
+    ) -> Result<(), StoreError> {
+        let Some(cutoff_ms) = trashed_before(storage.ctx.running_ms(), MIN_COPY_AGE) else { return Ok(()) };
+        let deadline = Instant::now() + ROUND_INTERVAL;
+        let mut round =
+            Round { storage, repair, stop, cutoff_ms, deadline, failed_keepers: BTreeSet::new(), deleted: 0 };
+        while !round.is_over() {
+            let lacking = storage.blocking(|storage| storage.store.space.trash_to_free()).await?;
+            if lacking == 0 {
+                *self = Self::default();
+                break;
+            }
+            let after = self.resume_after;
+            let candidates = repair.blocking(move |repair| next_candidates(repair, cutoff_ms, after)).await?;
+            if candidates.is_empty() {
+                self.has_fallen_short = !round.failed_keepers.is_empty();
+                self.resume_after = None;
+                break;
+            }
+            self.resume_after = round.delete_batch(&candidates, lacking).await?.or(after);
+        }
+        if self.has_fallen_short {
+            storage.store.space.set_reclaimable_copies(0);
+        }
+        if round.deleted > 0 {
+            tracing::info!(shards = round.deleted, "deleted proven duplicates from the trash early to free space");
+        }
+        Ok(())
+    }
+}
+
+/// One round of early deletions.
+struct Round<'a> {
+    storage: &'a Arc<Storage>,
+    repair: &'a Arc<Repair>,
+    stop: &'a watch::Receiver<bool>,
+    /// Only shards that have been in the trash since this running time are deleted. It lies before the round's start.
+    cutoff_ms: u64,
+    deadline: Instant,
+    /// The keepers that have failed a proof. They are not relied on again in this round.
+    failed_keepers: BTreeSet<NodeId>,
+    deleted: usize,
+}
+
+impl Round<'_> {
+    fn is_over(&self) -> bool {
+        *self.stop.borrow() || Instant::now() >= self.deadline
+    }
+
+    /// Deletes those of the trashed `keys` that are proven duplicates, until `lacking` bytes are freed. Returns the
+    /// last key that it has dealt with.
+    async fn delete_batch(&mut self, keys: &[ShardKey], mut lacking: u64) -> Result<Option<ShardKey>, StoreError> {
+        let Self { storage, repair, .. } = *self;
+        let context = repair.repair_context();
+        let stripes = Vec::from_iter(BTreeSet::from_iter(keys.iter().map(|key| key.stripe)));
+        let answers = poll_other_copies(repair, &context, &stripes, keys).await;
+
+        let mut last = None;
+        for key in keys {
+            if lacking == 0 || self.is_over() {
+                break;
+            }
+            last = Some(*key);
+            let Some(census) = answers.stripes.get(&key.stripe) else { continue };
+            let Some(shard) = storage.store.with_table(|table| table.in_trash(key)) else { continue };
+            if self.is_proven_duplicate(*key, census).await && delete(storage, *key, self.cutoff_ms).await? {
+                self.deleted += 1;
+                lacking = lacking.saturating_sub(shard.record_bytes);
+            }
+            // Whether it was deleted or has to stay, no more space is to be had from it.
+            storage.store.space.subtract_reclaimable_copies(shard.record_bytes);
+        }
+        Ok(last)
+    }
+
+    /// Returns whether the rules allow the early deletion of a shard, and its keeper has just proved its own copy.
+    async fn is_proven_duplicate(&mut self, key: ShardKey, census: &Census) -> bool {
+        let repair = self.repair;
+        let ShardKey { stripe, index } = key;
+        let keeper_now = || find_keeper(repair, &repair.repair_context(), key, census.clone());
+        let Some(keeper) = keeper_now().filter(|keeper| !self.failed_keepers.contains(keeper)) else { return false };
+        let view = repair.membership.view();
+        // Audits read only a few blocks, so they would miss a single damaged one.
+        let is_proven = challenge::ask_to_check(repair, &view, stripe, keeper, index).await
+            && challenge::proves_reliably(repair, &view, stripe, keeper, index).await;
+        if !is_proven {
+            self.failed_keepers.insert(keeper);
+        }
+        // The membership or the vault's live set may have changed during the proof.
+        is_proven && keeper_now() == Some(keeper)
+    }
+}
+
+/// Returns whether a stripe's shards are in the trash because its vault no longer needs it.
+fn is_garbage(repair: &Repair, stripe: &StripeId) -> bool {
+    repair.vaults.live_sets.was_trashed_as_garbage(stripe)
+}
+
+/// Returns the next batch of shards after `after` that may be deletable, and were trashed at `cutoff_ms` or earlier.
+fn next_candidates(repair: &Repair, cutoff_ms: u64, after: Option<ShardKey>) -> Vec<ShardKey> {
+    let context = repair.repair_context();
+    let candidates =
+        trashed_copies(repair, cutoff_ms, after).filter(|key| estimate(repair, &context, *key) != Estimate::Kept);
+    candidates.take(CENSUS_BATCH).collect()
+}
+
+/// Iterates over the old copies after `after` that were trashed at `cutoff_ms` or earlier.
+fn trashed_copies(repair: &Repair, cutoff_ms: u64, mut after: Option<ShardKey>) -> impl Iterator<Item = ShardKey> {
+    let pages = std::iter::from_fn(move || {
+        let keys = repair.store.trashed_until(cutoff_ms, after, BATCH_SIZE);
+        after = Some(*keys.last()?);
+        Some(keys)
+    });
+    pages.flatten().filter(|key| !is_garbage(repair, &key.stripe))
+}
+
+fn estimate(repair: &Repair, context: &RepairContext<'_>, key: ShardKey) -> Estimate {
+    let local_shards = repair.store.shards_of(&key.stripe);
+    let entry = describe_from_inventory(repair, &context.view, key.stripe, &local_shards);
+    let Some(mut census) = entry.and_then(|entry| entry.census(&context.view, |node| context.view.is_up(node))) else {
+        return Estimate::Unknown;
+    };
+    census.trash.entry(context.view.me).or_default().insert(key.index);
+    if find_keeper(repair, context, key, census).is_some() { Estimate::Deletable } else { Estimate::Kept }
+}
+
+/// Applies the rules of early deletion to a `census`, after updating it with what this node knows now.
+fn find_keeper(repair: &Repair, context: &RepairContext<'_>, key: ShardKey, mut census: Census) -> Option<NodeId> {
+    let local_shards = repair.store.shards_of(&key.stripe);
+    census.is_vault_being_deleted =
+        repair.vaults.is_pending_deletion(&key.stripe, &local_shards) || is_garbage(repair, &key.stripe);
+    for (node, index) in repair.failed_audits.of(&key.stripe) {
+        census.ignore_claim(node, index);
+    }
+    let up = census.live.keys().copied().filter(|node| context.is_usable(node)).collect();
+    Placement::new(context, &up, &key.stripe, &census).keeper_for_early_deletion(key.index)
+}
