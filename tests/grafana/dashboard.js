@@ -82,6 +82,10 @@ test("bytes are counted in GB, as the commands count them", () => {
   }
 });
 
+test("a probability is shown as odds", () => {
+  assert.match(data.formattedValueToString(shown(titled("Annual loss probability"), [4200.3])), /^1 in +4200$/);
+});
+
 test("no curve has the name of a tile that counts something else", () => {
   const stripes = titled("Stripes");
   const names = overridden(stripes, "displayName");
@@ -106,7 +110,7 @@ test("Grafana knows every unit, colour, matcher, reducer and transformation", ()
     const fixed = overridden(panel, "color").map(({ value }) => value.fixedColor);
     const colours = [...steps.map((step) => step.color), ...fixed];
     const unknown = [
-      units(panel).filter((unit) => !(unit in known)),
+      units(panel).filter((unit) => !(unit in known) && !unit.startsWith("prefix:")),
       colours.filter((name) => colour(name) === name),
       overrides.filter(({ matcher }) => !data.fieldMatchers.getIfExists(matcher.id)),
       panel.options.reduceOptions?.calcs.filter((id) => !data.fieldReducers.getIfExists(id)) ?? [],

@@ -33,6 +33,7 @@ export function format(value, { unit, mappings }) {
     case "Bps": return `${size(Math.round(value))}/s`;
     case "s": return value < 60 ? `${Math.round(value)} s` : span(value);
     case "percentunit": return value > 0 && value < 0.01 ? "< 1 %" : `${Math.round(100 * value)} %`;
+    case "prefix:1 in ": return `1 in ${value.toLocaleString(undefined, { maximumSignificantDigits: 2 })}`;
     case "dateTimeAsLocalNoDateIfToday": return moment(value);
     default: return value.toLocaleString(undefined, { maximumFractionDigits: value < 10 ? 1 : 0 });
   }
