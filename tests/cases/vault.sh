@@ -138,7 +138,7 @@ case_a_plan_and_a_simulation_take_disk_sizes() {
     local six=1TB,1TB,1TB,1TB,1TB,1TB
     ends 0 potluck cluster plan --disks $six,1TB
     says 'the default is 3\+3'
-    says 'It holds 3.5 TB of files. It leaves a node spare'
+    says 'It holds 3.5 TB of files. It leaves a node spare for repair while it stores up to 3 TB'
     ends 0 potluck cluster plan --disks $six,100GB
     says 'the default is 2\+2'
     ends 2 potluck cluster plan --disks 1,5TB

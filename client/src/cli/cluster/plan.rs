@@ -132,11 +132,12 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         human::percent(planner.estimate(default).availability)
     ))?;
     let holds = capacity(default).map(|bytes| format!("It holds {} of files. ", human::size(bytes)));
-    context.screen.remark(format!(
-        "{}It leaves {} for repair.",
-        holds.unwrap_or_default(),
-        if planner.leaves_spare_node(default) { "a node spare" } else { "no node spare" }
-    ))?;
+    let spare = match planner.capacity_with_spare_node(default) {
+        0 => "no node spare for repair".into(),
+        bytes if has_disk_sizes => format!("a node spare for repair while it stores up to {}", human::size(bytes)),
+        _ => "a node spare for repair".into(),
+    };
+    context.screen.remark(format!("{}It leaves {spare}.", holds.unwrap_or_default()))?;
     let stripes = stripes_of_file(plan.file.0);
     let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
     // Echo the user's figures as percentages with up to six decimals, without the rounding used for probabilities.

@@ -97,9 +97,11 @@ fn list(table: &MemberTable, model: &CapacityModel, describe_choice: impl Fn(Sch
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
     if let Some(narrower) = model.scheme_with_spare_node() {
-        say!(
-            "It leaves no node spare for repair, and {narrower} does. Stored data keeps its scheme until it is recoded."
-        );
+        match SchemePlanner::of(table).capacity_with_spare_node(model.scheme()) {
+            0 => say!("It leaves no node spare for repair."),
+            bytes => say!("It leaves a node spare for repair only up to {} of files.", human::size(bytes)),
+        }
+        say!("The alternative with a spare node is {narrower}. Stored data keeps its scheme until it is recoded.");
     }
     for scheme in model.schemes_to_offer() {
         say!("\nWith 'potluck node scheme {scheme}':\n{}", describe_choice(scheme));

@@ -4,7 +4,7 @@
 //! have nowhere to go until a person adds a node, which may take months. A narrower scheme that is repaired within days
 //! is more durable then, although it has less parity.
 
-use super::{SchemePlanner, max_column_bytes};
+use super::{SchemePlanner, capacity_for_stripes};
 use crate::stripe::Scheme;
 
 /// The width of 2+2, the narrowest erasure code. Only plain copies are narrower, and they cost a third of the capacity.
@@ -17,14 +17,19 @@ const NARROWEST_CODE_WIDTH: usize = 4;
 const MIN_CAPACITY_AFTER_FAILURE: f64 = 2.0 / 3.0;
 
 impl SchemePlanner {
+    /// Returns the most bytes of files for which the other nodes can rebuild the shards of any one node. It is 0 if
+    /// stripes are as wide as the cluster.
+    #[must_use]
+    pub fn capacity_with_spare_node(&self, scheme: Scheme) -> u64 {
+        let without_largest = self.nodes.iter().skip(1).map(|node| node.capacity);
+        capacity_for_stripes(without_largest.collect(), scheme.k(), scheme.n())
+    }
+
     /// Whether the other nodes have the capacity to rebuild the shards of any one node, if stripes have this scheme.
     #[must_use]
     pub fn leaves_spare_node(&self, scheme: Scheme) -> bool {
-        let column_without = |failed_count: usize| {
-            let capacities = self.nodes.iter().skip(failed_count).map(|node| node.capacity);
-            max_column_bytes(capacities.collect(), scheme.n()) as f64
-        };
-        scheme.n() < self.nodes.len() && column_without(1) >= MIN_CAPACITY_AFTER_FAILURE * column_without(0)
+        let remaining_bytes = self.capacity_with_spare_node(scheme) as f64;
+        remaining_bytes > 0.0 && remaining_bytes >= MIN_CAPACITY_AFTER_FAILURE * self.capacity(scheme) as f64
     }
 
     /// Whether a scheme is narrow enough to be a default: it leaves a spare node, or is no wider than 2+2.
