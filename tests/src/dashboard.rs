@@ -193,7 +193,9 @@ fn names(expr: &str) -> Vec<(&str, &str)> {
         let word = &rest[start..];
         let end = word.find(|c| !in_name(c)).unwrap_or(word.len());
         let (name, behind) = word.split_at(end);
-        if name.starts_with("potluck_") || name.starts_with("potluck:") || PROMETHEUS_OWN.contains(&name) {
+        if ["potluck_", "potluck:", "process_"].iter().any(|prefix| name.starts_with(prefix))
+            || PROMETHEUS_OWN.contains(&name)
+        {
             found.push((name, behind));
         }
         rest = behind;

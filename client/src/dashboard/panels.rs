@@ -66,8 +66,7 @@ impl PanelSource {
         let expanded = GRAFANA
             .replace("$__rate_interval", &format!("{rate_interval}s"))
             .replace("$__interval", &format!("{}s", period.step))
-            .replace("$max_age", &(2 * scrape + STALENESS_MARGIN_SECS).to_string())
-            .replace("$node", ".*");
+            .replace("$max_age", &(2 * scrape + STALENESS_MARGIN_SECS).to_string());
         let mut grafana: Value = serde_json::from_str(&expanded)?;
         let mut absences = json!({ "expr": grafana["annotations"]["list"][0]["expr"] });
         let all = grafana["panels"].as_array_mut().context("the dashboard has no panels")?;
