@@ -1,20 +1,6 @@
 # Thirty nights of a lived-in Ubuntu home and of a Synology's volume, and a share that stops while it is read.
-# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
-
-# All of Potluck's processes read the day from the file `clock`.
-calendar() {
-    needs faketime
-    echo +0d >clock
-    mkdir bin
-    cat >bin/potluck <<SCRIPT
-#!/bin/sh
-export LD_PRELOAD=$(echo /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_TIMESTAMP_FILE=$here/clock
-export FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
-exec $(command -v potluck) "\$@"
-SCRIPT
-    chmod +x bin/potluck
-    PATH=$here/bin:$PATH
-}
+# shellcheck shell=bash source=/dev/null disable=SC2154 # tests/cases/run sets the variables.
+source "$cases/calendar.bash"
 
 sets_up() {
     trap 'potluck agent stop' EXIT
