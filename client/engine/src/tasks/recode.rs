@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
-use crate::session::maintenance::recoding;
+use crate::session::maintenance::recoding::{self, Selection};
 use crate::session::{Progress, RepackReport, Session, SessionError, State, WeakStripes, Writer};
 
 /// A nightly recode stops after this long, so that it does not delay the next backup. The limit is in wall-clock time,
@@ -27,6 +27,8 @@ pub struct Recode<'a> {
 enum RecodeScope {
     /// All weak stripes, as the user has asked.
     Everything,
+    /// The same, and all stripes that are wider than new ones.
+    Narrowing,
     /// One night's part, which is limited in time and in the space that it takes.
     Nightly { budget_bytes: u64 },
 }
@@ -70,6 +72,16 @@ impl<'a> Recode<'a> {
         Self::plan_within(session, state, RecodeScope::Everything, observer).await
     }
 
+    /// Like `plan`, but also selects the stripes with more shards than new ones. They may lose parity, but afterwards
+    /// leave a node spare for repair.
+    pub async fn plan_narrowing(
+        session: &'a Session,
+        state: &State,
+        observer: &dyn Observer,
+    ) -> Result<Self, TaskError> {
+        Self::plan_within(session, state, RecodeScope::Narrowing, observer).await
+    }
+
     /// Plans one night's automatic recode: the weakest stripes, as far as the free space allows after a reserve for the
     /// next backups. Returns `None` if the recode must wait for nodes or for space. If no work is left, it returns an
     /// empty plan, on which the caller can call `record_completion`.
@@ -106,11 +118,12 @@ impl<'a> Recode<'a> {
         scope: RecodeScope,
         observer: &dyn Observer,
     ) -> Result<Self, TaskError> {
-        let budget_bytes = match scope {
-            RecodeScope::Everything => None,
-            RecodeScope::Nightly { budget_bytes } => Some(budget_bytes),
+        let selection = match scope {
+            RecodeScope::Everything => Selection::All,
+            RecodeScope::Narrowing => Selection::AllAndWider,
+            RecodeScope::Nightly { budget_bytes } => Selection::Automatic { budget: budget_bytes },
         };
-        let search = session.maintenance().find_weak_within(state, budget_bytes);
+        let search = recoding::find_weak_stripes(session, state, selection);
         // `waiting` shows the user what a slow call is waiting for.
         let weak = waiting(observer, "nodes to tell how everything is coded", search).await?;
         Ok(Self { session, weak, scope })
@@ -130,7 +143,7 @@ impl<'a> Recode<'a> {
         observer: &dyn Observer,
     ) -> Result<RecodeOutcome, TaskError> {
         let until_ms = match self.scope {
-            RecodeScope::Everything => u64::MAX,
+            RecodeScope::Everything | RecodeScope::Narrowing => u64::MAX,
             RecodeScope::Nightly { .. } => self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS),
         };
         let RepackReport { chunks, unreadable: unreadable_count, error } =
@@ -141,7 +154,7 @@ impl<'a> Recode<'a> {
         // Scan again, because another device may have written with the old scheme meanwhile. A nightly recode does no
         // more work tonight, so its budget is zero.
         let scope = match self.scope {
-            RecodeScope::Everything => RecodeScope::Everything,
+            RecodeScope::Everything | RecodeScope::Narrowing => self.scope,
             RecodeScope::Nightly { .. } => RecodeScope::Nightly { budget_bytes: 0 },
         };
         *self = Self::plan_within(self.session, &self.session.state().await?, scope, observer).await?;
@@ -178,6 +191,24 @@ mod tests {
     use crate::session::tests::Setup;
     use crate::session::tests::losses::noise;
     use crate::tasks::Unobserved;
+
+    #[tokio::test]
+    async fn only_a_narrowing_recode_gives_up_parity() {
+        let setup = Setup::new().await;
+        let session = &setup.device;
+        let progress = Progress::default();
+        session.scheme_choice().set(Some("1+2".parse().unwrap())).unwrap();
+        let mut writer = session.writer().await.unwrap();
+        writer.put_file("a".into(), Meta::default(), Cursor::new(noise(1, 20_000)), &progress).await.unwrap();
+        writer.commit().await.unwrap();
+        session.scheme_choice().set(Some("1+1".parse().unwrap())).unwrap();
+
+        let state = session.state().await.unwrap();
+        assert!(Recode::plan(session, &state, &Unobserved).await.unwrap().weak().is_empty());
+        let mut recode = Recode::plan_narrowing(session, &state, &Unobserved).await.unwrap();
+        let outcome = recode.run(session.writer().await.unwrap(), &progress, &Unobserved).await.unwrap();
+        assert_eq!((outcome.chunks, outcome.weak_stripe_count), (1, 0));
+    }
 
     #[tokio::test]
     async fn a_nightly_recode_counts_the_stripes_that_its_budget_leaves_weak() {

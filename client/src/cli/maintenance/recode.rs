@@ -34,6 +34,9 @@ pub(crate) struct RecodeArgs {
     /// Also free the old copies, as 'potluck prune' does
     #[arg(long, conflicts_with = "dry_run")]
     prune: bool,
+    /// Also recode data with more shards than new data, to leave a node spare for repair. This may reduce its parity
+    #[arg(long)]
+    narrow: bool,
     #[arg(skip)]
     is_nightly: bool,
     #[command(flatten)]
@@ -43,7 +46,7 @@ pub(crate) struct RecodeArgs {
 impl RecodeArgs {
     /// Returns the arguments for the nightly step: `vault recode --prune`, for one night's part of the data.
     pub(crate) fn nightly(options: CommonOptions) -> Self {
-        Self { dry_run: false, prune: true, is_nightly: true, options }
+        Self { dry_run: false, prune: true, narrow: false, is_nightly: true, options }
     }
 }
 
@@ -52,6 +55,8 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
     let state = context.read_state(&session).await?;
     let planned = if recode.is_nightly {
         task::Recode::plan_night(&session, &state, context.screen).await?
+    } else if recode.narrow {
+        Some(task::Recode::plan_narrowing(&session, &state, context.screen).await?)
     } else {
         Some(task::Recode::plan(&session, &state, context.screen).await?)
     };
@@ -71,7 +76,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
     if recode.is_nightly && weak.is_empty() {
         context.screen.remark("No older data needs recoding")?;
     } else if recode.dry_run || weak.is_empty() {
-        print_plan(context, &session, weak)?;
+        print_plan(context, &session, weak, &recode)?;
     } else {
         code = run_plan(context, &session, &mut planned).await?;
     }
@@ -100,13 +105,24 @@ fn tolerance(session: &Session) -> String {
 }
 
 /// Prints what would be recoded.
-fn print_plan(context: &CommandContext<'_>, session: &Session, weak: &WeakStripes) -> std::io::Result<()> {
+fn print_plan(
+    context: &CommandContext<'_>,
+    session: &Session,
+    weak: &WeakStripes,
+    args: &RecodeArgs,
+) -> std::io::Result<()> {
     let screen = context.screen;
     let tolerance = tolerance(session);
     if screen.json {
         screen.object(&json!({ "stripes": weak.stripes(), "bytes": weak.bytes }))
     } else if weak.is_empty() {
         screen.remark(format!("Everything in the vault {tolerance}: there is nothing to recode"))
+    } else if args.narrow {
+        screen.remark(format!(
+            "{} would be recoded to {}, which {tolerance}",
+            human::size(weak.bytes),
+            session.scheme()
+        ))
     } else {
         screen.remark(format!("{} would be recoded: new data {tolerance}, this data does not", human::size(weak.bytes)))
     }

@@ -101,7 +101,7 @@ fn list(table: &MemberTable, model: &CapacityModel, describe_choice: impl Fn(Sch
             0 => say!("It leaves no node spare for repair."),
             bytes => say!("It leaves a node spare for repair only up to {} of files.", human::size(bytes)),
         }
-        say!("The alternative with a spare node is {narrower}. Stored data keeps its scheme until it is recoded.");
+        say!("The alternative with a spare node is {narrower}. 'potluck vault recode --narrow' converts stored data.");
     }
     for scheme in model.schemes_to_offer() {
         say!("\nWith 'potluck node scheme {scheme}':\n{}", describe_choice(scheme));

@@ -68,8 +68,10 @@ struct ScannedStripe {
 
 /// Which weak stripes are selected for recoding.
 #[derive(Clone, Copy)]
-enum Selection {
+pub(crate) enum Selection {
     All,
+    /// All of them, and also the stripes with more shards than new ones, even if they tolerate more failures.
+    AllAndWider,
     /// Those that are worth recoding unattended, with at most `budget` live bytes in total.
     Automatic {
         budget: u64,
@@ -80,6 +82,8 @@ enum Selection {
 struct SchemeScan {
     goal: Scheme,
     node_count: usize,
+    /// A stripe with more shards than this counts as weak, whatever it tolerates.
+    max_width: usize,
     weak_stripes: Vec<ScannedStripe>,
     /// Whether the header of any stripe names exactly the goal.
     has_goal_stripe: bool,
@@ -101,7 +105,8 @@ impl SchemeScan {
         // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures. With k =
         // 1 the shards are full copies, so having too many does no harm.
         let is_too_wide = stripe.scheme.is_some_and(|scheme| scheme.k() > 1 && scheme.n() > self.node_count);
-        if tolerated < required || (is_too_wide && tolerated == required) {
+        let must_be_narrowed = stripe.scheme.is_some_and(|scheme| scheme.n() > self.max_width);
+        if tolerated < required || (is_too_wide && tolerated == required) || must_be_narrowed {
             self.weak_stripes.push(stripe);
         }
     }
@@ -115,7 +120,7 @@ impl SchemeScan {
         for stripe in candidates {
             let total_bytes = selected.bytes + stripe.live_bytes;
             let is_selected = match (selection, stripe.scheme) {
-                (Selection::All, _) => true,
+                (Selection::All | Selection::AllAndWider, _) => true,
                 (Selection::Automatic { budget }, Some(scheme)) => {
                     is_worth_recoding(scheme, self.goal, self.node_count) && total_bytes <= budget
                 }
@@ -136,7 +141,7 @@ impl SchemeScan {
 }
 
 /// Scans the schemes of all stripes that a state needs, and selects weak ones.
-async fn find_weak_stripes(
+pub(crate) async fn find_weak_stripes(
     session: &Session,
     state: &State,
     selection: Selection,
@@ -151,7 +156,9 @@ async fn find_weak_stripes(
     // that repair can add a third copy once a third node joins.
     let header_scheme = session.scheme_choice().header_scheme(goal);
 
-    let mut scan = SchemeScan { goal, node_count, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
+    let max_width = if matches!(selection, Selection::AllAndWider) { header_scheme.n() } else { usize::MAX };
+    let mut scan =
+        SchemeScan { goal, node_count, max_width, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
     let mut visit_stripe = |id, live_bytes, facts: Option<StripeHeaderFields>| {
         scan.add(ScannedStripe { id, scheme: facts.map(|facts| facts.scheme), live_bytes });
     };
@@ -171,17 +178,6 @@ impl Maintenance<'_> {
     /// Finds the weak data of a state and its snapshots.
     pub async fn find_weak(self, state: &State) -> Result<WeakStripes, SessionError> {
         find_weak_stripes(self.session, state, Selection::All).await
-    }
-
-    /// Like `find_weak`. With a `budget` in bytes, it selects only data that is worth recoding automatically, weakest
-    /// first, up to that budget.
-    pub(crate) async fn find_weak_within(
-        self,
-        state: &State,
-        budget: Option<u64>,
-    ) -> Result<WeakStripes, SessionError> {
-        let selection = budget.map_or(Selection::All, |budget| Selection::Automatic { budget });
-        find_weak_stripes(self.session, state, selection).await
     }
 }
 
