@@ -19,6 +19,19 @@ pub use span::{CalendarSpan, Span};
 pub use crate::text::format_size;
 use crate::text::{excerpt, strip_blanks_and_quotes};
 
+/// Formats a probability as `about 1 in N`. Below one in a million, causes outside the model dominate.
+#[must_use]
+pub fn chance(probability: f64) -> String {
+    if probability < 1e-6 {
+        return "under 1 in a million".into();
+    }
+    if probability > 0.5 {
+        return "likely".into();
+    }
+    let unit = 10_f64.powf((1.0 / probability).log10().floor());
+    format!("about 1 in {}", (1.0 / probability / unit).floor() * unit)
+}
+
 /// Why a text is not the value that was asked for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" {fault}")]

@@ -26,6 +26,7 @@ mod risk;
 mod rules;
 pub mod shortfall;
 mod spare;
+mod spare_nodes;
 mod stripes;
 mod verdict_text;
 
@@ -39,19 +40,18 @@ pub use self::members::{MemberState, MemberSummary, VaultUsageSummary, confirmed
 pub use self::quorums::MissingQuorum;
 pub use self::risk::RiskEstimate;
 use self::rules::{Audience, ReadingPlace};
+pub use self::spare_nodes::{LargerDisk, NewNodes, RecodeRemedy, SpareNodes, SpareRemedies, SpareShortage};
 pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
 pub use self::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberStatus, MemberTable, ReplacementOffer};
 use crate::placement::ring::Ring;
-use crate::wire::StatusReply;
+use crate::wire::{StatusReply, id_prefix};
+pub use crate::wire::{VAULTS_LIMIT, vault_prefix};
 
 /// The advice for when nodes that are switched on do not reach each other.
 pub const CUT_OFF_ADVICE: &str = "If they are switched on, a firewall may block UDP, or the open machine has a new address: \
                            then run 'potluck node meet NEW-ADDRESS' on any one of the other machines";
-
-/// The most vaults in one list of a status reply.
-pub const VAULTS_LIMIT: usize = 1024;
 
 /// Whether the data is safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -111,7 +111,7 @@ impl Verdict {
 }
 
 /// The verdict on a whole cluster, with the figures that `status` shows beside it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct ClusterOverview {
     /// Whether the data is safe.
     pub verdict: Verdict,
@@ -127,6 +127,8 @@ pub struct ClusterOverview {
     pub unreadable_bytes: u64,
     /// The stripes by condition, and the work of repair.
     pub stripes: StripeTotals,
+    /// Whether repair has nodes to rebuild onto.
+    pub spare_nodes: SpareNodes,
     /// The usage of every vault. Only nodes receive the figures that it is computed from.
     pub vaults: Vec<VaultUsageSummary>,
     /// The members, and the lost nodes without a successor, ordered by zone and label.
@@ -227,6 +229,7 @@ impl ClusterOverview {
             vaults: members::summarize_vaults(cluster.table, &cluster.replies, &cluster.members),
             replacement_offers: cluster.table.names().replacement_offers(|node| cluster.replies.contains_key(node)),
             stripes: cluster.stripes,
+            spare_nodes: cluster.spare_nodes,
             members: cluster.members,
         }
     }
@@ -260,18 +263,6 @@ fn replies_of_members<'a>(
 #[must_use]
 pub fn short_id_prefix(id: &[u8]) -> u32 {
     id.first_chunk().copied().map_or(0, u32::from_le_bytes)
-}
-
-/// Returns the first eight bytes of a vault's id, by which reports name it. That is too long to forge: nobody can find
-/// another key with the same prefix.
-#[must_use]
-pub fn vault_prefix(vault: &VaultId) -> u64 {
-    id_prefix(&vault.0)
-}
-
-/// Returns the first eight bytes of an id, by which a report names nodes and vaults.
-fn id_prefix(id: &[u8]) -> u64 {
-    id.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// Adds up figures with saturation, so that a lying node cannot cause an overflow.

@@ -3,7 +3,7 @@
 //! Ids and signed records are plain bytes here. The code that uses them decodes and verifies them.
 
 use crate::encoding::DecodeError;
-use crate::id::NodeId;
+use crate::id::{NodeId, VaultId};
 
 #[allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 #[rustfmt::skip]
@@ -16,9 +16,9 @@ pub use messages::{
     HoldingsChanged, HoldingsReply, Introduce, Introduced, KeyBundle, Knock, Knocked, LastBackup, LastBackups,
     LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OldCopies, OpenInvite, PastHead, ProveShard,
     ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed,
-    ReplicaList, Reply, Request, Share, Shortfall, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps,
-    StoreStatus, Succeed, Summon, Summoned, Table, UsageReport, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work,
-    WriteHead, admin, reach, reply, request, shortfall, usage_report,
+    ReplicaList, Reply, Request, SchemeBytes, Share, Shortfall, Source, Spread, SpreadReply, Stall, Status,
+    StatusReply, Steps, StoreStatus, Succeed, Summon, Summoned, Table, UsageReport, VaultBytes, VaultCount, VaultUse,
+    VaultUseReply, Work, WriteHead, admin, reach, reply, request, shortfall, usage_report,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.
@@ -29,6 +29,21 @@ pub const MESSAGE_LIMIT: usize = 4 << 20;
 
 /// The longest payload, which is the raw bytes after a message: one shard of the largest stripe with k = 1.
 pub const PAYLOAD_LIMIT: usize = crate::stripe::DATA_LIMIT;
+
+/// The most vaults in one list of a status reply.
+pub const VAULTS_LIMIT: usize = 1024;
+
+/// Returns the first eight bytes of a vault's id, by which reports name it. That is too long to forge: nobody can find
+/// another key with the same prefix.
+#[must_use]
+pub fn vault_prefix(vault: &VaultId) -> u64 {
+    id_prefix(&vault.0)
+}
+
+/// Returns the first eight bytes of an id, by which a report names nodes and vaults.
+pub(crate) fn id_prefix(id: &[u8]) -> u64 {
+    id.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
 
 /// The most stripes in one `HaveShards`.
 pub const HAVE_LIMIT: usize = 4096;

@@ -135,3 +135,24 @@ case_the_room_names_the_disk_that_limits_it() {
     eventually limited
     says 'readable 80.0 % of the time; a loss within a year: about 1 in 2$'
 }
+
+case_without_a_spare_node_no_repair_is_promised_and_a_recode_helps() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 5
+    potluck vault scheme 2+3
+    potluck backup f -q
+    notes() { tells 0 Yes status && says '^note +No node is spare.*probability of loss.*vault recode --narrow'; }
+    eventually notes || notes
+    stop 5
+    all_tell 0 'Yes.* is away.*No node is spare'
+    says "potluck invite NAME.*Or recode to 2\+2, which gives about 1 in"
+    waits() { ends 0 potluck cluster status && says '^short .*repair needs a new node'; }
+    eventually waits || waits
+    never_says 'repair begins'
+    for n in 1 2 3 4; do potluck node status --data "node$n"; done >nodes.txt
+    ends 1 grep 'repair begins' nodes.txt
+    potluck vault scheme 2+2
+    potluck vault recode --narrow --prune -q
+    is_unblocked() { ends 0 potluck cluster status --json && says '"repair_blocked":false'; }
+    eventually is_unblocked || is_unblocked
+}

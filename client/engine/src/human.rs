@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use potluck_proto::human::escape_controls;
-pub use potluck_proto::human::{format_size as size, shell_word};
+pub use potluck_proto::human::{chance, format_size as size, shell_word};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::dates;
@@ -155,19 +155,6 @@ pub fn truncate_middle(text: &str, columns: usize) -> Cow<'_, str> {
     let head = bytes_in(text.chars(), columns.saturating_sub(1) / 2);
     let tail = bytes_in(text.chars().rev(), columns / 2);
     format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
-}
-
-/// Formats a probability as `about 1 in N`. Below one in a million, causes outside the model dominate.
-#[must_use]
-pub fn chance(probability: f64) -> String {
-    if probability < 1e-6 {
-        return "under 1 in a million".into();
-    }
-    if probability > 0.5 {
-        return "likely".into();
-    }
-    let unit = 10_f64.powf((1.0 / probability).log10().floor());
-    format!("about 1 in {}", (1.0 / probability / unit).floor() * unit)
 }
 
 #[cfg(test)]

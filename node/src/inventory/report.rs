@@ -106,7 +106,11 @@ impl InventoryState {
     /// Returns what the summaries of `vault_count` vaults depend on besides the stripes.
     fn summary_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> SummaryInputs {
         let max_sets = MAX_SETS_PER_VAULT.min(MAX_SETS / vault_count.max(1));
-        let mut inputs = SummaryInputs { max_sets, ..SummaryInputs::default() };
+        let mut inputs = SummaryInputs {
+            max_sets,
+            is_third_copy_optional: view.is_third_copy_optional(),
+            ..SummaryInputs::default()
+        };
         // The stripe tables name a source by its `number`. A summary instead names it by its position in
         // `describe_sources`, and names a zone by the position of its first source.
         let mut zone_positions = BTreeMap::new();

@@ -13,11 +13,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use potluck_proto::wire::{HolderSet, VaultCount as VaultSummary};
+use potluck_proto::wire::{HolderSet, SchemeBytes, VaultCount as VaultSummary};
 use smallvec::SmallVec;
 
 use super::stripes::NodeNumber;
 use super::stripes::{ListState, Shard, StripeClass, StripeTable};
+
+/// The most schemes that are reported for one vault.
+const MAX_SCHEMES: usize = 16;
 
 /// What a summary depends on besides the stripes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +32,8 @@ pub(super) struct SummaryInputs {
     pub(crate) unreported_node_count: usize,
     /// The maximum number of holder sets that are reported individually.
     pub(crate) max_sets: usize,
+    /// Whether a stripe with three copies is whole with two: see `View::is_third_copy_optional`.
+    pub(crate) is_third_copy_optional: bool,
 }
 
 /// What a summary needs to know about a node.
@@ -134,7 +139,12 @@ impl SummaryInputs {
         let mut bytes_by_set = BTreeMap::<RankedHolderSet, u64>::new();
         let mut critical_zones = BTreeSet::new();
         let mut min_shard_count: Option<u32> = None;
+        let mut bytes_by_scheme = BTreeMap::<(u32, u32), u64>::new();
+        let mut pruned_bytes = 0;
         for (class, _, bytes) in stripes.classes() {
+            if matches!(class.list_state, ListState::Dropped) && class.has_enough_holders() {
+                pruned_bytes += bytes;
+            }
             let acknowledged = self.was_acknowledged(class);
             if acknowledged == Acknowledged::NoOrPruned {
                 continue;
@@ -145,6 +155,9 @@ impl SummaryInputs {
             if let Some(scheme) = class.scheme {
                 let shard_count = scheme.n() as u32;
                 min_shard_count = Some(min_shard_count.unwrap_or(shard_count).min(shard_count));
+                let has_optional_copy = self.is_third_copy_optional && scheme.k() == 1 && shard_count == 3;
+                let width = shard_count - u32::from(has_optional_copy);
+                *bytes_by_scheme.entry((width, scheme.k() as u32)).or_default() += bytes;
             }
             let mut holders: Positions = nodes.iter().map(|node| node.position).collect();
             holders.sort_unstable();
@@ -154,8 +167,17 @@ impl SummaryInputs {
                 .or_default() += bytes;
         }
         let sets = self.sets_to_report(bytes_by_set);
+        let widest_first = bytes_by_scheme.into_iter().rev().take(MAX_SCHEMES);
+        let schemes = widest_first.map(|((width, needed), bytes)| SchemeBytes { needed, width, bytes }).collect();
         // On the wire, `narrowest` is the fewest shards of any scheme, and `vital` the zones that must not fail.
-        VaultSummary { vault, sets, narrowest: min_shard_count, vital: critical_zones.into_iter().collect() }
+        VaultSummary {
+            vault,
+            sets,
+            narrowest: min_shard_count,
+            vital: critical_zones.into_iter().collect(),
+            schemes,
+            pruned_bytes,
+        }
     }
 
     /// Returns the weakest sets as they are. Of the rest, it merges the unreadable ones into one set and the readable

@@ -91,10 +91,13 @@ impl View {
     /// has space for it, but does not report it as missing.
     pub(crate) fn lacks_only_optional_copy(&self, scheme: Scheme, holders: usize) -> bool {
         let has_two_of_three_copies = scheme.k() == 1 && scheme.n() == 3 && holders == 2;
+        has_two_of_three_copies && self.is_third_copy_optional()
+    }
+
+    /// Returns whether the cluster has settled on two copies, so that stripes that name three need only two.
+    pub(crate) fn is_third_copy_optional(&self) -> bool {
         // `is_decided_by_votes` means that the nodes' votes, and not the planner, decide the scheme.
-        has_two_of_three_copies
-            && self.capacity_model().is_decided_by_votes()
-            && self.capacity_model().scheme().n() == 2
+        self.capacity_model().is_decided_by_votes() && self.capacity_model().scheme().n() == 2
     }
 
     /// Returns whether a node has been a member for long enough to be trusted with the only copy of a shard.

@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn a_status_says_why_stripes_lack_shards() {
-        let shortfalls = vec![wire::Shortfall { reason: Reason::Full.into(), stripes: 3, bytes: 70, wait_ms: 0 }];
+        let shortfalls =
+            vec![wire::Shortfall { reason: Reason::Full.into(), stripes: 3, bytes: 70, ..Default::default() }];
         let status = status_json(&wire::StatusReply { shortfalls, ..wire::StatusReply::default() });
         let expected = serde_json::json!({ "full": { "stripes": 3, "bytes": 70, "wait_ms": 0 } });
         assert_eq!(status["short_stripes"], expected);

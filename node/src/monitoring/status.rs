@@ -335,6 +335,7 @@ fn shortfalls_on_wire(counts: &StripeCounts, now: Instant) -> Vec<wire::Shortfal
         stripes: totals.stripes,
         bytes: totals.bytes,
         wait_ms: totals.until.map_or(0, ms_until),
+        blocked: totals.blocked,
     });
     shortfalls.collect()
 }

@@ -17,7 +17,7 @@ use super::findings::Findings;
 use super::quorums::Quorums;
 use super::shortfall::Reason;
 use super::spare::{self, Evaluation, KnownNode, Nodes};
-use super::{MemberState, MemberSummary, Replies, StripeTotals, id_prefix, members};
+use super::{MemberState, MemberSummary, Replies, SpareNodes, StripeTotals, id_prefix, members};
 use crate::coding::availability::{ASSUMED_UPTIME, default_scheme};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberStatus, MemberTable};
@@ -41,6 +41,8 @@ pub(super) struct ClusterFacts<'a> {
     pub(crate) being_rebuilt: BTreeSet<NodeId>,
     /// Why repair cannot continue without a person's help.
     pub(crate) stuck_reason: Option<Reason>,
+    /// Whether repair has nodes to rebuild onto.
+    pub(crate) spare_nodes: SpareNodes,
     /// Which nodes are publicly reachable.
     pub(crate) entry_points: EntryPoints,
     /// The milliseconds since any replica last had answers from all nodes that were up.
@@ -87,6 +89,7 @@ impl<'a> ClusterFacts<'a> {
         Self {
             stuck_reason: reason_repair_is_stuck(&stripes, &away, &being_rebuilt),
             has_majority: 2 * answering_count > ring_nodes().count(),
+            spare_nodes: SpareNodes::of(table, &replies, &members, &stripes),
             entry_points: EntryPoints::of(table, &replies),
             last_full_count_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,

@@ -137,7 +137,8 @@ impl SentenceBuilder<'_> {
     fn careful_if_service_is_impaired(&self) -> Option<VerdictText> {
         let spare = self.findings.spare;
         let careful = |why: &str, advice, spare| {
-            Some(VerdictText::new(SafetyAnswer::Careful, format!("{why}."), Some(advice), spare))
+            let reason = format!("{why}.{}", self.describe_blocked_repair());
+            Some(VerdictText::new(SafetyAnswer::Careful, reason, Some(advice), spare))
         };
         if self.has_no_entry_point() {
             return careful(&self.describe_no_entry_point(), self.advise_opening_port(), spare);

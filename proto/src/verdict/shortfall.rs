@@ -45,6 +45,12 @@ impl Shortfall {
         format!("{} {}", self.stripes, self.predicate())
     }
 
+    /// Whether these stripes wait for absent nodes, and the nodes that are up could make none of them whole.
+    #[must_use]
+    pub fn is_blocked(&self) -> bool {
+        self.blocked > 0 && self.blocked >= self.stripes
+    }
+
     /// Returns that sentence without the number, such as "are being repaired".
     #[must_use]
     pub fn predicate(&self) -> String {
@@ -54,7 +60,12 @@ impl Shortfall {
             Reason::Away => {
                 let wait = minutes(self.wait_ms);
                 let waits = inflect("waits for nodes that may come back", "wait for nodes that may come back");
-                format!("{waits}: if they do not, repair begins in {wait}")
+                let lack = "a new node, as none with room is spare";
+                match self.blocked {
+                    0 => format!("{waits}: if they do not, repair begins in {wait}"),
+                    _ if self.is_blocked() => format!("{waits}: if they do not, repair needs {lack}"),
+                    blocked => format!("{waits}: if they do not, the repair of {blocked} of them needs {lack}"),
+                }
             }
             Reason::TooFewShards => {
                 let left = inflect("has too few shards left to be repaired", "have too few shards left to be repaired");
@@ -116,6 +127,7 @@ pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Shortfall>) -> Vec<Shortfall>
             Some(sum) => {
                 sum.stripes = sum.stripes.saturating_add(part.stripes);
                 sum.bytes = sum.bytes.saturating_add(part.bytes);
+                sum.blocked = sum.blocked.saturating_add(part.blocked);
                 sum.wait_ms = sum.wait_ms.min(part.wait_ms);
             }
             // A reason from a newer version becomes `Unknown`.
@@ -131,7 +143,7 @@ mod tests {
     use super::*;
 
     fn short(reason: Reason, stripes: u64, wait_ms: u64) -> Shortfall {
-        Shortfall { reason: reason.into(), stripes, bytes: 10 * stripes, wait_ms }
+        Shortfall { reason: reason.into(), stripes, bytes: 10 * stripes, wait_ms, blocked: 0 }
     }
 
     #[test]
@@ -146,6 +158,14 @@ mod tests {
         let two_days = 2 * 86_400_000 - 5;
         let told = "1 waits for nodes that may come back: if they do not, repair begins in 2d";
         assert_eq!(short(Reason::Away, 1, two_days).message(), told);
+    }
+
+    #[test]
+    fn no_repair_is_promised_for_stripes_that_no_node_can_take() {
+        let blocked = Shortfall { blocked: 2, ..short(Reason::Away, 2, 60_000) };
+        assert!(blocked.message().ends_with("if they do not, repair needs a new node, as none with room is spare"));
+        let mixed = sum(&[short(Reason::Away, 3, 60_000), blocked])[0].message();
+        assert!(mixed.starts_with("5 wait") && mixed.contains("the repair of 2 of them needs a new node"), "{mixed}");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use super::shortfall::Reason;
 use super::{Replies, shortfall, total};
 use crate::id::NodeId;
 use crate::member::MemberTable;
@@ -15,6 +16,9 @@ pub const SPARE_BUCKETS: usize = 16;
 
 /// A survey that is older than this is stale. Nodes survey once a minute by default.
 const MAX_SURVEY_AGE_MS: u64 = 10 * 60_000;
+
+/// A stripe with three copies may be whole with two, if the cluster's scheme is 1+1.
+const MAX_WIDTH_WITH_OPTIONAL_COPY: usize = 3;
 
 /// Stripes by condition, summed over the nodes that answered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -72,6 +76,14 @@ impl StripeTotals {
         let silent_count = members.len() - replies.len();
         // A reply's `margin` is the node's summary of its stripes and its repair work.
         let unblocked_repair_times = replies.values().filter_map(|status| Some(status.margin.as_ref()?.repairing_ms));
+        let mut shortfalls = shortfall::sum(replies.values().flat_map(|status| &status.shortfalls));
+        // Version 0.6 does not report blocked stripes. But all are blocked if even the narrowest lacks nodes.
+        let narrowest = replies.values().filter_map(|status| status.margin.as_ref()?.narrowest).min();
+        if narrowest.is_some_and(|width| width as usize > replies.len().max(MAX_WIDTH_WITH_OPTIONAL_COPY)) {
+            for shortfall in shortfalls.iter_mut().filter(|shortfall| shortfall.reason() == Reason::Away) {
+                shortfall.blocked = shortfall.stripes;
+            }
+        }
         Self {
             whole: sum(&|status| status.stripes_whole),
             waiting: sum(&|status| status.stripes_waiting),
@@ -92,7 +104,7 @@ impl StripeTotals {
             by_spare: (0..bucket_count).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
             moving_shards: sum(&|status| status.moving_shards),
-            shortfalls: shortfall::sum(replies.values().flat_map(|status| &status.shortfalls)),
+            shortfalls,
         }
     }
 

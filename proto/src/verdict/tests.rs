@@ -1,6 +1,7 @@
 //! The verdict's sentences, and that it promises no more than a model cluster keeps.
 
 mod risk;
+mod spare_nodes;
 
 use std::sync::LazyLock;
 

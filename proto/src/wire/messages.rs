@@ -1400,6 +1400,25 @@ pub struct VaultCount {
     /// one source of each zone that has several holders of a stripe, and must not fail
     #[prost(uint32, repeated, tag = "4")]
     pub vital: ::prost::alloc::vec::Vec<u32>,
+    /// the widest first, at most 16; absent before version 0.7
+    #[prost(message, repeated, tag = "5")]
+    pub schemes: ::prost::alloc::vec::Vec<SchemeBytes>,
+    /// of data that nodes hold only for the deletion grace period
+    #[prost(uint64, tag = "6")]
+    pub pruned_bytes: u64,
+}
+/// A vault's stripes that have the same scheme.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SchemeBytes {
+    /// k
+    #[prost(uint32, tag = "1")]
+    pub needed: u32,
+    /// n, without a third copy that the cluster's scheme does not require
+    #[prost(uint32, tag = "2")]
+    pub width: u32,
+    /// of their data
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
 }
 /// The stripes that have the same k and the same holders, each with a different shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1472,6 +1491,9 @@ pub struct Shortfall {
     /// until the first of them is repaired if nobody comes back
     #[prost(uint64, tag = "4")]
     pub wait_ms: u64,
+    /// with AWAY: the stripes that the nodes that are up could not make whole; 0 before version 0.7
+    #[prost(uint64, tag = "5")]
+    pub blocked: u64,
 }
 /// Nested message and enum types in `Shortfall`.
 pub mod shortfall {

@@ -262,12 +262,23 @@ fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
         let told: Vec<_> = cluster.running().flat_map(|node| node.status().shortfalls).collect();
         let wait = shortfall::sum(&told)[0].wait_ms;
         assert!((400_000..=600_000).contains(&wait), "{wait} ms");
+        assert_eq!(shortfall::sum(&told)[0].blocked, 0);
+        assert_eq!(overview(&cluster, 0).await["spare_nodes"]["repair_blocked"], false);
         until(&cluster, 2 * LAZY, &[]).await;
         assert!(writer.put.keys().all(|stripe| whole(&cluster, stripe, scheme())));
         // Wait until all nodes know where the new shards are.
         tokio::time::sleep(seconds(180)).await;
         cluster.destroy(3).await;
         until(&cluster, seconds(180), &[("away", 8)]).await;
+        // No node is left to rebuild onto, which is said before the wait is over.
+        let all = says(&cluster, 0, "No node is spare", &["no"]).await;
+        assert!(all["repair"]["reasons"].to_string().contains("repair needs a new node"), "{all}");
+        let metrics = cluster.node(0).unwrap().monitor().cluster_metrics();
+        for (name, value) in [("repair_blocked", " 1"), ("spare_nodes", " 0")] {
+            let name = format!("potluck_cluster_{name}{{");
+            assert!(metrics.lines().any(|line| line.starts_with(&name) && line.ends_with(value)), "{metrics}");
+        }
+        assert!(!metrics.contains("It begins"), "{metrics}");
         until(&cluster, 2 * LAZY, &[("too_few_nodes", 8)]).await;
         // A returning node takes the missing shards.
         cluster.start(3).await.unwrap();
@@ -359,7 +370,8 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         assert!((1..=3 * 3 * 8).contains(&(read / DATA as u64)), "seed {}: {read} bytes for nothing", seed());
         until(&cluster, seconds(600), &[("full", 3)]).await;
         let risk = "Careful: one more machine may fail, after that 25.2 MB of one vault cannot be read.";
-        assert_eq!(says(&cluster, 0, risk, &[]).await["verdict"]["advice"], "Repair needs room: ask for more space.");
+        let advice = says(&cluster, 0, risk, &[]).await["verdict"]["advice"].to_string();
+        assert!(advice.contains("Add a new node with at least") && advice.contains("offer at least"), "{advice}");
         cluster.stop(4).await;
         cluster.offer(4, 1 << 30);
         cluster.start(4).await.unwrap();

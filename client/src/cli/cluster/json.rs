@@ -36,6 +36,8 @@ fn cluster_object(reports: &NodeReports) -> Value {
         "stripes": Value::from_iter(stripes.conditions()),
         "short_stripes": short_object(&stripes.shortfalls),
         "stripes_by_spare_shards": stripes.by_spare,
+        "spare_nodes": reports.overview.spare_nodes.count(reports.scheme),
+        "repair_blocked": reports.overview.spare_nodes.blocked_repair().is_some(),
         "repair_queue": stripes.queued,
         "repair_left_ms": stripes.repair_left_ms,
         "leaving_shards": stripes.leaving_shards,
@@ -129,7 +131,7 @@ mod tests {
 
     #[test]
     fn reasons_are_keys() {
-        let parts = [Shortfall { reason: Reason::Full.into(), stripes: 1, bytes: 0, wait_ms: 0 }];
+        let parts = [Shortfall { reason: Reason::Full.into(), stripes: 1, ..Shortfall::default() }];
         assert_eq!(short_object(&parts), json!({ "full": { "stripes": 1, "bytes": 0, "wait_ms": 0 } }));
     }
 }

@@ -154,6 +154,9 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     for offer in &reports.overview.replacement_offers {
         facts.labelled_row("replace", offer.to_string());
     }
+    if let Some(note) = reports.overview.spare_nodes.note() {
+        facts.labelled_row("note", format!("{} {}", note.message(), note.advice()));
+    }
     // The excess is what a node holds beyond the capacity that it offers.
     for (node, status) in reports.replies().filter(|(_, status)| status.excess > 0) {
         let node = reports.label(node);
@@ -176,10 +179,12 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     }
     if stripes.repair_left_ms > 0 {
         let left = human::span(Duration::from_millis(stripes.repair_left_ms));
-        facts.labelled_row(
-            "repair",
-            format!("has about {left} of work, once it no longer waits for nodes that may come back"),
-        );
+        let condition = if reports.overview.spare_nodes.blocked_repair().is_some() {
+            "it has nodes with room to rebuild onto"
+        } else {
+            "it no longer waits for nodes that may come back"
+        };
+        facts.labelled_row("repair", format!("has about {left} of work, once {condition}"));
     }
     if let Some(copies) = reports.old_copies() {
         facts.labelled_row("held", copies.to_string());

@@ -42,6 +42,7 @@ pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table
     }
     super::full::add_dht(status, &mut table);
     add_problems(status, &mut table);
+    super::full::add_spare_node_note(status, &mut table);
     for work in status.all_pending_work() {
         table.labelled_row("waiting", human::name(work.as_bytes()));
     }

@@ -47,6 +47,7 @@ pub(super) fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> 
         add_free_space(status, &mut table, reports);
         add_durability(&mut table, reports);
     }
+    add_spare_node_note(status, &mut table);
     for work in status.all_pending_work() {
         table.labelled_row("waiting", human::name(work.as_bytes()));
     }
@@ -168,6 +169,13 @@ fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
     if cluster_verdict.answer != vault_verdict.answer {
         let sentences = Vec::from_iter([cluster_verdict.text].into_iter().chain(cluster_verdict.advice));
         table.labelled_row("others' data", sentences.join(" "));
+    }
+}
+
+/// Adds a note if repair has no node to rebuild onto.
+pub(super) fn add_spare_node_note(status: &HealthStatus, table: &mut Table) {
+    if let Some(note) = status.spare_node_note() {
+        table.labelled_row("note", human::name(note.as_bytes()));
     }
 }
 

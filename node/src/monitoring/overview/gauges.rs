@@ -39,7 +39,7 @@ impl Monitor {
             + &render_shares(table, &overview.shares)
             + &render_vault_states(&overview)
             + &nodes::render(&overview)
-            + &repair::render(table.cluster(), &overview.summary)
+            + &repair::render(table.cluster(), &overview.summary, overview.scheme)
     }
 }
 

@@ -42,6 +42,11 @@ impl Monitor {
             "at_risk_bytes": summary.at_risk_bytes,
             "unreadable_bytes": summary.unreadable_bytes,
             "repair": { "left_ms": summary.stripes.unblocked_repair_left_ms, "reasons": shortfalls_json(&overview) },
+            "spare_nodes": {
+                "count": summary.spare_nodes.count(*scheme),
+                "repair_blocked": summary.spare_nodes.blocked_repair().is_some(),
+                "note": summary.spare_nodes.note().map(|note| format!("{} {}", note.message(), note.advice())),
+            },
             "vaults": vaults_json(&overview),
             "shares": overview.shares,
             "members": Value::from_iter(summary.members.iter().map(member_json)),

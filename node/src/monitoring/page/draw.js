@@ -114,14 +114,15 @@ function drawBears({ verdict, stripes_by_spare: bySpare, at_risk_bytes: atRisk, 
     bySpare.map(share));
 }
 
-function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
+function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict, spare_nodes: spare }) {
   const open = reasons.filter((reason) => reason.stripes > 0);
   const state = open.length ? "Waiting" : verdict.answer === "yes" ? "Nothing to do" : "No work known";
   put("repair",
     el("p.figure", left > 0 ? `${duration(left)} left` : state),
     !majority && el("p", el("strong.careful", "This node reaches at most half of the machines.")),
     open.map(({ predicate, stripes, bytes }) =>
-      el("p.quiet", el("bdi", `${count(stripes, "block")} ${predicate}`), `. To rebuild: ${size(bytes)}.`)));
+      el("p.quiet", el("bdi", `${count(stripes, "block")} ${predicate}`), `. To rebuild: ${size(bytes)}.`)),
+    spare?.note && el("p.quiet", el("bdi", spare.note)));
 }
 
 function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, shares, room }) {

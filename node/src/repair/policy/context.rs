@@ -50,6 +50,14 @@ impl RepairContext<'_> {
         self.view.table.takes_shards(node) && !refusing.contains(node)
     }
 
+    /// Returns whether the nodes that are up could not make a stripe whole without its absent holders, because too few
+    /// of them either hold a shard of it or have free space.
+    pub(crate) fn lacks_rebuild_targets(&self, scheme: Scheme, holds_shard: impl Fn(&NodeId) -> bool) -> bool {
+        let can_hold_shard = |node: &&NodeId| holds_shard(node) || self.view.table.takes_shards(node);
+        let possible_holders = self.view.up.keys().filter(can_hold_shard).take(scheme.n()).count();
+        possible_holders < scheme.n() && !self.view.lacks_only_optional_copy(scheme, possible_holders)
+    }
+
     /// Returns the nodes that an upload of the stripe would choose now, and the full ones that it would skip.
     pub(crate) fn likely_holders(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         self.first_preferred(stripe, scheme, scheme.n(), |_| true)

@@ -45,6 +45,8 @@ pub(crate) struct DeficitTotal {
     pub(crate) bytes: u64,
     /// When the first of them is repaired if no holder returns.
     pub(crate) until: Option<Instant>,
+    /// How many of them wait for absent holders, and have no nodes to be rebuilt on.
+    pub(crate) blocked: u64,
 }
 
 impl StripeCounts {
@@ -54,6 +56,7 @@ impl StripeCounts {
         let short = &mut self.short[position];
         short.stripes += 1;
         short.bytes += lack.bytes;
+        short.blocked += u64::from(lack.is_blocked);
         short.until = short.until.into_iter().chain(lack.until).min();
     }
 
@@ -88,12 +91,13 @@ mod tests {
             reason,
             bytes: 100,
             until: seconds.map(|seconds| now + Duration::from_secs(seconds)),
+            is_blocked: seconds == Some(50),
         };
         let lacks = [(Reason::Away, Some(50)), (Reason::Full, None), (Reason::Away, Some(20)), (Reason::Away, None)];
         lacks.iter().for_each(|(reason, seconds)| counts.add_deficit(&lack(*reason, *seconds)));
         let short = Reason::ALL.into_iter().zip(counts.short).filter(|(_, short)| short.stripes > 0);
-        let full = DeficitTotal { stripes: 1, bytes: 100, until: None };
-        let away = DeficitTotal { stripes: 3, bytes: 300, until: Some(now + Duration::from_secs(20)) };
+        let full = DeficitTotal { stripes: 1, bytes: 100, until: None, blocked: 0 };
+        let away = DeficitTotal { stripes: 3, bytes: 300, until: Some(now + Duration::from_secs(20)), blocked: 1 };
         assert_eq!(short.collect::<Vec<_>>(), [(Reason::Full, full), (Reason::Away, away)]);
     }
 }

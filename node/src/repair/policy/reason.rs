@@ -48,6 +48,8 @@ pub(crate) struct Deficit {
     pub(crate) bytes: u64,
     /// When repair stops waiting for absent holders, if it is waiting.
     pub(crate) until: Option<Instant>,
+    /// Whether repair is waiting, but could not make the stripe whole afterwards, for lack of nodes with free space.
+    pub(crate) is_blocked: bool,
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ use crate::key::SecretKey;
 use crate::member::{MemberRecord, RemovalReason, RemovalStatement};
 use crate::records::admin_record::{RecordedDecision, VaultOwner};
 use crate::records::advertisement::{Advertisement, Capabilities, SchemeVote};
-use crate::verdict::vault_prefix;
-use crate::wire::{Table, usage_report};
+use crate::wire::{Table, usage_report, vault_prefix};
 
 const GB: u64 = 1_000_000_000;
 const NEW: &str = "potluck 0.7.0";

@@ -14,9 +14,8 @@ use super::{MemberAccount, UsableSpace, member_hash};
 use crate::cert::VaultCert;
 use crate::id::{NodeId, VaultId};
 use crate::member::MemberTable;
-use crate::verdict::{VAULTS_LIMIT, vault_prefix};
-use crate::wire::UsageReport;
 use crate::wire::usage_report::Earned;
+use crate::wire::{UsageReport, VAULTS_LIMIT, vault_prefix};
 
 /// What the usage reports say about one account. The account's limits have not been computed yet.
 #[derive(Debug, Clone, Default)]

@@ -9,8 +9,8 @@ use crate::cert::{Issuer, MemberCert, VaultCert};
 use crate::key::SecretKey;
 use crate::member::MemberRecord;
 use crate::records::admin_record::{RecordedDecision, VaultOwner};
-use crate::verdict::vault_prefix;
 use crate::wire::usage_report::{Earned, Taken};
+use crate::wire::vault_prefix;
 
 const GB: u64 = 1_000_000_000;
 

@@ -36,7 +36,9 @@ impl SentenceBuilder<'_> {
             (None, Some(repair)) => {
                 VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
             }
-            (None, None) if !self.cluster.away.is_empty() => self.advise_bringing_back(),
+            (None, None) if !self.cluster.away.is_empty() => {
+                self.advise_while_repair_waits().unwrap_or_else(|| self.advise_bringing_back())
+            }
             (None, None) if self.stripes.queued > 0 || !self.cluster.being_rebuilt.is_empty() => {
                 VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
             }
@@ -58,8 +60,40 @@ impl SentenceBuilder<'_> {
         }
     }
 
+    /// Returns the remedies if repair has no node to rebuild onto. Without a majority, the absent nodes must return in
+    /// any case, or the fault is in the reader's network.
+    fn advise_on_blocked_repair(&self) -> Option<VerdictAdvice> {
+        let shortage = self.cluster.spare_nodes.blocked_repair()?;
+        if !self.cluster.has_majority {
+            return None;
+        }
+        let (at_terminal, in_web_ui) = match self.cluster.away.len() {
+            0 => ("", ""),
+            1 => ("Bring it back, or else make room for repair. ", "Have it switched on, unless it is gone for good. "),
+            _ => (
+                "Bring them back, or else make room for repair. ",
+                "Have them switched on, unless they are gone for good. ",
+            ),
+        };
+        let advice = self
+            .advise(&format!("{at_terminal}{}", shortage.advice()), &format!("{in_web_ui}{}", shortage.ui_advice()));
+        Some(advice.with_remedy(if shortage.lacks_space { VerdictRemedy::GiveSpace } else { VerdictRemedy::Invite }))
+    }
+
+    /// Returns those remedies while repair still waits for the absent nodes. A small cluster gets none yet, because it
+    /// has no spare node by default, and would be told to grow whenever a node sleeps.
+    pub(super) fn advise_while_repair_waits(&self) -> Option<VerdictAdvice> {
+        let is_small_cluster = self.cluster.spare_nodes.blocked_repair()?.is_small_cluster;
+        if is_small_cluster { None } else { self.advise_on_blocked_repair() }
+    }
+
     /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
     pub(super) fn advise_on_stuck_repair(&self, reason: Reason) -> VerdictAdvice {
+        if matches!(reason, Reason::TooFewNodes | Reason::Full)
+            && let Some(advice) = self.advise_on_blocked_repair()
+        {
+            return advice;
+        }
         let are_all_up = self.cluster.away.is_empty();
         match reason {
             Reason::TooFewShards if are_all_up => self.advise(

@@ -70,8 +70,9 @@ impl SentenceBuilder<'_> {
             String::new()
         };
         let reason = format!(
-            "{risk}.{}{away_nodes}{other_problem}{}",
+            "{risk}.{}{away_nodes}{}{other_problem}{}",
             self.describe_owners(&self.findings.weakest),
+            self.describe_blocked_repair(),
             self.describe_limited_view()
         );
         VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
@@ -100,9 +101,10 @@ impl SentenceBuilder<'_> {
             .cluster
             .stuck_reason
             .map(|reason| self.advise_on_stuck_repair(reason))
+            .or_else(|| self.advise_while_repair_waits())
             .or_else(|| self.warn_of_single_entry_point());
-        let wording =
-            VerdictText::new(SafetyAnswer::Yes, margin + &self.describe_critical_zones(), advice, Some(spare));
+        let reason = margin + &self.describe_blocked_repair() + &self.describe_critical_zones();
+        let wording = VerdictText::new(SafetyAnswer::Yes, reason, advice, Some(spare));
         match repair {
             Some(repair) => wording.with_leading_clause(&repair),
             None => wording,

@@ -85,6 +85,12 @@ impl SentenceBuilder<'_> {
         }
     }
 
+    /// Returns a sentence about the lack of a node to rebuild onto, or an empty text if repair is not blocked.
+    pub(super) fn describe_blocked_repair(&self) -> String {
+        let Some(shortage) = self.cluster.spare_nodes.blocked_repair() else { return String::new() };
+        format!(" {}", if self.audience.is_web_ui() { shortage.ui_message() } else { shortage.message() })
+    }
+
     /// Returns a warning that few nodes can be reached from here, or an empty text if that does not limit the verdict.
     pub(super) fn describe_limited_view(&self) -> String {
         // If silent nodes may be the sole holders of unlisted stripes, the amounts in the verdict may be too low.

@@ -43,6 +43,10 @@ pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
             // No node has reported any repair work that it can run yet.
             Reason::Repairing if stripes.unblocked_repair_left_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
+            Reason::Away if shortfall.is_blocked() => "needs a new node, unless the absent ones come back",
+            Reason::Away if shortfall.blocked > 0 => {
+                &format!("needs a new node for {} of them, unless the absent ones come back", shortfall.blocked)
+            }
             Reason::Away if shortfall.wait_ms < 1000 => "is about to begin",
             Reason::Away if stripes.silent_node_count == 0 => {
                 &format!("begins in {} at the latest", span(shortfall.wait_ms))
@@ -79,7 +83,8 @@ mod tests {
     fn only_a_running_repair_is_under_way() {
         assert!(cluster_work(&StripeTotals::default()).is_empty());
         for reason in Reason::ALL {
-            let shortfalls = vec![Shortfall { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
+            let shortfalls =
+                vec![Shortfall { reason: reason.into(), stripes: 2, wait_ms: u64::MAX, ..Default::default() }];
             let text =
                 cluster_work(&StripeTotals { shortfalls, unblocked_repair_left_ms: 1, ..StripeTotals::default() })
                     .concat();

@@ -59,6 +59,22 @@ impl HealthStatus {
         }
     }
 
+    /// Returns a note on the lack of a spare node and its remedies, unless the answer's advice has those already.
+    #[must_use]
+    pub fn spare_node_note(&self) -> Option<String> {
+        let spare_nodes = &self.reports.as_ref()?.overview.spare_nodes;
+        if let Some(shortage) = spare_nodes.note() {
+            return Some(format!("{} {}", shortage.message(), shortage.advice()));
+        }
+        // The nodes' verdict reports a blocked repair, but a problem of this computer may have taken its place.
+        let shortage = spare_nodes.blocked_repair()?;
+        let verdict = self.nodes_vault_verdict();
+        if self.vault_answer() == verdict {
+            return None;
+        }
+        Some(format!("{} {}", shortage.message(), verdict.advice.unwrap_or_default()).trim_end().into())
+    }
+
     /// Returns the verdict on this vault as the nodes gave it, without `adjust_verdict`.
     fn reported_vault_verdict(&self) -> Option<&Verdict> {
         self.reports.as_ref()?.vault_verdict.as_ref()

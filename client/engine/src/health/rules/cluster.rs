@@ -75,7 +75,9 @@ pub(super) fn report_blocked_repair(facts: &HealthStatus, list: &mut ProblemList
     let shortfalls = &reports.overview.stripes.shortfalls;
     if let Some(shortfall) = shortfalls.iter().find(|shortfall| shortfall.reason() == Reason::TooFewNodes) {
         // Shares fill only four fifths of a disk, so the new disk must be a quarter larger than the missing shards.
-        let disk = human::size(shortfall.bytes.saturating_add(shortfall.bytes / 4));
+        let by_shortfall = shortfall.bytes.saturating_add(shortfall.bytes / 4);
+        let shortage = reports.overview.spare_nodes.blocked_repair();
+        let disk = human::size(shortage.map_or(by_shortfall, |shortage| shortage.remedies.new_nodes.capacity_bytes));
         list.add(
             ProblemKind::RepairNeedsNode,
             "repair needs another machine, as each one has a piece of that data already",

@@ -5,10 +5,11 @@
 //! advice depends on which limit is reached first.
 
 use potluck_proto::capacity::planner::narrow_scheme;
+use potluck_proto::verdict::MemberState;
 
 use super::ProblemList;
 use super::stored::are_nodes_down;
-use crate::health::facts::HealthStatus;
+use crate::health::facts::{HealthStatus, NodeReports};
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
@@ -72,6 +73,9 @@ impl Shortage {
 /// Reports that the free space is used up, or soon will be.
 pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(free_bytes) = facts.free_space() else { return };
+    if report_disk_filled_by_repair(facts, list) {
+        return;
+    }
     // The account is the nodes' record of what this member contributes and stores.
     let days_left = facts.account().and_then(|account| account.days_left);
     let Some(shortage) = Shortage::detect(facts, free_bytes, days_left) else {
@@ -88,15 +92,51 @@ pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>)
         .offer_remedy(facts.space_remedy());
 }
 
+/// Reports that backups have stopped because repair needs a small disk for the shards of nodes that are away. Returns
+/// whether that is so.
+fn report_disk_filled_by_repair(facts: &HealthStatus, list: &mut ProblemList<'_>) -> bool {
+    let Some(reports) = &facts.reports else { return false };
+    let Some(shortage) = reports.overview.spare_nodes.blocked_repair() else { return false };
+    let Some(disk) = &shortage.remedies.larger_disk else { return false };
+    let is_disk_full = reports.member(disk.node).is_some_and(|node| node.state == MemberState::Full);
+    let away_nodes = Vec::from_iter(reports.overview.members.iter().filter(|node| node.state == MemberState::Away));
+    // A node that cannot write is full for another reason.
+    let has_failing_disk = !facts.cluster_facts.failing_disks.is_empty();
+    if !is_disk_full || has_failing_disk || away_nodes.is_empty() || can_store_backups(reports) {
+        return false;
+    }
+    let away = Vec::from_iter(away_nodes.iter().map(|node| node.label.as_str())).join(", ");
+    let ui_away = Vec::from_iter(away_nodes.iter().map(|node| reports.ui_label(node.id))).join(", ");
+    let label = &disk.label;
+    let ui_label = reports.ui_label(disk.node);
+    let capacity = human::size(disk.capacity_bytes);
+    let text = format!(
+        "backups have stopped, as {label} is full: without {away}, repair needs all of that disk, and stored data \
+         comes before new backups"
+    );
+    list.add(ProblemKind::LowSpace, text)
+        .ui_headline(format!(
+            "Backups have stopped, as {ui_label} is full. Without {ui_away}, it has to keep the spare copies."
+        ))
+        .ui_advice(format!("Have {ui_away} switched on, or have {ui_label} give at least {capacity}."))
+        .advise(format!("Bring {away} back, or have {label} offer at least {capacity} ('potluck join --space' there)."))
+        .delay_if_nodes_down(true);
+    true
+}
+
+/// Whether enough of the nodes that are up have free space for an upload.
+fn can_store_backups(reports: &NodeReports) -> bool {
+    let count_with_space = reports.replies().filter(|(_, status)| !status.full).count();
+    // With few nodes, an upload uses a scheme with fewer shards, and may also omit some parity shards.
+    count_with_space >= narrow_scheme(reports.scheme, count_with_space).degraded_minimum()
+}
+
 /// Reports that backups cannot be stored because the nodes with free space are down. They may only be asleep, so the
 /// notification is delayed.
 fn report_space_only_on_offline_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
-    let (full_nodes, nodes_with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
-    // With few nodes, an upload uses a scheme with fewer shards, and may also omit some parity shards.
-    let upload_scheme = narrow_scheme(reports.scheme, nodes_with_space.len());
-    let min_upload_nodes = upload_scheme.degraded_minimum();
-    if !full_nodes.is_empty() && nodes_with_space.len() < min_upload_nodes {
+    let full_nodes = Vec::from_iter(reports.replies().filter(|(_, status)| status.full));
+    if !full_nodes.is_empty() && !can_store_backups(reports) {
         let names = Vec::from_iter(full_nodes.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::LowSpace, format!("too few of the machines that are on have room. Full: {names}"))
             .ui_headline("Too few of the machines that are on have room.")

@@ -1,9 +1,14 @@
-//! The cluster metric `repair_info`, which says in a few words when repair will be done, for a dashboard's tile.
+//! The cluster's metrics on the outlook of repair: whether it has nodes to rebuild onto, and `repair_info`, which says
+//! in a few words when it will be done, for a dashboard's tile.
 
 use potluck_proto::id::ClusterId;
+use potluck_proto::stripe::Scheme;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{ClusterOverview, SafetyAnswer, StripeTotals};
+
+const NO_SPARE_NODE: &str = "No node is spare";
+const LACKS_ROOM: &str = "It lacks room";
 
 /// The gauge's value, which gives the tile its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,11 +18,23 @@ enum RepairStage {
     Stuck = 2,
 }
 
-pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview) -> String {
-    let (stage, words) = outlook(&overview.stripes, overview.verdict.answer != SafetyAnswer::Unknown);
+/// Renders the metrics. `scheme` is the one for new data.
+pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview, scheme: Scheme) -> String {
+    let blocked_repair = overview.spare_nodes.blocked_repair();
+    let (mut stage, mut words) = outlook(&overview.stripes, overview.verdict.answer != SafetyAnswer::Unknown);
+    if let Some(shortage) = blocked_repair
+        && stage != RepairStage::Stuck
+    {
+        stage = RepairStage::Stuck;
+        words = if shortage.lacks_space { LACKS_ROOM } else { NO_SPARE_NODE }.into();
+    }
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
     let help = "When repair is done, in words. 0: it is done; 1: it runs or waits; 2: it lacks something.";
     gauges.add("repair_info", help, [(label("text", &words), stage as u8)]);
+    let help = "Nodes that are up and have room, beyond those that the stored stripes and the scheme need.";
+    gauges.one("spare_nodes", help, overview.spare_nodes.count(scheme) as u64);
+    let help = "1 while a node is away or lost, and the others cannot take all of its shards.";
+    gauges.one("repair_blocked", help, u64::from(blocked_repair.is_some()));
     gauges.into_text()
 }
 
@@ -42,6 +59,7 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
         Reason::Repairing => {
             return (RepairStage::Pending, format!("Within {}", at_most(stripes.unblocked_repair_left_ms)));
         }
+        Reason::Away if worst.blocked > 0 => NO_SPARE_NODE,
         Reason::Away => {
             let what = if is_running { "The rest begins" } else { "It begins" };
             return (RepairStage::Pending, format!("{what} within {}", at_most(worst.wait_ms)));
@@ -49,7 +67,7 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
         // The shards are lost only if every node has answered. Otherwise a silent one may have them.
         Reason::TooFewShards if stripes.silent_node_count == 0 => "Too many pieces are lost",
         Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
-        Reason::Full | Reason::Quota => "It lacks room",
+        Reason::Full | Reason::Quota => LACKS_ROOM,
         Reason::Malformed => "Some files must be stored again",
         Reason::Unknown => "This node is too old to say",
     };
@@ -77,8 +95,13 @@ mod tests {
     #[test]
     fn a_repair_that_waits_says_when_it_begins_or_what_it_lacks() {
         let words = |reasons: &[Reason]| {
-            let shortfalls =
-                |reason: &Reason| Shortfall { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
+            let shortfalls = |reason: &Reason| Shortfall {
+                reason: (*reason).into(),
+                stripes: 1,
+                bytes: 1,
+                wait_ms: 250_000_000,
+                blocked: 0,
+            };
             let shortfalls = shortfall::sum(&Vec::from_iter(reasons.iter().map(shortfalls)));
             outlook(&StripeTotals { shortfalls, unblocked_repair_left_ms: 700_000, ..StripeTotals::default() }, true).1
         };

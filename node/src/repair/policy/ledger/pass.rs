@@ -26,6 +26,7 @@ use crate::repair::policy::context::RepairContext;
 use crate::repair::policy::counts::StripeCounts;
 use crate::repair::policy::locations::StripeSummary;
 use crate::repair::policy::plan::StripeCondition;
+use crate::repair::policy::reason::Deficit;
 
 impl RepairLedger {
     /// Begins a pass. Returns whether a node has arrived, gained space or left the ring, any of which may unblock
@@ -98,7 +99,11 @@ impl RepairLedger {
             && let Some(deficit) =
                 self.locations.deficit_within_grace(stripe, context.config.repair_lazy_after, context.now)
         {
-            self.pass.counts.add_deficit(&deficit);
+            let is_blocked = self
+                .locations
+                .scheme(stripe)
+                .is_some_and(|scheme| context.lacks_rebuild_targets(scheme, |node| self.locations.holds(node, stripe)));
+            self.pass.counts.add_deficit(&Deficit { is_blocked, ..deficit });
         }
     }
 

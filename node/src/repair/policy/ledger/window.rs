@@ -100,6 +100,8 @@ struct Tally {
     stuck_reason: Option<Reason>,
     /// When repair stops waiting for the first of its absent holders.
     absence_deadline: Option<Instant>,
+    /// Whether the nodes that are up could not make it whole.
+    lacks_targets: bool,
 }
 
 /// The candidates for one kind of work, during one pass.
@@ -354,10 +356,8 @@ impl RepairLedger {
     }
 
     /// Adds a stripe outside the ledger to the pass's counts.
-    fn count_untracked(
-        &mut self,
-        Tally { condition, spare_shards, missing_bytes, repair_bytes, stuck_reason, absence_deadline }: Tally,
-    ) {
+    fn count_untracked(&mut self, tally: Tally) {
+        let Tally { condition, spare_shards, missing_bytes, repair_bytes, stuck_reason, absence_deadline, .. } = tally;
         self.pass.counts.count(condition, spare_shards);
         let reason = match condition {
             StripeCondition::Whole | StripeCondition::Unconfirmed => return,
@@ -372,6 +372,7 @@ impl RepairLedger {
             reason,
             bytes: missing_bytes,
             until: absence_deadline.filter(|_| reason == Reason::Away),
+            is_blocked: reason == Reason::Away && tally.lacks_targets,
         });
     }
 }

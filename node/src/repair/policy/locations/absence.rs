@@ -89,7 +89,12 @@ impl LocationCache {
         });
         let until = since.min()?.checked_add(grace_period);
         let len = self.stripes.get(stripe).map_or(0, |cached| cached.shard_len);
-        Some(Deficit { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
+        Some(Deficit {
+            reason: Reason::Away,
+            bytes: absent().count() as u64 * u64::from(len),
+            until,
+            is_blocked: false,
+        })
     }
 
     /// Returns the nodes that have lost their shard of a stripe, or have been absent for `grace_period` or longer.

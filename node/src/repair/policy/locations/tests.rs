@@ -57,7 +57,7 @@ fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
         Some(StripeSummary { condition: StripeCondition::Waiting, leader: node(2), spare_shards: 3 })
     );
     assert!(locations.within_grace(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
-    let lack = Deficit { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
+    let lack = Deficit { reason: Reason::Away, bytes: 50, until: Some(at(910)), is_blocked: false };
     assert_eq!([10, 910].map(|seconds| locations.deficit_within_grace(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
     // Asking the others does not erase where the missing shard is.
     learn(&mut locations, &up);

@@ -87,6 +87,17 @@ fn fewer_remaining_shards_shorten_the_wait_for_absent_holders() {
 }
 
 #[test]
+fn a_stripe_that_waits_is_blocked_at_once_if_too_few_nodes_are_left() {
+    let away = Reason::ALL.iter().position(|reason| *reason == Reason::Away).unwrap();
+    for (nodes, asleep, blocked) in [(6, &[5][..], 1), (7, &[5], 0), (7, &[4, 5], 1), (8, &[4, 5], 0)] {
+        let (mut world, mut ledger) = World::settled(nodes, 0);
+        world.set_up(asleep, false);
+        let waiting = world.pass(&mut ledger).short[away];
+        assert_eq!((waiting.stripes, waiting.blocked), (1, blocked), "{nodes} nodes without {asleep:?}");
+    }
+}
+
+#[test]
 fn an_absent_holder_is_waited_for_after_a_restart_and_between_two_passes() {
     let (mut world, mut ledger) = World::new(12, 0);
     world.set_up(&[5], false);

@@ -147,7 +147,9 @@ fn deficit_of(
     } else {
         None
     };
-    Deficit { reason, bytes: short.plan.missing as u64 * u64::from(short.census.shard_len), until }
+    let is_blocked = reason == Reason::Away
+        && context.lacks_rebuild_targets(short.census.scheme, |node| ledger.locations.holds(node, &short.stripe));
+    Deficit { reason, bytes: short.plan.missing as u64 * u64::from(short.census.shard_len), until, is_blocked }
 }
 
 /// Queues a stripe for repair if that is due for the leader at position `turn`. Otherwise arranges another assessment,

@@ -86,6 +86,7 @@ impl RepairLedger {
             Some(Work::Wait)
         };
         let first_absence = picked_holders.within_grace(absence_grace, context.now).min();
+        let holds_shard = |node: &NodeId| inventoried.shards.iter().any(|(holder, _)| holder == node);
         let tally = Tally {
             condition,
             spare_shards: reachable.saturating_sub(scheme.k()),
@@ -93,6 +94,7 @@ impl RepairLedger {
             repair_bytes: rebuild_bytes(&inventoried.local_shard, rebuild_count),
             stuck_reason,
             absence_deadline: first_absence.and_then(|since| since.checked_add(absence_grace)),
+            lacks_targets: reachable < scheme.n() && context.lacks_rebuild_targets(scheme, holds_shard),
         };
         InventoryFindings { preference_list, picked_holders, leader, tally, work, is_one_to_one }
     }

@@ -1,0 +1,71 @@
+//! Describes a shortage of spare nodes and its remedies, for a terminal and for the web UI.
+
+use super::SpareShortage;
+use crate::human::{chance, format_size};
+
+impl SpareShortage {
+    /// Returns a sentence about the shortage.
+    #[must_use]
+    pub fn message(&self) -> &'static str {
+        match (self.is_repair_blocked, self.lacks_space) {
+            (true, false) => "No node is spare, so repair would need a new node.",
+            (true, true) => "No node with enough room is spare, so repair would need more space or a new node.",
+            (false, false) => "No node is spare: if one fails, repair needs a new node.",
+            (false, true) => "No node with enough room is spare: if one fails, repair may need more space.",
+        }
+    }
+
+    /// Returns that sentence for the web UI, if repair is blocked.
+    pub(in crate::verdict) fn ui_message(&self) -> &'static str {
+        if self.lacks_space {
+            "The other machines have too little room to replace the missing copies."
+        } else {
+            "No machine is spare, so replacing the missing copies would take a new one."
+        }
+    }
+
+    /// Returns the remedies in whole sentences, with their commands and the durability that each gives.
+    #[must_use]
+    pub fn advice(&self) -> String {
+        let remedies = &self.remedies;
+        let mut text = format!("Add {} ('potluck invite NAME')", self.describe_new_nodes("node"));
+        // A small cluster has no choice to make, so it needs no figures to compare.
+        if !self.is_small_cluster {
+            text += &format!(
+                ": the annual probability of loss, now {}, is then {}",
+                chance(remedies.yearly_loss),
+                chance(remedies.new_nodes.yearly_loss)
+            );
+        }
+        text += ".";
+        if let Some(disk) = &remedies.larger_disk {
+            let capacity = format_size(disk.capacity_bytes);
+            text += &format!(" Or have {} offer at least {capacity} ('potluck join --space' there).", disk.label);
+        }
+        if let Some(recode) = &remedies.recode {
+            let scheme = recode.scheme;
+            let choice =
+                if recode.is_in_force { String::new() } else { format!("'potluck node scheme {scheme}', then ") };
+            text += &format!(
+                " Or recode to {scheme}, which gives {}: run {choice}'potluck vault recode --narrow --prune' for each \
+                 vault.",
+                chance(recode.yearly_loss)
+            );
+        }
+        text
+    }
+
+    /// Returns the remedies that the web UI can offer.
+    pub(in crate::verdict) fn ui_advice(&self) -> String {
+        let alternative = if self.lacks_space { ", or more space from its members" } else { "" };
+        format!("The club needs {}{alternative}.", self.describe_new_nodes("machine"))
+    }
+
+    fn describe_new_nodes(&self, noun: &str) -> String {
+        let capacity = format_size(self.remedies.new_nodes.capacity_bytes);
+        match self.remedies.new_nodes.count {
+            1 => format!("a new {noun} with at least {capacity}"),
+            count => format!("{count} new {noun}s with at least {capacity} each"),
+        }
+    }
+}
