@@ -241,6 +241,14 @@ fn a_recode_of_unevenly_spread_data_overdraws_no_share() {
     shrunk_club(841_058_703, &[1, 3, 5, 6, 7, 9, 10], "friend-3 is away for 21 days");
 }
 
+#[test]
+#[ignore = "slow"]
+fn status_names_the_small_disk_that_repair_fills_during_a_holiday() {
+    let life = life::membership::live(&LifeSeed { seed: 388_232_619, steps: Some([1, 2, 3, 4].into()) }, 8).unwrap();
+    assert_eq!(life.chronicle.faults, BTreeMap::new());
+    assert!(life.remedies.contains("disk-for-repair"), "{life:?}");
+}
+
 /// Lives `POTLUCK_LIVES` clusters from `POTLUCK_SIM_SEED` on.
 #[test]
 #[ignore = "tests/soak clubs runs it"]

@@ -8,7 +8,8 @@
 //!
 //! 1. A join stops no backups, and leaves every member at least a third of their room.
 //! 2. A holiday changes neither the scheme nor the others' room. When a machine returns after months, so does the
-//!    scheme.
+//!    scheme. A holiday stops backups only if repair needs all of a small disk for data without a spare shard. `status`
+//!    must then name that cause and the capacity that would help, and with that capacity the backups resume.
 //! 3. A departure stops a backup only if its preview or a notification has warned of that.
 //! 4. After any change, all backups resume within a day if the members apply the remedies. A member whose machine stays
 //!    off for months is notified that the share is running out.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use potluck_engine::vault::sheet::RecoverySheet;
+use potluck_proto::human::ByteSize;
 use potluck_proto::invite::Invitation;
 use potluck_proto::member::{LossKind, MemberStatus};
 use potluck_proto::stripe::Scheme;
@@ -53,6 +54,9 @@ impl MembershipLife {
                 }
             }
         }
+        if is_holiday {
+            self.enlarge_disk_filled_by_repair(at).await?;
+        }
         for why in self.night().await?.into_iter().filter(|_| is_holiday) {
             self.fault("a holiday stops a backup", format!("{why}{}", self.describe_shards(machine)));
         }
@@ -61,6 +65,43 @@ impl MembershipLife {
         self.pass_days(1).await;
         self.check_scheme_is_kept(scheme, "a scheme does not return with its machine").await?;
         self.night().await.map(drop)
+    }
+
+    /// Handles the one case in which the absence of the member `away` may stop backups: the cluster keeps two copies,
+    /// and repair has filled a disk so that only one node has room. Checks that every member's `status` names the cause
+    /// and a capacity, and gives the disk exactly that capacity.
+    async fn enlarge_disk_filled_by_repair(&mut self, away: usize) -> anyhow::Result<()> {
+        let cluster = &self.desk.cluster;
+        let is_full = |at: &usize| cluster.node(self.members[*at].machine).is_some_and(|node| node.status().full);
+        let count_with_room = cluster.running().filter(|node| !node.status().full).count();
+        let smallest_full = (0..self.members.len()).filter(is_full).min_by_key(|at| self.members[*at].capacity);
+        let Some(full) = smallest_full else { return Ok(()) };
+        let has_repaired = cluster.running().any(|node| node.status().repaired_shards > 0);
+        if count_with_room != 1 || !has_repaired || self.scheme().await?.n() != 2 {
+            return Ok(());
+        }
+
+        let labels = self.table()?.names().labels();
+        let label = |at: usize| labels[&self.desk.cluster.id(self.members[at].machine)].clone();
+        let cause = format!("{} is full: without {}, repair needs all of that disk", label(full), label(away));
+        let remedy = format!("have {} offer at least ", label(full));
+        let mut capacity = None;
+        for at in 0..self.members.len() {
+            let problem = self.problem(at, &["room"]).await?.unwrap_or_default();
+            let advice = problem["advice"].as_str().unwrap_or_default();
+            let size = advice.split_once(&remedy).and_then(|(_, rest)| rest.split_once(" ("));
+            match size {
+                Some((size, _)) if problem["text"].as_str().is_some_and(|text| text.contains(&cause)) => {
+                    capacity = Some(size.parse::<ByteSize>()?.0);
+                }
+                _ => self.fault("the status does not name the disk that stops backups", problem.to_string()),
+            }
+        }
+        if let Some(capacity) = capacity {
+            self.report.remedies.insert("disk-for-repair".into());
+            self.set_capacity(full, capacity).await?;
+        }
+        Ok(())
     }
 
     /// Lets other files occupy part of a member's disk for some days. The node may be left with no free space at all.
