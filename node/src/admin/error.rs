@@ -40,8 +40,6 @@ pub enum AdminError {
     UnexpectedReply,
     #[error("the node's member table cannot be read: is this program older than the node?")]
     UnreadableTable,
-    #[error("the running node is older than this program: restart it")]
-    OutdatedNode,
     #[error("the node does not say how it is reached")]
     NoReachability,
     /// The node has failed to fetch another member's status, which a preview needs.

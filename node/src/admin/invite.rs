@@ -2,7 +2,7 @@
 //!
 //! An invite admits a node, a vault or both, and is *open* until it is redeemed, cancelled or expired. Its *token* is
 //! the text that the invitee gets. The token includes *bootstrap addresses*, at which the invitee first contacts the
-//! cluster. An invite for both a node and a vault has its own kind of token, the `ShortToken`. The invitee's name
+//! cluster. An invite for both a node and a vault has its own kind of token, the short token. The invitee's name
 //! becomes the zone of their node.
 
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use potluck_proto::human::{Address, NODE_PORT, Span};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::invite::{Invitation, ShortToken};
+use potluck_proto::invite::Invitation;
 use potluck_proto::member::MemberTable;
 use potluck_proto::records::advertisement::is_global_ipv4;
 use potluck_proto::text::strip_blanks_and_quotes;
@@ -117,12 +117,6 @@ pub async fn create(client: &AdminClient, terms: &InviteTerms) -> Result<Created
         replaces: terms.replaces.map(|AsText(node)| node.0.to_vec()).unwrap_or_default().into(),
     };
     let token = client.admin(admin::Kind::Invite(invite)).await?.token;
-    // An older node ignores `both`, and returns the wrong kind of token.
-    let is_short_token = token.parse::<ShortToken>().is_ok();
-    let expects_short_token = terms.scope == InviteScope::Both;
-    if is_short_token != expects_short_token {
-        return Err(AdminError::OutdatedNode);
-    }
     Ok(CreatedInvite { warnings: collect_warnings(client, terms, &token).await, token, name })
 }
 

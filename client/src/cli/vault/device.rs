@@ -20,7 +20,7 @@ use crate::cli::terminal::table::{Cell, Table};
 
 /// The caveat after a revocation that has not changed the vault's keys.
 const UNCHANGED_KEYS_WARNING: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
-                         stored later. With --new-keys that ends, but versions before 0.3 cannot read the vault then.";
+                         stored later. Use --new-keys to prevent that.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
@@ -46,7 +46,7 @@ pub(crate) struct AddDeviceArgs {
     /// Print the short token, whose keys wait sealed on two nodes. Default at a terminal
     #[arg(long)]
     short: bool,
-    /// Print the long token, which holds the keys itself. Potluck 0.1.0 takes only this. Default in scripts
+    /// Print the long token, which holds the keys itself. Default in scripts
     #[arg(long, conflicts_with = "short")]
     long: bool,
     #[command(flatten)]
@@ -64,8 +64,7 @@ pub(crate) struct RevokeArgs {
     /// The name that the device was added with
     #[arg(value_name = "NAME")]
     name: String,
-    /// Change the vault's keys, so that the device can read nothing that is stored later. A locked vault always does.
-    /// Versions before 0.3 cannot read the vault then
+    /// Change the vault's keys, so that the device can read nothing that is stored later. A locked vault always does
     #[arg(long)]
     new_keys: bool,
     #[command(flatten)]

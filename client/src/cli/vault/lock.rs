@@ -41,8 +41,7 @@ pub(crate) struct LockArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Deleted data counts in the vault's share until the delay is over. Versions before 0.3 cannot \
-read a vault that has ever had a delay.")]
+#[command(after_help = "Deleted data counts in the vault's share until the delay is over.")]
 pub(crate) struct DelayArgs {
     /// The new delay, e.g. 14d, or off; omit it to show the delay
     #[arg(value_name = "TIME", value_parser = parse_delay)]
