@@ -44,7 +44,7 @@ pub enum StopReason {
     Network,
     /// Another process with the same key has been running for longer.
     KeyInUse,
-    /// The data folder was deleted, or one of the store's disks was removed.
+    /// The data folder or the store was deleted, or one of the store's disks was removed.
     FolderMissing,
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use potluck_proto::sync::Mutex;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::Code;
 use prometheus::core::Collector;
@@ -94,8 +95,10 @@ pub struct Metrics {
     pub(crate) trash_bytes: IntGauge,
     /// Bytes of trash that can be freed on demand.
     pub(crate) trash_ready_bytes: IntGauge,
-    /// 1 while the node refuses new shards for lack of space.
+    /// 1 while the node refuses new shards, whatever the cause.
     pub(crate) full: IntGauge,
+    /// 1 for each kind of problem that the node has.
+    pub(crate) problems: Family<NodeProblemKind, IntGauge>,
     /// Live shards.
     pub(crate) shards: IntGauge,
     /// Stripes of which this node is the first reachable holder, so that a sum over nodes counts each once.
@@ -211,7 +214,8 @@ impl Metrics {
             trash_bytes: r.gauge("node_trash_bytes", "Disk space taken by shards in the trash")?,
             trash_ready_bytes: r
                 .gauge("node_trash_ready_bytes", "Trash that can be freed on demand")?,
-            full: r.gauge("node_full", "1 while the node refuses new shards for lack of space, else 0")?,
+            full: r.gauge("node_full", "1 while the node refuses new shards, else 0; potluck_node_problem says why")?,
+            problems: r.gauges("node_problem", "1 while the node has this kind of problem, else 0")?,
             shards: r.gauge("shards", "Live shards on this node")?,
             stripes: r.gauges("stripes", "Stripes that this node is first responsible for, by health")?,
             short_stripes: r.gauges(

@@ -1,13 +1,15 @@
 //! What a node reports about itself and the cluster, to people and to Prometheus. Nothing here changes stored data.
 //!
 //! `status` describes this node, `overview` combines the statuses of all members, and `activity` keeps a history.
-//! `http` and `page` serve all three. `stale_backups` sends a notification when a vault's backups stop.
+//! `http` and `page` serve all three, and `problems` presents what is wrong with this node. `stale_backups` sends a
+//! notification when a vault's backups stop.
 
 pub(crate) mod activity;
 mod gauges;
 pub mod http;
 pub mod overview;
 pub mod page;
+mod problems;
 pub mod stale_backups;
 pub(crate) mod status;
 

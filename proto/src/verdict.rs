@@ -21,6 +21,7 @@ mod cluster;
 mod entry_points;
 mod findings;
 mod members;
+pub mod node_problems;
 mod quorums;
 mod risk;
 mod rules;

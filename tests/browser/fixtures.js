@@ -56,6 +56,7 @@ export function answers(machines, answer) {
     })),
   };
   const activity = {
+    problems: [{ kind: "damaged_shards", text: "This node has found 1 damaged shard.", unhealthy: false }],
     disk: { used_bytes: members[0].used_bytes, trash_bytes: 2 * GIB, capacity_bytes: 500 * GIB, full: false },
     scrub: { progress: 0.62, damaged: 1 }, audits: { passed: 1840, failed: 0, unanswered: 12 }, reached: "direct",
     hours: list(48, (at) => ({

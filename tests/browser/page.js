@@ -159,7 +159,9 @@ test("hostile text stays text, and an old Yes does not stay", async () => {
     (/^(label|zone|text|reason|predicate|advice|reached)$/.test(key) ? text : /_ms|_bytes/.test(key) ? 2 ** 64 : value);
   const served = await serve(attic, JSON.parse(JSON.stringify(answers(3, "yes"), lie)));
   const page = await open(served.url);
-  for (const id of ["answer", "advice", "repair", "machines", "zones", "own", "events"]) await says(page, id, HOSTILE);
+  for (const id of ["answer", "advice", "problems", "repair", "machines", "zones", "own", "events"]) {
+    await says(page, id, HOSTILE);
+  }
   assert.equal(await page.locator("main img").count(), 0);
   await inspect(page, "hostile", "light-phone");
   await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
@@ -179,7 +181,13 @@ test("hostile text stays text, and an old Yes does not stay", async () => {
 });
 
 test("two nodes are down: data cannot be read", async () => {
+  await eventually(async () => assert.equal((await attic.get("/healthz")).status, 503));
   await becomes("no");
+  await says(live, "problems", "Error: This node reaches at most half");
+  assert.match(potluck("node", "status", "--data", "attic"), /^PROBLEM +This node reaches at most half/m);
+  const metrics = await (await attic.get("/metrics")).text();
+  assert.match(metrics, /^potluck_node_problem\{kind="cut_off"\} 1$/m);
+  assert.match(metrics, /^potluck_node_problem\{kind="full"\} 0$/m);
   await inspect(live, "unreadable", "light", "dark-phone");
 });
 

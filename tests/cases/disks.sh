@@ -72,6 +72,14 @@ case_a_node_stops_without_its_disk_and_has_everything_when_that_is_back() {
     start 1
     eventually sees 1 1
     potluck check --read-data
+    mv node1/store pulled
+    eventually grep 'node1/store is gone, so this node has stopped' node1.log
+    ends 1 wait "$(<node1.pid)"
+    ends 1 potluck node run --data node1
+    mv -T pulled node1/store
+    start 1
+    eventually sees 1 1
+    potluck check --read-data
 }
 
 case_a_node_stops_when_the_file_system_of_its_folder_dies() {

@@ -2,6 +2,7 @@
 //!
 //! A *survey* is repair's periodic check of the stripes that have a shard on this node.
 
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{Code, request};
 
@@ -193,6 +194,19 @@ impl Label for Reason {
     fn position(self) -> usize {
         // A reason that this version never reports has no series of its own.
         Self::ALL.iter().position(|reason| *reason == self).unwrap_or_default()
+    }
+}
+
+impl Label for NodeProblemKind {
+    const NAME: &'static str = "kind";
+    const ALL: &'static [Self] = &Self::ALL;
+
+    fn text(self) -> &'static str {
+        self.name()
+    }
+
+    fn position(self) -> usize {
+        self as usize
     }
 }
 

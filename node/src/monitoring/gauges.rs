@@ -2,6 +2,7 @@
 //!
 //! Counters are incremented where the work happens. Gauges are instead copied from the node's current status.
 
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire;
 
@@ -12,6 +13,9 @@ use crate::metrics::label::{Direction, HeadState, PeerTrust, StoreBytes, StripeS
 /// Copies the node's status, and the statistics of its store and transport, into the metrics.
 pub(super) fn update(monitor: &Monitor, status: &wire::StatusReply) {
     let metrics = &monitor.ctx.metrics;
+    for kind in NodeProblemKind::ALL {
+        metrics.problems.with(kind).set(kind.find_in(status).is_some().into());
+    }
     update_stripes(metrics, status);
     update_head_replicas(monitor);
     let view = monitor.membership.view();

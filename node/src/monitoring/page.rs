@@ -13,6 +13,7 @@ use potluck_proto::verdict::Verdict;
 use potluck_proto::wire;
 
 use super::http::{PageSource, Report};
+use super::problems::problems_json;
 use super::{Monitor, gauges};
 use crate::network::reach;
 use crate::store::segments::recovery::ReplayProgress;
@@ -62,17 +63,7 @@ impl PageSource for NodePage {
     }
 
     fn health(&self) -> Result<(), String> {
-        let monitor = self.monitor()?;
-        if monitor.store.is_closed() {
-            return Err("nothing can be stored here any more: the log says why; a restart may help".into());
-        }
-        let view = monitor.membership.view();
-        if view.has_majority() {
-            Ok(())
-        } else {
-            let up = view.ring.nodes().iter().filter(|node| view.is_up(node)).count();
-            Err(format!("reaches only {up} of the {} nodes of the ring", view.ring.len()))
-        }
+        self.monitor()?.health()
     }
 
     fn status(&self) -> serde_json::Value {
@@ -119,6 +110,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
         "software": status.software,
         "zone": status.zone,
         "uptime_ms": status.uptime_ms,
+        "problems": problems_json(status),
         "capacity_bytes": status.capacity,
         "used_bytes": status.used,
         "trash_bytes": status.trash,

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
+use potluck_proto::verdict::node_problems::NodeProblem;
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{VAULTS_LIMIT, short_id_prefix, vault_prefix};
 use potluck_proto::wire;
@@ -199,8 +200,19 @@ impl Monitor {
         self.fill_storage(&mut status, &view);
         let counts = self.fill_survey(&mut status, &view);
         self.fill_inventory_and_repair(&mut status, &view, &counts);
-        self.fill_membership(&mut status, &view);
+        self.fill_own_membership(&mut status, &view);
+        self.fill_peers(&mut status, &view);
         status
+    }
+
+    /// Returns the problems in the node's current status. It skips the costly figures about stripes and peers, on which
+    /// no problem depends.
+    pub(crate) fn problems(&self) -> Vec<NodeProblem> {
+        let view = self.membership.view();
+        let mut status = wire::StatusReply::default();
+        self.fill_storage(&mut status, &view);
+        self.fill_own_membership(&mut status, &view);
+        NodeProblem::list(&status)
     }
 
     /// Fills in the node's capacity, and the state of its store.
@@ -229,6 +241,8 @@ impl Monitor {
             unusable: stats.unusable,
             failures: stats.failures,
             deleted: self.storage.deleted_segments.load(Ordering::Relaxed),
+            closed: self.store.is_closed(),
+            unwritable: Some(self.store.is_unwritable()),
         });
     }
 
@@ -308,19 +322,24 @@ impl Monitor {
         status.moving_shards = metrics.moving_shards.get().max(0) as u64;
     }
 
-    /// Fills in the state of this node's own membership, and what it knows about its peers.
-    fn fill_membership(&self, status: &mut wire::StatusReply, view: &View) {
+    /// Fills in the state of this node's own membership.
+    fn fill_own_membership(&self, status: &mut wire::StatusReply, view: &View) {
         status.leaving = self.own_record.is_leaving();
         status.left = self.own_record.has_left();
+        status.cut_off = Some(!view.has_majority());
+        status.clock_ahead_ms = self.membership.clocks.ahead_ms(self.membership.now());
+        // These are the addresses of any other process that runs with this node's key.
+        status.key_also_at = self.membership.rival_addresses().iter().map(ToString::to_string).collect();
+    }
+
+    /// Fills in what this node knows about its peers.
+    fn fill_peers(&self, status: &mut wire::StatusReply, view: &View) {
         status.members = view.table.members().count() as u64;
         status.members_up = view.table.members().filter(|record| view.is_up(&record.node())).count() as u64;
         status.up = view.up_on_wire();
         status.absences = self.longest_absences(view);
         status.suspect = self.peers_with_trust(Trust::Suspect);
         status.excluded = self.peers_with_trust(Trust::Excluded);
-        status.clock_ahead_ms = self.membership.clocks.ahead_ms(self.membership.now());
-        // These are the addresses of any other process that runs with this node's key.
-        status.key_also_at = self.membership.rival_addresses().iter().map(ToString::to_string).collect();
         // These are the head replicas here that cannot catch up with the others, because nodes are down.
         status.stalls = self.vaults.heads.stalls();
     }

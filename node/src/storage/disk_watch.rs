@@ -1,6 +1,6 @@
 //! The task that notices losses which no failed read would reveal. It has three jobs:
 //!
-//! - It stops the node if a disk was removed.
+//! - It stops the node if a disk was removed, or a folder of the store was deleted.
 //! - It salvages *segments*, the files of the store's log, that someone has deleted. A deleted file stays readable as
 //!   long as the store has it open.
 //! - It tells repair and the peers about lost shards.
@@ -12,6 +12,7 @@
 pub(crate) mod folders;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use super::Storage;
 use super::scrub::rewrite;
 use crate::context::{StopReason, Subsystem, sleep_unless_stopped};
 use crate::membership::own_record::Renewal;
+use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::vanished;
 use crate::store::segments::vanished::FolderWatch;
 
@@ -45,7 +47,17 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let mut failed_checks = 0;
     while sleep_unless_stopped(&mut stop, if failed_checks > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
         let open_folders = open_folders.clone();
-        if let Ok(Some(missing)) = storage.blocking(move |_| open_folders.missing()).await {
+        let mut missing = storage.blocking(move |_| open_folders.missing()).await.ok().flatten();
+        if missing.is_none()
+            && let Err(error) = salvage(&storage, &mut folder_watch, &mut logged_segments).await
+        {
+            if error.kind() == io::ErrorKind::NotFound {
+                missing = Some(storage.ctx.identity.folder.join(STORE_FOLDER));
+            } else {
+                tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
+            }
+        }
+        if let Some(missing) = missing {
             failed_checks += 1;
             if failed_checks < MAX_FAILED_CHECKS {
                 continue;
@@ -54,9 +66,6 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
             return storage.ctx.end(StopReason::FolderMissing);
         }
         failed_checks = 0;
-        if let Err(error) = salvage(&storage, &mut folder_watch, &mut logged_segments).await {
-            tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
-        }
         announce_losses(&storage, &mut announced_lineage).await;
     }
 }
@@ -76,12 +85,12 @@ async fn announce_losses(storage: &Arc<Storage>, announced_lineage: &mut bytes::
 }
 
 /// Copies what is still readable of deleted segments. `logged_segments` has those that were logged already, since a
-/// failing disk makes the same segment appear again.
+/// failing disk makes the same segment appear again. Fails with `NotFound` if the store's whole folder is gone.
 async fn salvage(
     storage: &Arc<Storage>,
     folder_watch: &mut FolderWatch,
     logged_segments: &mut BTreeSet<u64>,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     // The blocking thread needs to own the detector, and hands it back with the result.
     let mut detector = std::mem::take(folder_watch);
     let (vanished, detector) =

@@ -9,6 +9,7 @@ use potluck_net::CallError;
 use potluck_node::context::StopReason;
 use potluck_node::membership::swim::GossipIdentity;
 use potluck_node::node::Node;
+use potluck_node::store::segments::disk::Disk;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::member::MemberStatus;
 use potluck_proto::records::loss_vote::LossVote;
@@ -286,6 +287,9 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
         tokio::time::sleep(seconds(1200)).await;
         for number in 0..5 {
             assert!(is_ahead(&cluster, number, if number == WRONG { AHEAD } else { 0 }), "seed {}: {number}", seed());
+            let monitor = cluster.node(number).unwrap().monitor();
+            assert_eq!(monitor.activity_json()["problems"][0]["kind"] == "wrong_clock", number == WRONG);
+            assert_eq!(monitor.health(), Ok(()));
         }
         let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
         hear_clocks(&session).await;
@@ -581,13 +585,20 @@ fn two_with_one_key_are_noticed_and_all_is_quiet_once_one_stops() {
 }
 
 #[test]
-fn a_node_whose_folder_was_deleted_ends() {
+fn a_node_whose_folder_or_store_was_deleted_ends() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(3, 3).await.unwrap();
         let node = cluster.node(2).unwrap();
         std::fs::remove_dir_all(&node.identity().folder).unwrap();
         assert_eq!(tokio::time::timeout(seconds(120), node.failed()).await, Ok(StopReason::FolderMissing));
+
+        let node = cluster.node(1).unwrap();
+        for name in cluster.disk(1).list().unwrap() {
+            cluster.disk(1).unlink(&name).unwrap();
+        }
+        assert_eq!(tokio::time::timeout(seconds(10), node.failed()).await, Ok(StopReason::FolderMissing));
+        assert_eq!(node.missing_folder(), Some(&*node.identity().folder.join("store")));
     });
 }
 

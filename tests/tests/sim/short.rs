@@ -402,17 +402,22 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
             cluster.kill(number).await;
         }
         tells(&cluster, "cannot be read: too few pieces can be reached. The machines").await;
+        let health = |cluster: &SimCluster| cluster.node(0).unwrap().monitor().health();
+        cluster.until("it is unhealthy", seconds(60), |cluster| health(cluster).is_err()).await.unwrap();
         for number in 1..4 {
             cluster.start(number).await.unwrap();
         }
         tells(&cluster, "unreadable any more").await;
-        tells(&cluster, "majority is back").await;
+        tells(&cluster, "Resolved: this node reaches").await;
         cluster.kill(0).await;
         cluster.start(0).await.unwrap();
         cluster.fill(0);
         tells(&cluster, "This node is full").await;
+        assert_eq!(health(&cluster), Ok(()), "a full node still serves its shards");
         let told = activity(&cluster);
-        let counts = ["has started", "majority is lost", "majority is back"].map(|text| times(&cluster, text));
+        assert_eq!(told["problems"][0]["kind"], "full", "seed {}: {told:#}", seed());
+        let counts = ["has started", "This node reaches at most half", "Resolved: this node reaches"]
+            .map(|text| times(&cluster, text));
         assert_eq!(counts, [2, 1, 1], "seed {}: {told:#}", seed());
         let hours = told["hours"].as_array().unwrap();
         let received: u64 = hours.iter().map(|hour| hour["in_bytes"].as_u64().unwrap()).sum();

@@ -1,11 +1,19 @@
-//! The warnings of `cluster status`: distrusted nodes, copied keys, wrong clocks and too few zones (failure domains).
+//! The warnings of `cluster status`: distrusted nodes, the nodes' own problems, and too few zones (failure domains).
 
 use std::collections::BTreeMap;
 
 use potluck_engine::health::NodeReports;
-use potluck_engine::human;
-use potluck_proto::clocks;
 use potluck_proto::id::NodeId;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
+
+/// The problems of a node that concern the other members, and that the verdict and the tables do not explain.
+const REPORTED_PROBLEMS: [NodeProblemKind; 5] = [
+    NodeProblemKind::StoreClosed,
+    NodeProblemKind::DiskUnwritable,
+    NodeProblemKind::SegmentsDeleted,
+    NodeProblemKind::KeyInUse,
+    NodeProblemKind::WrongClock,
+];
 
 /// Returns the warnings that the nodes' reports call for.
 pub(super) fn warnings(reports: &NodeReports) -> Vec<String> {
@@ -16,20 +24,8 @@ pub(super) fn warnings(reports: &NodeReports) -> Vec<String> {
         warnings.push(format!("{node} did not prove shards that it says it holds, or is rarely up: {consequence}"));
     }
     for (node, status) in reports.replies() {
-        let node = reports.label(node);
-        if !status.key_also_at.is_empty() {
-            let other_addresses = human::name(status.key_also_at.join(", ").as_bytes());
-            warnings.push(format!(
-                "{node} ran at {other_addresses} too in the last hour, with the same key: if it still does, stop one of them, or \
-                 neither can be relied on"
-            ));
-        }
-        if let Some(skew) = clocks::describe_skew(status.clock_ahead_ms) {
-            warnings.push(format!(
-                "the clock of {node} is {skew} of the other nodes' clocks: {}",
-                clocks::WRONG_CLOCK_ADVICE
-            ));
-        }
+        let problems = REPORTED_PROBLEMS.iter().filter_map(|kind| kind.find_in(status));
+        warnings.extend(problems.map(|problem| problem.message_about(&reports.label(node))));
     }
     if reports.has_few_zones {
         let scheme = reports.scheme;

@@ -73,7 +73,7 @@ async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<
             StopReason::KeyInUse => Ok(RUNS_ELSEWHERE),
             StopReason::FolderMissing => Err(anyhow::anyhow!(
                 "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \
-                 itself; any other node must be started",
+                 itself; any other node must be started. If the folder was deleted, start the node to see how to go on",
                 node.missing_folder().unwrap_or(&node.identity().folder).display()
             )),
         },

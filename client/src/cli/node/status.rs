@@ -8,8 +8,9 @@ use potluck_node::network::reach;
 use potluck_proto::human::{Span, format_size, pluralize};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::verdict::node_problems::NodeProblem;
 use potluck_proto::verdict::shortfall::excess_message;
-use potluck_proto::{clocks, wire};
+use potluck_proto::wire;
 
 use super::{EXIT_OK, StatusArgs, connect, print};
 
@@ -42,6 +43,9 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     add_membership(&mut rows, &status, node, members.as_ref());
     add_storage(&mut rows, &status);
     add_health(&mut rows, &status);
+    for problem in NodeProblem::list(&status) {
+        rows.add("PROBLEM", problem.message());
+    }
     print(&rows.0)?;
     Ok(EXIT_OK)
 }
@@ -81,8 +85,7 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
 }
 
 fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
-    let full = if status.full { ", full: it takes no new shards" } else { "" };
-    rows.add("space", format!("{} used of {}{full}", format_size(status.used), format_size(status.capacity)));
+    rows.add("space", format!("{} used of {}", format_size(status.used), format_size(status.capacity)));
     if status.excess > 0 {
         rows.add("too much", excess_message(status.excess, status.excess_left_ms));
     }
@@ -105,20 +108,6 @@ fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
                 format_size(store.bytes)
             ),
         );
-        if store.failures > 0 {
-            rows.add(
-                "DISK",
-                format!(
-                    "{} abandoned after failed writes: check this node's disk",
-                    pluralize(store.failures, "segment", "segments")
-                ),
-            );
-        }
-        if store.gaps + store.unusable > 0 {
-            let parts = store.gaps + store.unusable;
-            let parts = pluralize(parts, "part", "parts");
-            rows.add("gaps", format!("{parts} of the log could not be read: stop the node, then 'potluck node fsck'"));
-        }
     }
 }
 
@@ -128,22 +117,6 @@ fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
         rows.add("short", shortfall.message());
     }
     rows.add("repaired", format!("{} shards, {}", status.repaired_shards, format_size(status.repaired_bytes)));
-    if status.corrupt_shards > 0 {
-        rows.add(
-            "corrupt",
-            format!("{} shards found damaged and set aside: check this node's disk", status.corrupt_shards),
-        );
-    }
-    if !status.key_also_at.is_empty() {
-        let addresses = status.key_also_at.join(", ");
-        rows.add(
-            "KEY IN USE",
-            format!("at {addresses} too, in the last hour: two machines must not run copies of one data folder"),
-        );
-    }
-    if let Some(skew) = clocks::describe_skew(status.clock_ahead_ms) {
-        rows.add("CLOCK", format!("{skew} of the other nodes' clocks: {}", clocks::WRONG_CLOCK_ADVICE));
-    }
     if status.left {
         rows.add("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use potluck_proto::human::pluralize;
 use potluck_proto::id::NodeId;
+use potluck_proto::verdict::node_problems::{NodeProblem, NodeProblemKind};
 
 use super::history::{ActivityEvent, Level};
 
@@ -15,9 +16,7 @@ const MAX_NAMED_NODES: usize = 5;
 /// The facts whose changes are events. The default is a node without trouble.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct NodeSnapshot {
-    pub(crate) is_full: bool,
-    /// The node reaches at most half of the ring.
-    pub(crate) is_cut_off: bool,
+    pub(crate) problems: BTreeMap<NodeProblemKind, NodeProblem>,
     /// The number of unreadable stripes among those that it is responsible for.
     pub(crate) unreadable_stripes: u64,
     /// Shards found damaged since its start.
@@ -111,35 +110,31 @@ impl NodeSnapshot {
         });
         // While peers are awaited, keep the earlier values of the facts that depend on them.
         if has_awaited_peers {
-            Self { is_cut_off: self.is_cut_off, unreadable_stripes: self.unreadable_stripes, ..seen }
-        } else {
-            seen
+            match self.problems.get(&NodeProblemKind::CutOff) {
+                Some(problem) => seen.problems.insert(problem.kind, problem.clone()),
+                None => seen.problems.remove(&NodeProblemKind::CutOff),
+            };
+            seen.unreadable_stripes = self.unreadable_stripes;
         }
+        seen
     }
 
     /// Returns the events since `before`, causes first. `labels` has the nodes' display names.
     pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
         let mut events = self.membership_events(before, labels);
         let mut add = |level, text: &str| events.push(ActivityEvent::new(level, text));
-        match (before.is_full, self.is_full) {
-            (false, true) => add(Level::Warn, "This node is full and takes no new data. Offer more space."),
-            (true, false) => add(Level::Info, "This node is no longer full."),
-            _ => {}
-        }
-        match (before.is_cut_off, self.is_cut_off) {
-            (false, true) => add(
-                Level::Warn,
-                "The majority is lost: this node reaches at most half of the machines. Bring them back, or fix the \
-                 network.",
-            ),
-            (true, false) => add(Level::Info, "The majority is back: this node reaches most of the machines."),
-            _ => {}
-        }
         // A growing count is reported again each time it gains a digit.
         let has_grown = |count: fn(&Self) -> u64| count(self).checked_ilog10() > count(before).checked_ilog10();
-        if has_grown(|state| state.damaged_shards) {
-            let pieces = pluralize(self.damaged_shards, "damaged piece", "damaged pieces");
-            add(Level::Warn, &format!("This node has found {pieces} of data since it started. Check its disk."));
+        for (kind, problem) in &self.problems {
+            let has_worsened = *kind == NodeProblemKind::DamagedShards && has_grown(|state| state.damaged_shards);
+            if has_worsened || !before.problems.contains_key(kind) {
+                add(Level::Warn, &problem.message());
+            }
+        }
+        for (kind, problem) in &before.problems {
+            if !self.problems.contains_key(kind) {
+                add(Level::Info, &format!("Resolved: this node {}.", problem.finding));
+            }
         }
         if has_grown(|state| state.unreadable_stripes) {
             let blocks = pluralize(self.unreadable_stripes, "block", "blocks");
@@ -199,6 +194,8 @@ fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: Verb, sta
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::wire::StatusReply;
+
     use super::Presence::{Away, LeftOrEvicted, Lost, Up};
     use super::*;
 
@@ -207,6 +204,10 @@ mod tests {
             peers: (0..).map(|at| NodeId([at; 32])).zip(peers.iter().copied()).collect(),
             ..NodeSnapshot::default()
         }
+    }
+
+    fn problems(status: &StatusReply) -> BTreeMap<NodeProblemKind, NodeProblem> {
+        NodeProblem::list(status).into_iter().map(|problem| (problem.kind, problem)).collect()
     }
 
     /// Takes one step, and checks that each event has its part of `expected`.
@@ -222,17 +223,18 @@ mod tests {
 
     #[test]
     fn a_start_raises_no_alarm_until_the_others_had_time_to_answer() {
-        let alone = NodeSnapshot { is_cut_off: true, unreadable_stripes: 3, ..seeing(&[Away, Away, LeftOrEvicted]) };
+        let problems = problems(&StatusReply { cut_off: Some(true), ..StatusReply::default() });
+        let alone = NodeSnapshot { problems, unreadable_stripes: 3, ..seeing(&[Away, Away, LeftOrEvicted]) };
         let state = &mut alone.clone().at_start();
         step(state, &alone, true, &[]);
         step(&mut state.clone(), &seeing(&[Up, Up, LeftOrEvicted]), true, &[]);
-        step(state, &alone, false, &["n0 and n1 are away.", "majority is lost", "reached. The machines n0 and n1"]);
+        step(state, &alone, false, &["n0 and n1 are away.", "at most half", "reached. The machines n0 and n1"]);
         step(state, &alone, false, &[]);
         step(
             state,
             &seeing(&[Up, Lost, LeftOrEvicted]),
             false,
-            &["n0 is back", "n1 is declared", "is back:", "any more"],
+            &["n0 is back", "n1 is declared", "Resolved: this node reaches", "any more"],
         );
     }
 
@@ -241,14 +243,14 @@ mod tests {
         let state = &mut seeing(&[]);
         step(state, &seeing(&[Away; 9]), false, &[]);
         step(state, &seeing(&[Up; 9]), false, &["The machines n0, n1, n2, n3, n4 and 4 more have joined."]);
-        let bad = |count| NodeSnapshot {
-            is_full: true,
+        let bad = |count, full| NodeSnapshot {
+            problems: problems(&StatusReply { full, corrupt_shards: count, ..StatusReply::default() }),
             damaged_shards: count,
             unreadable_stripes: count,
             ..seeing(&[Up; 9])
         };
-        step(state, &bad(1), false, &["is full", "1 damaged piece of", "damaged or gone"]);
-        step(state, &bad(9), false, &[]);
-        step(state, &NodeSnapshot { is_full: false, ..bad(10) }, false, &["no longer full", "10 damaged", "10 blocks"]);
+        step(state, &bad(1, true), false, &["1 damaged shard", "is full", "damaged or gone"]);
+        step(state, &bad(9, true), false, &[]);
+        step(state, &bad(10, false), false, &["10 damaged", "Resolved: this node is full", "10 blocks"]);
     }
 }

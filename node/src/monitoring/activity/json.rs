@@ -6,12 +6,14 @@ use serde_json::{Value, json};
 
 use crate::metrics::label::AuditResult;
 use crate::monitoring::Monitor;
+use crate::monitoring::problems::problems_json;
 use crate::network::reach;
 use crate::store::segments::scrub::ScrubCursor;
 use crate::store::segments::table::SegmentStats;
 
 impl Monitor {
-    /// Returns this node's disk usage, hourly figures and events. Damage and audits are counted since its start.
+    /// Returns this node's problems, disk usage, hourly figures and events. Damage and audits are counted since its
+    /// start.
     #[must_use]
     pub fn activity_json(&self) -> Value {
         let status = self.status();
@@ -21,6 +23,7 @@ impl Monitor {
         let history = self.activity.history();
         let events = history.events().map(|(time, it)| json!({ "time_ms": time, "level": it.level, "text": it.text }));
         json!({
+            "problems": problems_json(&status),
             "disk": {
                 "used_bytes": status.used,
                 "trash_bytes": status.trash,

@@ -84,8 +84,7 @@ fn sample(monitor: &Monitor) -> NodeSnapshot {
     };
     let unreadable_stripes = monitor.repair.last_survey.lock().as_ref().map_or(0, |survey| survey.counts.unreadable);
     NodeSnapshot {
-        is_full: monitor.store.is_full(),
-        is_cut_off: !view.has_majority() && !monitor.own_record.has_left(),
+        problems: monitor.problems().into_iter().map(|problem| (problem.kind, problem)).collect(),
         unreadable_stripes,
         damaged_shards: monitor.store.lost_count(),
         peers: peers.map(|node| (node, presence(node))).collect(),

@@ -178,11 +178,18 @@ function drawZones({ members }) {
   ]);
 }
 
+function drawProblems({ problems }) {
+  const line = ({ text, unhealthy }) =>
+    el("p", unhealthy ? el("strong.error", "Error: ") : el("strong.warn", "Warning: "), text);
+  byId("problems").hidden = problems.length === 0;
+  put("problems", el("h2", "Problems of this node"), problems.map(line));
+}
+
 function drawOwn({ disk, scrub, audits, reached }) {
   const fact = (title, ...content) => el("div", el("dt", title), el("dd", content));
   const faults = (number, text) => (number > 0 ? el("strong.warn", text) : text);
   put("own",
-    fact("Disk", disk.full && el("strong.full", "Full. "), `${size(disk.used_bytes)} of ${size(disk.capacity_bytes)}`,
+    fact("Disk", `${size(disk.used_bytes)} of ${size(disk.capacity_bytes)}`,
       bar(disk.used_bytes, disk.capacity_bytes, disk.full ? "full" : ""),
       el("small", `${size(disk.trash_bytes)} in the trash`)),
     fact("Scrub: rereads its own disk",
@@ -222,6 +229,6 @@ function drawAll(cluster, activity) {
   put("where", `Cluster ${short(cluster.cluster)}, seen from `, el("bdi", label));
   drawVerdict(cluster.verdict, cluster.headline);
   for (const draw of [drawBears, drawRepair, drawRoom, drawMachines, drawZones]) draw(cluster);
-  for (const draw of [drawOwn, drawHours, drawEvents]) draw(activity);
+  for (const draw of [drawProblems, drawOwn, drawHours, drawEvents]) draw(activity);
   byId("details").hidden = false;
 }

@@ -139,6 +139,8 @@ pub(crate) struct Log {
     shortest_failed_len: AtomicU64,
     /// Whether the last segment could not be created because too many files were open.
     is_out_of_files: AtomicBool,
+    /// Whether the last failure to create a segment had another cause than a full disk.
+    was_disk_at_fault: AtomicBool,
 }
 
 /// Locks a mutex, even if a thread has panicked while holding it.
@@ -170,6 +172,7 @@ impl Log {
             bytes_left: AtomicU64::new(0),
             shortest_failed_len: AtomicU64::new(0),
             is_out_of_files: AtomicBool::new(false),
+            was_disk_at_fault: AtomicBool::new(false),
         }
     }
 
@@ -197,6 +200,17 @@ impl Log {
         self.is_out_of_files.load(Ordering::Acquire)
     }
 
+    /// Returns whether segments cannot be created, for another reason than a full disk.
+    pub(super) fn is_disk_faulty(&self) -> bool {
+        self.cannot_create_segments() && self.was_disk_at_fault.load(Ordering::Acquire)
+    }
+
+    /// Classifies a failure to create a file. Later, a disk that was merely full may have space again.
+    fn note_cause(&self, error: &io::Error) {
+        let is_disk_full = AppendError::from_io(error) == AppendError::Full && !self.has_space_for_spare();
+        self.was_disk_at_fault.store(!is_disk_full, Ordering::Release);
+    }
+
     /// Probes whether segments can be created again. Blocks on the disk.
     pub(crate) fn probe_disk(&self) {
         let failed_len = self.shortest_failed_len.load(Ordering::Acquire);
@@ -215,7 +229,10 @@ impl Log {
         let _ = self.disk.unlink(PROBE_FILE);
         match result {
             Ok(()) => self.note_creation_works(failed_len),
-            Err(error) => tracing::debug!(%error, "still cannot create a segment"),
+            Err(error) => {
+                tracing::debug!(%error, "still cannot create a segment");
+                self.note_cause(&error);
+            }
         }
     }
 

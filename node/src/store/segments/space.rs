@@ -383,6 +383,13 @@ impl SegmentStore {
         !self.can_accept(full_threshold(self.capacity().min(space.total)))
     }
 
+    /// Returns whether puts are refused because of the disk, and not for lack of space: it does not answer, or no
+    /// segment can be created on it.
+    #[must_use]
+    pub(crate) fn is_unwritable(&self) -> bool {
+        self.log.is_disk_faulty() || self.disk.space().is_err()
+    }
+
     /// Returns whether a tenth of the capacity stays free after a put of `bytes`, so that the store can afford a shard
     /// that it does not have to take.
     pub(crate) fn can_spare(&self, bytes: u64) -> bool {

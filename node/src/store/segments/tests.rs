@@ -565,7 +565,7 @@ fn a_disk_that_others_have_filled_accepts_small_records() {
     let free = disk.space().unwrap().free;
     let _others = disk.create("others", free - (1 << 20)).unwrap();
     let store = open(&disk);
-    assert!(store.is_full() && disk.space().unwrap().free < 2 << 20);
+    assert!(store.is_full() && !store.is_unwritable() && disk.space().unwrap().free < 2 << 20);
     assert_eq!(store.log.bytes_left(), 0);
     assert_eq!(store.compact().unwrap(), None, "too little is dead");
     assert!(store.delete(gone, 9).unwrap());
@@ -637,13 +637,13 @@ fn a_disk_counts_as_full_while_it_cannot_create_a_segment() {
     disk.set_faults(Faults { names: 1.0, ..Faults::default() });
     for index in [0, 1] {
         assert!(matches!(put(&store, &stripe, index), Err(StoreError::Full)));
-        assert!(store.is_full());
+        assert!(store.is_full() && store.is_unwritable());
         assert_eq!(store.compact().unwrap(), None);
     }
     disk.set_faults(Faults::default());
     assert!(store.is_full(), "nobody has tried it");
     assert_eq!(store.compact().unwrap(), None);
-    assert!(!store.is_full() && put(&store, &stripe, 0).unwrap());
+    assert!(!store.is_full() && !store.is_unwritable() && put(&store, &stripe, 0).unwrap());
     assert!(disk.list().unwrap().iter().all(|name| name != "trial"));
 }
 

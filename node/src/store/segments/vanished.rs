@@ -4,8 +4,8 @@
 //! A deleted file stays readable while it is open, so the store would go on serving it until the next start. Its
 //! records are copied to a new segment instead. The shards of a file that was not open are lost.
 //!
-//! If the whole folder is gone, its disk may only be unmounted. Then nothing is copied or forgotten, and all shards
-//! count as unreadable. This module never unlinks anything.
+//! If the whole folder is gone, its disk may only be unmounted. Then nothing is copied or forgotten, and the node
+//! stops. This module never unlinks anything.
 //!
 //! After a loss the store's *lineage* is renewed. That is an id whose change makes peers ask again which shards this
 //! node holds. The nonce for that is the number of losses since startup, so a lineage may recur after a restart. That
@@ -15,17 +15,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::time::SystemTime;
 
+use super::SegmentStore;
 use super::compaction::copying::RecordCopier;
 use super::compaction::{CompactError, Compactor};
 use super::format::RecordKind;
 use super::log::{lock, segment_name, segment_number};
-use super::losses::quarantine::Quarantine;
 use super::recovery::STORE_NAME;
 use super::table::RecordKey;
-use super::{SegmentStore, readable_entry};
-use crate::store::ShardKey;
 
-/// How many stripes or records are processed together.
+/// How many records are processed together.
 const BATCH_SIZE: usize = 1024;
 
 /// While the folders' modification times are unchanged, a store lists them less often the larger it is. With 30,000
@@ -80,8 +78,10 @@ pub(crate) struct Salvaged {
 }
 
 impl SegmentStore {
-    /// Returns the segments that are in the table but no longer in the folder, and stops writing to such a segment. If
-    /// the folder itself is gone, marks their shards as unreadable instead, and returns none.
+    /// Returns the segments that are in the table but no longer in the folder, and stops writing to such a segment.
+    ///
+    /// # Errors
+    /// `NotFound` if the folder itself is gone or was emptied.
     pub fn detect_vanished(&self) -> io::Result<Vec<u64>> {
         // Lock out compaction, which unlinks a segment before the table forgets it. New segments cause no such race,
         // since they are created before the table lists them.
@@ -102,38 +102,9 @@ impl SegmentStore {
         }
         // Without the file that holds the store's id, the whole folder is gone.
         if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
-            mark_shards_unreadable(self, &std::mem::take(&mut segments));
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the store's folder is gone"));
         }
         Ok(segments)
-    }
-}
-
-/// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
-fn mark_shards_unreadable(store: &SegmentStore, segments: &[u64]) {
-    for segment in segments {
-        store.reader.files.forget(*segment);
-    }
-    let lost_before = store.lost_count();
-    let mut after = None;
-    loop {
-        let stripes = store.stripes(after, BATCH_SIZE);
-        let Some(last) = stripes.last() else { break };
-        after = Some(*last);
-        for stripe in stripes {
-            for shard in store.shards_of(&stripe) {
-                let key = ShardKey { stripe, index: shard.index };
-                if let Some(entry) = readable_entry(store, &key)
-                    && segments.binary_search(&entry.location.segment).is_ok()
-                {
-                    Quarantine::new(store).mark_unreadable(key, entry.location);
-                }
-            }
-        }
-    }
-    if store.lost_count() > lost_before {
-        tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
-        // The count has grown, so it serves as a nonce that is not 0.
-        store.renew_lineage(store.lost_count());
     }
 }
 

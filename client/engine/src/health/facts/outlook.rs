@@ -11,6 +11,7 @@ use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::time_units::DAY_MS;
 use potluck_proto::verdict::MemberState;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::wire::StatusReply;
 
 use super::reports::NodeReports;
@@ -121,13 +122,6 @@ pub(crate) struct FailingDisk {
     pub(crate) is_own: bool,
 }
 
-/// A node reports `full` whenever it accepts no data. Write failures while less than 90 % of its capacity is used
-/// indicate a failing disk.
-fn has_failing_disk(status: &StatusReply) -> bool {
-    let has_space = status.used.saturating_add(status.trash) < status.capacity / 10 * 9;
-    status.full && has_space && status.store.as_ref().is_some_and(|store| store.failures > 0)
-}
-
 /// An alternative erasure coding scheme that the cluster could switch to.
 #[derive(Debug)]
 pub(crate) struct SchemeOffer {
@@ -224,7 +218,8 @@ impl MemberView<'_> {
     }
 
     fn failing_disks(&self) -> Vec<FailingDisk> {
-        let replies = self.reports.replies().filter(|(_, status)| has_failing_disk(status));
+        let replies =
+            self.reports.replies().filter(|(_, status)| NodeProblemKind::DiskUnwritable.find_in(status).is_some());
         replies
             .map(|(node, _)| FailingDisk { names: NodeNames::of(self.reports, node), is_own: self.is_own(&node) })
             .collect()

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::store::ShardState;
 use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::table::Readability;
 use crate::store::segments::tests::{key, options, put, stripe};
+use crate::store::{ShardKey, ShardState};
 
 #[test]
 fn open_segments_are_salvaged_and_the_others_are_lost() {
@@ -59,15 +59,11 @@ fn a_folder_that_is_away_for_a_while_loses_nothing() {
     let names = disk.list().unwrap();
     let lineage = store.lineage();
     names.iter().for_each(|name| disk.rename(name, &format!("away-{name}")).unwrap());
-    assert!(store.detect_vanished().unwrap().is_empty());
-    assert!(
-        store.usage().shards == 0
-            && store.lineage() != lineage
-            && Quarantine::new(&store).retry_unreadable().is_empty()
-    );
+    assert_eq!(store.detect_vanished().unwrap_err().kind(), io::ErrorKind::NotFound);
     names.iter().for_each(|name| disk.rename(&format!("away-{name}"), name).unwrap());
     assert_eq!(salvage(&store, 1), Salvaged::default());
-    assert_eq!((Quarantine::new(&store).retry_unreadable().len(), disk.list().unwrap()), (9, names));
+    assert!(store.detect_vanished().unwrap().is_empty());
+    assert_eq!((store.usage().shards, store.lineage(), disk.list().unwrap()), (9, lineage, names));
 }
 
 #[test]
