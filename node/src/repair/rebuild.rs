@@ -73,10 +73,13 @@ pub(super) fn transfer_timeout(bytes: usize) -> Duration {
     CALL_TIMEOUT + time_for_payload
 }
 
-/// Nodes that failed to answer during one batch of repairs. They are tried last, so that one cannot hold up every
+/// How long a node counts as slow. That is several transfer timeouts, so that trying it again costs little.
+const SLOW_NODE_EXPIRY: Duration = Duration::from_secs(600);
+
+/// The members that have recently failed to answer, and when. They are tried last, so that one cannot hold up every
 /// stripe.
 #[derive(Default)]
-struct SlowNodes(Mutex<BTreeSet<NodeId>>);
+struct SlowNodes(Mutex<BTreeMap<NodeId, Instant>>);
 
 impl SlowNodes {
     /// Adds `node` if the error is a timeout or the node is unreachable.
@@ -87,29 +90,17 @@ impl SlowNodes {
     }
 
     fn add(&self, node: NodeId) {
-        self.0.lock().insert(node);
+        self.0.lock().insert(node, Instant::now());
     }
 
     fn contains(&self, node: &NodeId) -> bool {
-        self.0.lock().contains(node)
-    }
-}
-
-/// The plans of one assessment, and the slow nodes that their repairs encounter.
-pub(super) struct RepairBatch {
-    pub(super) assessed: AssessedBatch,
-    slow: SlowNodes,
-}
-
-impl RepairBatch {
-    pub(super) fn new(assessed: AssessedBatch) -> Self {
-        Self { assessed, slow: SlowNodes::default() }
+        self.0.lock().get(node).is_some_and(|failed_at| failed_at.elapsed() < SLOW_NODE_EXPIRY)
     }
 }
 
 /// Asks for the repair of one stripe of a batch.
 pub(super) struct RepairOrder {
-    pub(super) batch: Arc<RepairBatch>,
+    pub(super) batch: Arc<AssessedBatch>,
     pub(super) stripe: StripeId,
     pub(super) plan: RepairPlan,
     pub(super) if_reserved: IfReserved,
@@ -120,7 +111,7 @@ pub(super) struct RepairOrder {
 
 /// The outcome of a `RepairOrder`.
 pub(super) struct RepairResult {
-    pub(super) batch: Arc<RepairBatch>,
+    pub(super) batch: Arc<AssessedBatch>,
     pub(super) stripe: StripeId,
     pub(super) outcome: RepairOutcome,
     /// The nodes that have gained shards.
@@ -134,13 +125,14 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
     let fetch_slots = &Semaphore::new(TRANSFER_SLOTS);
     let placement_slots = &Semaphore::new(TRANSFER_SLOTS);
     let permits_by_target = &Mutex::default();
+    let slow_nodes = &SlowNodes::default();
     let carry_out_one = |RepairOrder { batch, stripe, plan, if_reserved, fetching, done }| async move {
-        let RepairBatch { assessed, slow } = &*batch;
+        let assessed: &AssessedBatch = &batch;
         let stripe_repair = StripeRepair {
             repair,
             view: &assessed.view,
             batch: assessed,
-            slow_nodes: slow,
+            slow_nodes,
             if_reserved,
             fetching: Mutex::new(Some(fetching)),
             memory_slots,
@@ -459,4 +451,22 @@ pub(crate) async fn take_from_trash(
         return false;
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_counts_as_slow_until_its_latest_failure_expires() {
+        let slow_nodes = SlowNodes::default();
+        let node = NodeId([1; 32]);
+        for _ in 0..2 {
+            slow_nodes.add(node);
+            tokio::time::advance(SLOW_NODE_EXPIRY * 3 / 4).await;
+            assert!(slow_nodes.contains(&node));
+        }
+        tokio::time::advance(SLOW_NODE_EXPIRY / 2).await;
+        assert!(!slow_nodes.contains(&node));
+    }
 }

@@ -22,7 +22,7 @@ use crate::repair::policy::ledger::RepairOutcome;
 use crate::repair::policy::plan::RepairStep;
 use crate::repair::policy::queue::{BatchLimit, MAX_BATCH, QueuedRepair};
 use crate::repair::policy::sharing::IfReserved;
-use crate::repair::rebuild::{MAX_CONCURRENT_STRIPES, RepairBatch, RepairOrder, RepairResult};
+use crate::repair::rebuild::{MAX_CONCURRENT_STRIPES, RepairOrder, RepairResult};
 use crate::repair::{Repair, notify};
 
 /// One round repairs as much as the background budget and the uplink allow in this time, and at least one stripe.
@@ -161,11 +161,11 @@ impl Survey<'_> {
             self.running.measure_from_now(repair);
         }
         let stripes = Vec::from_iter(due.iter().map(|queued| queued.stripe));
-        let batch = Arc::new(RepairBatch::new(self.assess(&stripes, AssessmentCause::Repair).await));
+        let batch = Arc::new(self.assess(&stripes, AssessmentCause::Repair).await);
         // Shards that are not on their homes are left to the next pass over all stripes.
-        self.mark_misplaced(&batch.assessed);
+        self.mark_misplaced(&batch);
         // Keep the queue's order. It differs between nodes, so they seldom want the same stripe at once.
-        let mut plans = BTreeMap::from_iter(batch.assessed.plans.clone());
+        let mut plans = BTreeMap::from_iter(batch.plans.clone());
         for queued in due {
             let stripe = queued.stripe;
             let Some(plan) = plans.remove(&stripe) else { continue };
@@ -205,9 +205,8 @@ impl Survey<'_> {
         }
         // The gauge has the stripes that lack shards and that this node is responsible for.
         repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
-        let changes = Vec::from_iter(
-            finished.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed_nodes.clone())),
-        );
+        let changes =
+            Vec::from_iter(finished.iter().map(|result| (&*result.batch, result.stripe, result.changed_nodes.clone())));
         notify::announce_moves_of_batches(repair, &mut self.ledger, changes).await;
         self.publish_progress_if_due();
         self.running.record_speed(repair, bytes);
@@ -228,10 +227,10 @@ impl Survey<'_> {
         if outcome != RepairOutcome::Repaired {
             return 0;
         }
-        let Some((_, plan)) = batch.assessed.plans.iter().find(|(planned, _)| *planned == stripe) else { return 0 };
+        let Some((_, plan)) = batch.plans.iter().find(|(planned, _)| *planned == stripe) else { return 0 };
         // Taking shards out of the trash moves no bytes.
         let has_rebuilt = plan.steps.iter().any(|step| matches!(step, RepairStep::Rebuild { .. }));
-        if has_rebuilt { repair_cost(&batch.assessed.stripes[&stripe], plan.steps.len()) } else { 0 }
+        if has_rebuilt { repair_cost(&batch.stripes[&stripe], plan.steps.len()) } else { 0 }
     }
 
     /// Runs a round of repairs now and then. Rebalancing calls this between its moves, which can take hours in total.
