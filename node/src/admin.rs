@@ -81,7 +81,7 @@ pub enum Reply {
 }
 
 /// Resolves a node's name, or a prefix of its id, as a person has typed it. Of several nodes with that name, takes the
-/// only absent one.
+/// only absent one if the others may be its replacements.
 pub fn find_absent_node(table: &MemberTable, typed: &str, is_up: impl Fn(&NodeId) -> bool) -> Result<NodeId, String> {
     let selector = typed.parse::<selector::NodeSelector>().map_err(|error| error.to_string())?;
     match selector.full_id() {

@@ -88,8 +88,8 @@ pub(crate) enum NodeCommand {
     Confirm(trust::ConfirmArgs),
     /// Remove a node from the cluster permanently, and list those that it has admitted (on the founding node)
     Evict(TargetNodeArgs),
-    /// Declare a node and its data lost (on the founding node, or on the other machine of two). Of several nodes with
-    /// the given name, this takes the one that is away
+    /// Declare a node and its data lost (on the founding node, or on the other machine of two). If a node was set
+    /// up anew under its old name, the name selects the one that is away
     Lost(TargetNodeArgs),
     /// List the cluster's vaults with their quotas and their usage on this node, or end a vault
     Vaults(vaults::VaultsArgs),
@@ -220,7 +220,7 @@ async fn find_node(admin_client: &AdminClient, selector: &NodeSelector) -> anyho
 }
 
 /// Like `find_node`, for a command that applies only to an absent node. Of several nodes with the given name, takes the
-/// only absent one, and says so.
+/// only absent one if the others may be its replacements, and says so.
 async fn find_absent_node(admin_client: &AdminClient, selector: &NodeSelector) -> anyhow::Result<NodeId> {
     let error = match find_node(admin_client, selector).await {
         Ok(node) => return Ok(node),

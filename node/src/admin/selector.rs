@@ -115,8 +115,8 @@ impl NodeSelector {
         Err(NodeSelectorError::Ambiguous { digits: self.clone(), nodes: nodes.collect() })
     }
 
-    /// Like `find`, for a command that applies only to an absent node. If several current nodes have this name and only
-    /// one of them is absent, returns that one.
+    /// Like `find`, for a command that applies only to an absent node. If several current nodes have this name, returns
+    /// the only absent one, provided that each of the others may be its replacement.
     pub fn find_absent(
         &self,
         table: &MemberTable,
@@ -126,8 +126,10 @@ impl NodeSelector {
         let absent = Vec::from_iter(named.iter().filter(|node| !is_up(node)));
         // A name that is also the start of some node's id stays ambiguous.
         let is_id_prefix = table.records().any(|record| self.is_prefix_of(record.node()));
+        // Namesakes in different zones are different machines, and the user may mean the one that is up.
+        let is_replaced = |old: &NodeId| named.iter().all(|new| new == old || table.names().may_replace(new, old));
         match absent[..] {
-            [node] if !is_id_prefix => Ok(*node),
+            [node] if !is_id_prefix && is_replaced(node) => Ok(*node),
             _ => self.find(table, is_up),
         }
     }
@@ -158,7 +160,8 @@ mod tests {
         let mut ids = Vec::new();
         for seed in 2..40_u8 {
             let key = SecretKey::from_seed(&[seed; 32]);
-            let cert = MemberCert::issue(&cluster, key.public().into(), "attic", 0, 0);
+            let zone = if seed == 6 { "cellar" } else { "attic" };
+            let cert = MemberCert::issue(&cluster, key.public().into(), zone, 0, seed.into());
             let record = MemberRecord {
                 cert,
                 generation: 1,
@@ -180,7 +183,7 @@ mod tests {
         }
         let of_member = "attic".parse::<NodeSelector>().unwrap().find(&table, |_| true).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
-        for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
+        for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin"), (5, "pi"), (6, "pi")] {
             let advertisement = Advertisement { display_name: name.parse().ok(), ..Advertisement::default() };
             table.add_advertisement(advertisement.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
@@ -195,6 +198,10 @@ mod tests {
         assert_eq!(twin.find_absent(&table, |_| true), Err(error));
         let both_away = twin.find_absent(&table, |_| false).unwrap_err().to_string();
         assert_eq!(both_away.matches("(zone attic, away)").count(), 2, "{both_away}");
+        // An older node replaces no newer one, and neither does a node in another zone.
+        assert!(twin.find_absent(&table, |node| *node != ids[2]).is_err());
+        let two_zones = NodeSelector("pi".into()).find_absent(&table, |node| *node != ids[3]).unwrap_err().to_string();
+        assert!(two_zones.contains("(zone attic, away)") && two_zones.contains("(zone cellar, up)"), "{two_zones}");
         let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));
         let nobody =
             nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();

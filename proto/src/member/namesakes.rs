@@ -53,6 +53,15 @@ impl NodeNames<'_> {
         };
         self.table.members().filter(|record| !is_up(&record.node())).filter_map(offer_for).collect()
     }
+
+    /// Returns whether `namesake` may be the replacement of `absent`, judging by their zones and times of admission.
+    #[must_use]
+    pub fn may_replace(self, namesake: &NodeId, absent: &NodeId) -> bool {
+        match (self.table.record(namesake), self.table.record(absent)) {
+            (Some(namesake), Some(absent)) => may_replace(namesake, absent),
+            _ => false,
+        }
+    }
 }
 
 /// Returns whether `namesake` was admitted after `absent`, and may be in the same place. Names default to host names,
