@@ -53,6 +53,10 @@ enum Concurrency {
 /// The upper limit of a repair's estimated time. A repair that took longer was probably paused.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 
+/// The most time that a repair expects to wait for its sources, whatever rates and backlogs they report. It is about
+/// the deadline for fetching a large shard. A node that expects to be slow waits long before it overtakes a dead one.
+const MAX_EXPECTED_FETCH_TIME: Duration = Duration::from_secs(120);
+
 /// The speeds of this node's uplink, and of the nodes that repair fetches from.
 pub(crate) struct RepairLinks {
     pub(crate) uplink: OwnUplink,
@@ -171,7 +175,7 @@ impl RepairLinks {
 
     /// Returns how long this repair would take. That is longer than usual if it needs a slow or busy source.
     pub(crate) fn expected_time(&self, repair: &SharedRepair, now: Instant) -> Duration {
-        self.repair_time(repair.shard_len).max(self.fetch_time(repair, now)).min(MAX_REPAIR_TIME)
+        self.repair_time(repair.shard_len).max(self.fetch_time(repair, now).min(MAX_EXPECTED_FETCH_TIME))
     }
 
     /// Records a finished repair. The estimate falls at once but rises slowly, since a quick repair shows what an idle
@@ -250,9 +254,9 @@ mod tests {
         let busy = NodeId([1; 32]);
         let mut links = RepairLinks::new(now);
         links.record_report(busy, UplinkReport { rate: Some(1), backlog: Duration::from_millis(u32::MAX.into()) });
-        let time = |peers| links.expected_time(&SharedRepair { shard_len: u32::MAX / 100, k: 2, peers }, now);
-        assert_eq!(time(vec![busy]), MAX_REPAIR_TIME);
-        assert_eq!(time(vec![busy, NodeId([2; 32])]), links.repair_time(u32::MAX / 100));
+        let time = |peers| links.expected_time(&SharedRepair { shard_len: 7_000_000, k: 2, peers }, now);
+        assert_eq!(time(vec![busy]), MAX_EXPECTED_FETCH_TIME);
+        assert_eq!(time(vec![busy, NodeId([2; 32])]), links.repair_time(7_000_000));
     }
 
     #[test]

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use potluck_proto::placement::link_estimate::ASSUMED_UPLINK_RATE;
 
+/// A first measurement below this many bytes per second is blamed on the receiver. A shard of 1 MiB would miss its
+/// deadline at that rate.
+const MIN_PLAUSIBLE_RATE: u64 = 16 << 10;
+
 /// What a node says about its uplink. Nodes before 0.7 say nothing, which gives the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct UplinkReport {
@@ -29,13 +33,16 @@ impl OwnUplink {
     /// Records that the node has sent `bytes`, to all peers together, while it was sending a rebuilt shard.
     ///
     /// The uplink carries at least that much, so the rate rises at once. It falls by at most half, because the shard's
-    /// receiver may have been the bottleneck.
+    /// receiver may have been the bottleneck. A first measurement replaces the assumed rate, so that a slow node learns
+    /// its rate at once, unless the receiver has stalled.
     pub(crate) fn record(&mut self, bytes: u64, took: Duration) {
         if took.is_zero() {
             return;
         }
         let rate = (bytes as f64 / took.as_secs_f64()) as u64;
-        self.measured_rate = Some(rate.max(self.measured_rate.unwrap_or(0) / 2).max(1));
+        let replaces_assumption = self.measured_rate.is_none() && rate >= MIN_PLAUSIBLE_RATE;
+        let floor = if replaces_assumption { 0 } else { self.rate() / 2 };
+        self.measured_rate = Some(rate.max(floor).max(1));
     }
 
     /// Returns bytes per second. Before any measurement, that is a typical home uplink's rate.
@@ -73,6 +80,17 @@ mod tests {
         assert_eq!(rates, [100_000, 4_000_000, 2_000_000, 3_000_000]);
         uplink.pending_bytes = 6_000_000;
         assert_eq!(uplink.report(), UplinkReport { rate: Some(3_000_000), backlog: Duration::from_secs(2) });
+    }
+
+    #[test]
+    fn a_first_measurement_tells_a_dead_receiver_from_a_slow_uplink() {
+        for (bytes, expected_rate) in
+            [(0, ASSUMED_UPLINK_RATE / 2), (3_000, ASSUMED_UPLINK_RATE / 2), (250_000, 125_000)]
+        {
+            let mut uplink = OwnUplink::default();
+            uplink.record(bytes, Duration::from_secs(2));
+            assert_eq!(uplink.rate(), expected_rate);
+        }
     }
 
     #[test]
