@@ -6,7 +6,7 @@
 //! The addresses are ordered like this: the machine's address in a VPN, if the members meet only there; its own IPv4
 //! and IPv6 addresses; and the addresses that peers report. A typical list is 192.168.1.2, 2001:db8::2, and then the
 //! router's 203.0.113.7. A machine's own addresses are those of its default routes. Without one for IPv4, the addresses
-//! of its interfaces follow them.
+//! of its interfaces come last, since peers may be unable to reach those that they do not report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -77,12 +77,8 @@ impl PublicAddresses {
         // The default route has already selected the best IPv6 address, if there is such a route.
         interface_ips.retain(|ip| ip.is_ipv4() || (listening.is_ipv6() && own_ipv6.is_none()));
         interface_ips.truncate(MAX_INTERFACE_ADDRESSES);
-        let ips = merge_addresses(
-            own_ipv4,
-            own_ipv6,
-            interface_ips,
-            with_last_router_address(self.agreed_ips(peer_count), last_published),
-        );
+        let reported = with_last_router_address(self.agreed_ips(peer_count), last_published, &interface_ips);
+        let ips = merge_addresses(own_ipv4, own_ipv6, interface_ips, reported);
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
     }
 }
@@ -94,9 +90,14 @@ pub(crate) fn routers_address(addresses: &[SocketAddr]) -> Option<IpAddr> {
 }
 
 /// Adds the router's last known address if no peer reports one, as happens just after a start or over IPv6.
-fn with_last_router_address(mut reported: Vec<IpAddr>, last_published: &[SocketAddr]) -> Vec<IpAddr> {
+fn with_last_router_address(
+    mut reported: Vec<IpAddr>,
+    last_published: &[SocketAddr],
+    interface_ips: &[IpAddr],
+) -> Vec<IpAddr> {
     if !reported.iter().any(|ip| is_global_ipv4(*ip)) {
-        reported.extend(routers_address(last_published));
+        // An interface's public address is not a router's. It would move to the front, and reorder the list each time.
+        reported.extend(routers_address(last_published).filter(|ip| !interface_ips.contains(ip)));
         reported.sort_unstable();
     }
     reported
@@ -109,13 +110,14 @@ fn with_last_router_address(mut reported: Vec<IpAddr>, last_published: &[SocketA
 fn merge_addresses(
     own_ipv4: Option<IpAddr>,
     own_ipv6: Option<IpAddr>,
-    interface_ips: Vec<IpAddr>,
+    mut interface_ips: Vec<IpAddr>,
     mut reported: Vec<IpAddr>,
 ) -> Vec<IpAddr> {
-    reported.retain(|ip| !interface_ips.contains(ip) && adds_information(*ip, own_ipv4, own_ipv6));
+    reported.retain(|ip| adds_information(*ip, own_ipv4, own_ipv6));
+    interface_ips.retain(|ip| !reported.contains(ip));
     let vpn_ip = take_vpn_address(&mut reported, own_ipv4);
     let ips: Vec<IpAddr> =
-        vpn_ip.into_iter().chain(own_ipv4).chain(own_ipv6).chain(interface_ips).chain(reported).collect();
+        vpn_ip.into_iter().chain(own_ipv4).chain(own_ipv6).chain(reported).chain(interface_ips).collect();
     if ips.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { ips }
 }
 
@@ -165,7 +167,7 @@ mod tests {
             assert_eq!(merge_addresses(ipv4.parse().ok(), ipv6.parse().ok(), vec![], ips(reported)), ips(expected));
         }
         let without_route = merge_addresses(None, None, ips("10.7.0.1 10.8.0.1"), ips("10.8.0.1 10.9.0.1"));
-        assert_eq!(without_route, ips("10.7.0.1 10.8.0.1 10.9.0.1"));
+        assert_eq!(without_route, ips("10.8.0.1 10.9.0.1 10.7.0.1"));
     }
 
     #[test]
@@ -173,8 +175,9 @@ mod tests {
         let [own, old, new, six] =
             ["10.0.0.2", "203.0.113.7", "203.0.113.8", "2001:db8::2"].map(|ip| ip.parse().unwrap());
         let last_published = [own, six, old].map(|ip| SocketAddr::new(ip, 4701));
-        assert_eq!(with_last_router_address(vec![six], &last_published), [old, six]);
-        assert_eq!(with_last_router_address(vec![new], &last_published), [new]);
+        assert_eq!(with_last_router_address(vec![six], &last_published, &[]), [old, six]);
+        assert_eq!(with_last_router_address(vec![new], &last_published, &[]), [new]);
+        assert_eq!(with_last_router_address(vec![six], &last_published, &[own, old]), [six]);
     }
 
     #[test]
