@@ -29,6 +29,9 @@ use crate::store::{ShardKey, StoreError};
 /// The number of trashed shards that share one census. It is small, so that the census is recent at each deletion.
 const CENSUS_BATCH: usize = 32;
 
+/// The most copies that a count estimates one by one. Stripe ids are hashes, so the first ones are a fair sample.
+const SAMPLE_SIZE: usize = 4096;
+
 /// The time that a copy must have spent in the trash. Any positive time ensures that a copy which is revived and
 /// trashed again during its keeper's proof is too recent to be deleted.
 const MIN_COPY_AGE: Duration = Duration::from_secs(1);
@@ -63,11 +66,16 @@ impl EarlyDeletion {
             let mut reclaimable_bytes = 0;
             let mut held = OldCopies::default();
             let may_reclaim = context.is_short_of_space && !has_fallen_short;
-            for key in trashed_copies(&repair, u64::MAX, None) {
+            let mut sample = Vec::new();
+            for (position, key) in trashed_copies(&repair, u64::MAX, None).enumerate() {
+                if may_reclaim && position < SAMPLE_SIZE {
+                    sample.push(estimate(&repair, &context, key));
+                }
                 let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) else { continue };
                 let age = Duration::from_millis(running_ms.saturating_sub(shard.since_ms));
                 let wait = context.config.trash_time.saturating_sub(age);
-                if may_reclaim && estimate(&repair, &context, key) == Estimate::Deletable {
+                // Beyond the sample, its results repeat.
+                if sample.get(position % SAMPLE_SIZE) == Some(&Estimate::Deletable) {
                     reclaimable_bytes += shard.record_bytes;
                 } else if !wait.is_zero() {
                     // A copy that has outlasted its time has no keeper, so its space is not on its way.
