@@ -48,7 +48,7 @@ impl SpareShortage {
                 if recode.is_in_force { String::new() } else { format!("'potluck node scheme {scheme}', then ") };
             text += &format!(
                 " Or recode to {scheme}, which gives {}: run {choice}'potluck vault recode --narrow --prune' for each \
-                 vault.",
+                 vault. That needs room for both forms, and a vault with a scheme of its own must change that first.",
                 chance(recode.yearly_loss)
             );
         }
