@@ -232,6 +232,17 @@ groups:
           description: "Add a node before repair runs out of room."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckclusterfillsup"
 
+      - alert: PotluckRepairBlocked
+        # In a cluster without a spare node, this fires whenever a node sleeps. So it wakes nobody: the alerts on the
+        # verdict do that if data is in danger.
+        expr: max by (cluster) (potluck_cluster_repair_blocked and on (job, instance) potluck:witness == 1) > 0
+        labels:
+          severity: look
+        annotations:
+          summary: "a node of cluster {{ $labels.cluster }} is away, and no spare node can take its shards"
+          description: "Bring it back, add a node, or recode. `potluck cluster status` compares the remedies."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckrepairblocked"
+
       - alert: PotluckRepairStuck
         # Four days are longer than the default repair_lazy_after, for which repair waits for offline nodes.
         expr: >-

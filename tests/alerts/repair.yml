@@ -83,3 +83,24 @@ tests:
               summary: "2 stripes hold shards that do not match their header; they are not repaired"
               description: "The client that wrote them is faulty or malicious."
               runbook_url: RUNBOOK.md#potluckmalformedstripes
+
+  - name: no node is spare, and one is away for an hour; a target that is cut off does not count
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x2 }
+      - { series: 'potluck_cluster_repair_blocked{cluster="home",instance="a"}', values: 0 1 0 }
+      - { series: 'potluck_cluster_majority{cluster="home",instance="b"}', values: 0x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="b"}', values: 2x2 }
+      - { series: 'potluck_cluster_repair_blocked{cluster="home",instance="b"}', values: 1x2 }
+    alert_rule_test:
+      - { alertname: PotluckRepairBlocked, eval_time: 0h, exp_alerts: [] }
+      - alertname: PotluckRepairBlocked
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home }
+            exp_annotations:
+              summary: "a node of cluster home is away, and no spare node can take its shards"
+              description: "Bring it back, add a node, or recode. `potluck cluster status` compares the remedies."
+              runbook_url: RUNBOOK.md#potluckrepairblocked
+      - { alertname: PotluckRepairBlocked, eval_time: 2h, exp_alerts: [] }

@@ -56,6 +56,7 @@ test("a tile is green only while its figure is good", () => {
     "Firing alerts": { 0: "blue", 1: "orange", 2: "red" },
     "How far is repair?": { 0: "green", 1: "blue" },
     "When is repair done?": { 0: "green", 1: "blue", 2: "orange" },
+    "Spare nodes": { 0: "blue", 1: "green", 2: "orange" },
     "Cannot be read": { 0: "green", 1: "red" },
     "At risk": { 0: "green", 1: "orange" },
     "Full machines": { 0: "green", 1: "orange" },

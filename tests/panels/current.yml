@@ -87,3 +87,24 @@ tests:
         exp_samples:
           - { labels: '{name="PotluckMemberLost: barn"}', value: 1 }
           - { labels: '{name="PotluckNoVerdict"}', value: 2 }
+
+  - name: the spare nodes go, and then one more
+    interval: 1m
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x2 }
+      - { series: 'potluck_cluster_spare_nodes{cluster="home",instance="a"}', values: 3 0 0 }
+      - { series: 'potluck_cluster_repair_blocked{cluster="home",instance="a"}', values: 0 0 1 }
+    promql_expr_test:
+      - panel: Spare nodes
+        eval_time: 0m
+        exp_samples: [{ labels: '{name="3"}', value: 1 }]
+      - panel: Spare nodes
+        eval_time: 1m
+        exp_samples: [{ labels: '{name="None"}', value: 0 }]
+      - panel: Spare nodes
+        eval_time: 2m
+        exp_samples: [{ labels: '{name="Repair is blocked"}', value: 2 }]
+      - panel: Firing alerts
+        eval_time: 2m
+        exp_samples: [{ labels: '{name="PotluckRepairBlocked"}', value: 1 }]
