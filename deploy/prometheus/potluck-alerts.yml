@@ -277,6 +277,19 @@ groups:
           description: "One zone may hold more shards of a stripe than the stripe can lose. Add nodes in new zones."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckfewzones"
 
+      - alert: PotluckNodeProblem
+        # The kinds that are left out have alerts of their own, and so has a cluster without a majority.
+        expr: >-
+          potluck_node_problem{kind!~"key_in_use|write_failures|damaged_shards|log_gaps|full|wrong_clock"} == 1
+          unless (potluck_node_problem{kind="cut_off"} and on (cluster) potluck:witness == 0)
+        for: 10m
+        labels:
+          severity: look
+        annotations:
+          summary: "{{ $labels.instance }} has the problem {{ $labels.kind }}"
+          description: "`potluck node status` on that node explains it, and says what helps."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknodeproblem"
+
       - alert: PotluckCorruptShards
         expr: sum by (cluster, name, machine, instance, found_by) (increase(potluck_corrupt_shards_total[1d])) > 0
         labels:

@@ -101,3 +101,22 @@ tests:
               summary: "vaults may have lost their newest commits: a quorum of their old head replicas is gone"
               description: "Each vault's owner must confirm its state before any of its data is deleted."
               runbook_url: RUNBOOK.md#potluckheadsbehind
+
+  - name: a store closes, while a wrong clock and a cluster without a majority have alerts of their own
+    interval: 30m
+    input_series:
+      - { series: 'potluck_node_problem{cluster="home",instance="a",kind="store_closed"}', values: 0 1 1 }
+      - { series: 'potluck_node_problem{cluster="home",instance="a",kind="wrong_clock"}', values: 1x2 }
+      - { series: 'potluck_node_problem{cluster="home",instance="a",kind="cut_off"}', values: 1x2 }
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 0x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x2 }
+    alert_rule_test:
+      - { alertname: PotluckNodeProblem, eval_time: 30m, exp_alerts: [] }
+      - alertname: PotluckNodeProblem
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, instance: a, kind: store_closed }
+            exp_annotations:
+              summary: "a has the problem store_closed"
+              description: "`potluck node status` on that node explains it, and says what helps."
+              runbook_url: RUNBOOK.md#potlucknodeproblem

@@ -57,6 +57,7 @@ test("a tile is green only while its figure is good", () => {
     "How far is repair?": { 0: "green", 1: "blue" },
     "When is repair done?": { 0: "green", 1: "blue", 2: "orange" },
     "Spare nodes": { 0: "blue", 1: "green", 2: "orange" },
+    "Node problems": { 0: "blue", 1: "orange" },
     "Cannot be read": { 0: "green", 1: "red" },
     "At risk": { 0: "green", 1: "orange" },
     "Full machines": { 0: "green", 1: "orange" },

@@ -108,3 +108,19 @@ tests:
       - panel: Firing alerts
         eval_time: 2m
         exp_samples: [{ labels: '{name="PotluckRepairBlocked"}', value: 1 }]
+
+  - name: a node gets two problems, and then its samples end
+    interval: 1m
+    input_series:
+      - { series: 'potluck_node_problem{instance="a",machine="attic",kind="full"}', values: 0 1 }
+      - { series: 'potluck_node_problem{instance="a",machine="attic",kind="log_gaps"}', values: 0 1 }
+    promql_expr_test:
+      - panel: Node problems
+        eval_time: 0m
+        exp_samples: [{ labels: '{name="None (nodes scraped: 1)"}', value: 0 }]
+      - panel: Node problems
+        eval_time: 1m
+        exp_samples: [{ labels: '{name="attic: full"}', value: 1 }, { labels: '{name="attic: log_gaps"}', value: 1 }]
+      - panel: Node problems
+        eval_time: 4m
+        exp_samples: [{ labels: '{name="Not known: no node’s own /metrics reports them"}', value: -1 }]
