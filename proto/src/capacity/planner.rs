@@ -30,7 +30,7 @@ const MAX_DATA_SHARDS: usize = 7;
 const MAX_SHARDS: usize = 30;
 
 /// Data is considered safe once it tolerates this many failures.
-pub(crate) const SAFE_PARITY: usize = 2;
+pub const SAFE_PARITY: usize = 2;
 
 /// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
 const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;

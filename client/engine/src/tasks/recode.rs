@@ -193,7 +193,7 @@ mod tests {
     use crate::tasks::Unobserved;
 
     #[tokio::test]
-    async fn only_a_narrowing_recode_gives_up_parity() {
+    async fn a_narrowing_recode_does_not_go_below_two_tolerated_failures() {
         let setup = Setup::new().await;
         let session = &setup.device;
         let progress = Progress::default();
@@ -205,9 +205,7 @@ mod tests {
 
         let state = session.state().await.unwrap();
         assert!(Recode::plan(session, &state, &Unobserved).await.unwrap().weak().is_empty());
-        let mut recode = Recode::plan_narrowing(session, &state, &Unobserved).await.unwrap();
-        let outcome = recode.run(session.writer().await.unwrap(), &progress, &Unobserved).await.unwrap();
-        assert_eq!((outcome.chunks, outcome.weak_stripe_count), (1, 0));
+        assert!(Recode::plan_narrowing(session, &state, &Unobserved).await.unwrap().weak().is_empty());
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ mod weakest_scheme;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
-use potluck_proto::capacity::planner::{failures_tolerated, is_worth_recoding};
+use potluck_proto::capacity::planner::{SAFE_PARITY, failures_tolerated, is_worth_recoding};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 
@@ -70,12 +70,20 @@ struct ScannedStripe {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection {
     All,
-    /// All of them, and also the stripes with more shards than new ones, even if they tolerate more failures.
+    /// All of them, and also the stripes with more shards than new ones, even if they tolerate more failures. This is
+    /// the same as `All` if new stripes do not tolerate two failures.
     AllAndWider,
     /// Those that are worth recoding unattended, with at most `budget` live bytes in total.
     Automatic {
         budget: u64,
     },
+}
+
+impl Selection {
+    /// Returns the most shards that a stripe may keep. A spare node is not worth going below two tolerated failures.
+    fn max_width(self, goal: Scheme) -> usize {
+        if matches!(self, Self::AllAndWider) && goal.m() >= SAFE_PARITY { goal.n() } else { usize::MAX }
+    }
 }
 
 /// The schemes of a vault's stripes, compared with the goal.
@@ -156,7 +164,7 @@ pub(crate) async fn find_weak_stripes(
     // that repair can add a third copy once a third node joins.
     let header_scheme = session.scheme_choice().header_scheme(goal);
 
-    let max_width = if matches!(selection, Selection::AllAndWider) { header_scheme.n() } else { usize::MAX };
+    let max_width = selection.max_width(goal);
     let mut scan =
         SchemeScan { goal, node_count, max_width, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
     let mut visit_stripe = |id, live_bytes, facts: Option<StripeHeaderFields>| {
@@ -219,4 +227,16 @@ pub(crate) async fn recode_until(
         tracing::warn!(%error, "the index of chunks cannot be removed");
     }
     Ok(moved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_narrowing_recode_limits_the_width() {
+        let goal = "2+2".parse().unwrap();
+        assert_eq!(Selection::AllAndWider.max_width(goal), 4);
+        assert_eq!(Selection::All.max_width(goal), usize::MAX);
+    }
 }
