@@ -4,7 +4,9 @@
 # The C compilers come with the headers and libraries of an old glibc, so the program needs nothing newer.
 
 GLIBC=2.17
-RUST=1.94.0
+# The newest Rust that conda-forge has for all our systems. It is older than Cargo.toml's, so the commands that use it
+# pass --ignore-rust-version, and the program itself must compile with both.
+RUST=1.96.0
 TOOLS=$PWD/target/package-tools
 
 # from_conda FOLDER ARGUMENT...: installs these packages of conda-forge there, unless the same call has succeeded
@@ -67,5 +69,5 @@ cargo_for_windows() (
         [ -e "$libraries/$WINDOWS/lib/$part.o" ] || rustc --target $WINDOWS --emit obj \
             -o "$libraries/$WINDOWS/lib/$part.o" "$libraries/src/rust/library/rtstartup/$part.rs"
     done
-    CARGO_BUILD_TARGET=$WINDOWS cargo "$1" -Zbuild-std=std,panic_unwind "${@:2}"
+    CARGO_BUILD_TARGET=$WINDOWS cargo "$1" --ignore-rust-version -Zbuild-std=std,panic_unwind "${@:2}"
 )

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 90
     # The tests install Debian's packages, and make mounts and network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

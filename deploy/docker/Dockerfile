@@ -5,7 +5,7 @@
 # That needs BuildKit. Each Linux tarball has the last stage alone, which takes the release's program.
 # Network buffers are set on the host: copy deploy/sysctl/potluck.conf into its /etc/sysctl.d.
 
-FROM rust:1.94.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 ARG TARGETARCH
 WORKDIR /src
 COPY . .

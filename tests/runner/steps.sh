@@ -170,7 +170,7 @@ step_library() {
 
 # lint_for TARGET
 lint_for() {
-    local PATH=$PATH target=$1 cargo=cargo
+    local PATH=$PATH target=$1 clippy=(cargo clippy)
     if [ -d "$(rustc --print target-libdir --target "$target")" ]; then
         :
     elif can_use_cross_rust; then
@@ -178,13 +178,14 @@ lint_for() {
         # Windows needs this. If macOS went without it, each lint would compile the other's macros and all crates again.
         # shellcheck disable=SC2031 # The subshell in another function sets its own.
         local -x RUSTC_BOOTSTRAP=1
-        [ "$target" != "$WINDOWS" ] || cargo=cargo_for_windows
+        clippy+=(--ignore-rust-version)
+        [ "$target" != "$WINDOWS" ] || clippy=(cargo_for_windows clippy)
     elif ! rustup target add "$target"; then
         skip "there is no standard library for $target"
     fi
     # A check links nothing, so the dependencies' C code need not be compiled.
     local -x "CC_${target//-/_}=true" "AR_${target//-/_}=true" CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0
-    AWS_LC_SYS_PREBUILT_NASM=1 $cargo clippy --locked --target "$target" --target-dir target/cross -- -D warnings
+    AWS_LC_SYS_PREBUILT_NASM=1 "${clippy[@]}" --locked --target "$target" --target-dir target/cross -- -D warnings
 }
 
 step_macos() {

@@ -78,11 +78,9 @@ need_dlltool() {
         install_packages binutils-mingw-w64-x86-64
 }
 
-# ESLint needs one of these versions. Debian 12 has 18.
+# The tests need Node.js 26. Debian 12 has 18.
 has_node() {
-    command -v npm >/dev/null && node --eval '
-        const [major, minor] = process.versions.node.split(".").map(Number);
-        process.exit(major >= 24 || (major == 22 && minor >= 13) || (major == 20 && minor >= 19) ? 0 : 1);' 2>/dev/null
+    command -v npm >/dev/null && node --eval 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' 2>/dev/null
 }
 
 need_node() {
@@ -90,15 +88,15 @@ need_node() {
     PATH=$tools/bin:$tools/node_modules/.bin:$PATH
     ! has_node || return 0
     if command -v micromamba >/dev/null; then
-        from_conda "$tools" nodejs=22
+        from_conda "$tools" nodejs=26
     else
         # An old npm can fetch a new Node.js.
         command -v npm >/dev/null || install_packages nodejs npm
         npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund \
-            "node-linux-$(node --print process.arch)@22.20.0" npm@10.9.3
+            "node-linux-$(node --print process.arch)@26.15.1" npm@12.2.3
     fi
     hash -r
-    has_node || { echo "tests/run: please install Node.js 22.13 or later: the one in $tools fails" >&2 && return 1; }
+    has_node || { echo "tests/run: please install Node.js 26 or later: the one in $tools fails" >&2 && return 1; }
 }
 
 # need_node_modules FOLDER: installs what its package-lock.json lists.
