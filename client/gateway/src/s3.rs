@@ -47,6 +47,10 @@ impl Service {
         let mut builder = S3ServiceBuilder::new(operations::Operations);
         let mut config = S3Config::default();
         config.xml_max_body_size = XML_LIMIT;
+        // An upload without a length reaches `s3s` with an empty body, and must not be given the length 0.
+        config.normalize_content_length = false;
+        // `validation` expects that the method and the S3 parameters select the operation, and not `x-id`.
+        config.operation_id_routing = false;
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_auth(Authenticator(keys.clone()));
         builder.set_access(Authenticator(keys));

@@ -41,7 +41,7 @@ fn checksum(object: &Object) -> Option<dto::Checksum> {
         checksum_crc64nvme: stored_checksum("crc64nvme"),
         checksum_sha1: stored_checksum("sha1"),
         checksum_sha256: stored_checksum("sha256"),
-        checksum_type: None,
+        ..Default::default()
     };
     let checksum_type = Some(object.note(CHECKSUM_TYPE_HEADER).unwrap_or(FULL_OBJECT).to_owned().into());
     (sums != dto::Checksum::default()).then_some(dto::Checksum { checksum_type, ..sums })

@@ -73,7 +73,7 @@ impl S3 for Operations {
         let mut transaction = bucket.caller.begin_transaction().await?;
         let result = bucket.caller.ensure_folder(&mut transaction, &bucket.folder).await;
         transaction.end(result).await?;
-        respond(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
+        respond(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)), bucket_arn: None })
     }
 
     async fn delete_bucket(

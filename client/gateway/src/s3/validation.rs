@@ -1,5 +1,5 @@
 //! Validates an S3 request before the library `s3s` parses it and verifies its signature. It refuses requests that
-//! `s3s` 0.14.1 would mishandle, and requests for features that this gateway would otherwise silently ignore.
+//! are malformed or ambiguous, and requests for features that this gateway would otherwise silently ignore.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
