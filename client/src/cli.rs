@@ -367,7 +367,6 @@ impl Command {
 }
 
 /// Runs the program.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     os::enter(parse_and_run)
 }

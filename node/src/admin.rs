@@ -91,7 +91,6 @@ pub fn find_absent_node(table: &MemberTable, typed: &str, is_up: impl Fn(&NodeId
 }
 
 /// Executes a request on the node whose data folder is `data`. `parse` validates the settings in the request.
-#[must_use]
 pub fn handle(data: &Path, request: Request, parse: SettingsParser) -> LocalBoxFuture<'_, Result<Reply, RequestError>> {
     Box::pin(async move { execute(data, request, parse).await.map_err(|error| RequestError::from(&error)) })
 }

@@ -27,7 +27,7 @@ fn parse_hex(text: &str) -> Result<[u8; ID_LEN], ParseIdError> {
         return Err(ParseIdError::Length(text.chars().count()));
     }
     let mut bytes = [0u8; ID_LEN];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+    for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
         let high = (pair[0] as char).to_digit(16).ok_or(ParseIdError::Digit)?;
         let low = (pair[1] as char).to_digit(16).ok_or(ParseIdError::Digit)?;
         *byte = (high * 16 + low) as u8;

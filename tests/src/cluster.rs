@@ -380,7 +380,6 @@ impl SimCluster {
         }
     }
 
-    #[expect(clippy::expect_used, reason = "a test harness")]
     fn crash(&mut self, number: usize) {
         self.slots[number].crash().expect("a store opens after a crash");
     }
@@ -444,7 +443,6 @@ impl SimCluster {
     /// # Panics
     ///
     /// Never: it is open between any two calls.
-    #[expect(clippy::expect_used, reason = "a test harness")]
     pub fn store(&self, number: usize) -> &Arc<SegmentStore> {
         self.slots[number].store.as_ref().expect("an open store")
     }

@@ -136,7 +136,10 @@ fn simulate<T: Send, F: Future<Output = T>>(
     let files = FixedFolder::take(&format!("{kind}-{seed}"))?;
     count_panics();
     let life = |network| async { LocalSet::new().run_until(live(network, files.path().into())).await };
-    let run = || Some(sim::run(seed, NetConfig::homes(), longest, life)).filter(|_| PANICS.get() == 0);
+    let run = || {
+        let outcome = sim::run(seed, NetConfig::homes(), longest, life);
+        (PANICS.get() == 0).then_some(outcome)
+    };
     let lived = thread::scope(|scope| {
         thread::Builder::new().stack_size(STACK_SIZE).spawn_scoped(scope, run).map(|it| it.join())
     })?;

@@ -116,7 +116,6 @@ impl StripeClient {
 }
 
 /// A cluster of `count` nodes in `zones` zones, and a writer. Panics on failure.
-#[expect(clippy::unwrap_used, reason = "a test harness")]
 pub async fn ready(
     network: Network,
     seed: u64,

@@ -115,7 +115,8 @@ impl PlannedMove {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use tempfile::TempDir;
 

@@ -127,16 +127,15 @@ async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str
 
     let mut warnings = Vec::new();
     let mut has_public_entry_node = false;
-    let address_warning;
-    if terms.scope == InviteScope::Both {
+    let address_warning = if terms.scope == InviteScope::Both {
         if let Some(table) = &table {
             warnings.extend(existing_vault_warning(table, terms));
             has_public_entry_node = has_public_bootstrap_node(table);
         }
-        address_warning = status.reach.as_ref().and_then(|reach| bootstrap_address_warning(token, reach));
+        status.reach.as_ref().and_then(|reach| bootstrap_address_warning(token, reach))
     } else {
-        address_warning = loopback_warning(token, &status);
-    }
+        loopback_warning(token, &status)
+    };
     if let Some(table) = &table
         && terms.scope == InviteScope::Node
         && terms.replaces.is_none()

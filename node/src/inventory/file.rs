@@ -90,7 +90,7 @@ impl InventoryFile {
             bytes.reserve_exact(count as usize * ENTRY_LEN);
             file.take(count * ENTRY_LEN as u64).read_to_end(&mut bytes)?;
         }
-        Ok(bytes.chunks_exact(ENTRY_LEN).filter_map(|entry| decode(entry, wanted)).collect())
+        Ok(bytes.as_chunks::<ENTRY_LEN>().0.iter().filter_map(|entry| decode(entry, wanted)).collect())
     }
 
     /// Appends entries, and creates the file if necessary.

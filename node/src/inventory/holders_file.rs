@@ -84,7 +84,7 @@ impl Inventory {
         };
         let header = read_block(&mut file)?.unwrap_or_default();
         let node_id_bytes = header.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?;
-        let nodes = node_id_bytes.chunks_exact(ID_LEN);
+        let nodes = node_id_bytes.as_chunks::<ID_LEN>().0.iter();
         let node_numbers: Vec<_> = nodes.map(|id| self.state.lock().sources.number(&NodeId::from_slice(id)?)).collect();
         while let Some(block) = read_block(&mut file)? {
             self.decode_rows(&block, &node_numbers)

@@ -41,9 +41,8 @@ impl Promises {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
-        let highest = bytes
-            .chunks_exact(PrepareRequest::LEN)
-            .flat_map(|bytes| PrepareRequest::decode(&Bytes::copy_from_slice(bytes)));
+        let (records, _) = bytes.as_chunks::<{ PrepareRequest::LEN }>();
+        let highest = records.iter().flat_map(|bytes| PrepareRequest::decode(&Bytes::copy_from_slice(bytes)));
         Ok(Self { highest: Mutex::new(highest.map(|promise| (promise.vault, promise)).collect()), path })
     }
 

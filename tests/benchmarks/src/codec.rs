@@ -99,12 +99,12 @@ struct Stripe<'a> {
 impl<'a> Stripe<'a> {
     /// k shards from this index on.
     fn inputs(&self, first: usize, k: usize) -> Vec<&'a [u8]> {
-        self.shards.chunks_exact(SHARD).skip(first).take(k).collect()
+        self.shards.chunks(SHARD).skip(first).take(k).collect()
     }
 
     /// Room for `count` shards.
     fn outputs(&mut self, count: usize) -> Vec<&mut [u8]> {
-        self.room.chunks_exact_mut(SHARD).take(count).collect()
+        self.room.chunks_mut(SHARD).take(count).collect()
     }
 }
 

@@ -1,8 +1,6 @@
 //! Compares the erasure code, at every SIMD level of this machine, with the reference crate. Parity must match, and any
 //! k shards must restore the rest, whole or in ranges, at any alignment.
 
-#![expect(clippy::expect_used, reason = "what does not hold is shown by panicking")]
-
 use potluck_proto::coding::codec::{Codec, CodecError, SimdLevel};
 use potluck_proto::stripe::Scheme;
 use reed_solomon_erasure::galois_8::ReedSolomon;

@@ -82,7 +82,6 @@ fn block_on(seed: u64, limit: Duration, scenario: Pin<Box<dyn Future<Output = ()
     // tokio wakes the waiters of a watch channel in random order.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed_of(seed, u64::MAX - 1)));
-    #[expect(clippy::expect_used, reason = "a runtime without I/O only fails without memory; a scenario is a test")]
     let runtime = builder.build().expect("a runtime without I/O");
     runtime.block_on(async {
         init_logging();

@@ -154,26 +154,22 @@ struct Trace {
 }
 
 impl Trace {
-    #[expect(clippy::expect_used, reason = "a test harness")]
     fn new() -> Self {
         let lines = std::env::var_os("POTLUCK_SIM_TRACE")
             .map(|path| BufWriter::new(File::create(path).expect("the file that POTLUCK_SIM_TRACE names can be made")));
         Self { hash: BufWriter::with_capacity(HASHED_AT_ONCE, blake3::Hasher::new()), lines }
     }
 
-    #[expect(clippy::expect_used, reason = "a test harness")]
     fn hash(&mut self, part: &[u8]) -> &mut Self {
         self.hash.write_all(part).expect("a hasher takes everything");
         self
     }
 
-    #[expect(clippy::expect_used, reason = "a test harness")]
     fn digest(&mut self) -> Digest {
         self.hash.flush().expect("a hasher takes everything");
         Digest(*self.hash.get_ref().finalize().as_bytes())
     }
 
-    #[expect(clippy::expect_used, reason = "a test harness")]
     fn write(&mut self, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             lines.write_all(line().as_bytes()).expect("the trace can be written");

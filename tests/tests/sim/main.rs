@@ -1,7 +1,5 @@
 //! Scenarios with the real node and client on a simulated network, in virtual time.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod churn;
 mod cluster;
 mod crowd;

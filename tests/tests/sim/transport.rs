@@ -24,7 +24,6 @@ fn start(network: &Network, number: u8) -> Endpoint {
     start_at(network, number, address(number), EndpointLimits::node())
 }
 
-#[expect(clippy::unwrap_used, reason = "without an endpoint the test has failed")]
 fn start_at(network: &Network, number: u8, address: SocketAddr, limits: EndpointLimits) -> Endpoint {
     let (socket, runtime) = network.host_at(address);
     let seed = Some(sim::seed_of(seed(), number.into()));

@@ -160,7 +160,7 @@ impl VaultKeys {
         ];
         let mut bytes = Zeroizing::new([0; KEYS_LEN]);
         bytes[..KEY_LEN].copy_from_slice(self.vault.as_bytes());
-        for (part, key) in bytes[KEY_LEN..].chunks_exact_mut(KEY_LEN).zip(keys) {
+        for (part, key) in bytes[KEY_LEN..].as_chunks_mut::<KEY_LEN>().0.iter_mut().zip(keys) {
             part.copy_from_slice(&**key);
         }
         bytes

@@ -7,7 +7,6 @@ use potluck_node::admin::preview::{StatusReplies, collect_statuses};
 use potluck_proto::member::MemberTable;
 
 /// Returns the member table of the running node in `data`, and the status of each member that answers it.
-#[must_use]
 pub(crate) fn reports(data: &Path) -> LocalBoxFuture<'_, anyhow::Result<(MemberTable, StatusReplies)>> {
     Box::pin(async move {
         let admin_client = super::connect(data)?;

@@ -45,7 +45,7 @@ impl PeersResponse {
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let id = Id::from_bytes(string_after(packet, b"2:id")?).ok()?;
         let nodes = string_after(packet, b"5:nodes").unwrap_or_default();
-        let nodes = nodes.chunks_exact(ID_LEN + ADDRESS_LEN).filter_map(|entry| {
+        let nodes = nodes.as_chunks::<{ ID_LEN + ADDRESS_LEN }>().0.iter().filter_map(|entry| {
             let (id, address) = entry.split_at(ID_LEN);
             Some(Contact { id: Id::from_bytes(id).ok()?, address: parse_address(address)? })
         });

@@ -182,7 +182,7 @@ fn with_salt(mut log: Vec<u8>, salt: &[u8]) -> Vec<u8> {
     header[16..24].copy_from_slice(salt);
     let checksum = add(&header[..24]);
     header[24..].copy_from_slice(&checksum);
-    for frame in frames.chunks_exact_mut(FRAME_HEADER_SIZE + PAGE_SIZE) {
+    for frame in frames.as_chunks_mut::<{ FRAME_HEADER_SIZE + PAGE_SIZE }>().0 {
         frame[8..16].copy_from_slice(salt);
         add(&frame[..8]);
         let checksum = add(&frame[FRAME_HEADER_SIZE..]);

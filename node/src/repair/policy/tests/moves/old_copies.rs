@@ -10,9 +10,9 @@ const MOVED: usize = 4;
 fn after_move(state: ShardState) -> (World, Census) {
     let (world, _) = as_fallback();
     let mut census = Census::new(world.view.me, &[ShardInfo { state, ..world.mine() }], false).unwrap();
-    for place in 0..6 {
-        census.add(world.walk[place], &[place as u32], &[]);
-        census.homes.insert(world.walk[place]);
+    for (index, home) in (0..6).zip(&world.walk) {
+        census.add(*home, &[index], &[]);
+        census.homes.insert(*home);
     }
     (world, census)
 }
