@@ -4,11 +4,14 @@
 //! The inventory gives an estimate of what can be deleted, so that the space counts as free. A deletion relies on
 //! nothing of that. It needs a new census, and the keeper must re-read its whole shard and then pass several audits.
 //!
+//! Space returns only when a segment of the log is compacted. So copies are deleted segment by segment, and they are
+//! neither counted nor deleted where that would leave too little of their segment dead.
+//!
 //! Two nodes never both delete a shard on each other's proof. A node that answers an audit takes the shard out of its
 //! trash, and a copy is deleted only if it has been in the trash since before its keeper was asked. So each node would
 //! have had to answer before it asked, and hence before the other one answered.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +35,9 @@ const CENSUS_BATCH: usize = 32;
 /// The most copies that a count estimates one by one. Stripe ids are hashes, so the first ones are a fair sample.
 const SAMPLE_SIZE: usize = 4096;
 
+/// The most copies that a round considers for deletion. The next round continues after them.
+const MAX_CANDIDATES_PER_ROUND: usize = 4096;
+
 /// The time that a copy must have spent in the trash. Any positive time ensures that a copy which is revived and
 /// trashed again during its keeper's proof is too recent to be deleted.
 const MIN_COPY_AGE: Duration = Duration::from_secs(1);
@@ -45,11 +51,31 @@ enum Estimate {
     Unknown,
 }
 
+/// A copy's place in the order of deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    segment: u64,
+    key: ShardKey,
+}
+
+/// The old copies in one segment.
+#[derive(Debug, Default)]
+struct SegmentCopies {
+    /// The bytes of those estimated as `Deletable`.
+    deletable_bytes: u64,
+    /// The bytes of those estimated as `Unknown`.
+    unknown_bytes: u64,
+    /// What the deletable ones hold if they wait for their time after all.
+    deletable_if_held: OldCopies,
+}
+
 /// The state of early deletion between rounds.
 #[derive(Debug, Default)]
 pub(super) struct EarlyDeletion {
-    /// The shard after which the current *lap* over the trash resumes.
-    resume_after: Option<ShardKey>,
+    /// The segments in which deleting old copies may free space, as of the latest count.
+    segments: BTreeSet<u64>,
+    /// The copy after which the current *lap* over those segments resumes.
+    resume_after: Option<Candidate>,
     /// Whether the last lap could not free the space that was needed because a keeper failed its proof. No copy counts
     /// as reclaimable then.
     has_fallen_short: bool,
@@ -57,38 +83,62 @@ pub(super) struct EarlyDeletion {
 
 impl EarlyDeletion {
     /// Counts the old copies in the trash. Tells the store how many bytes are reclaimable, and publishes the others.
-    pub(super) async fn count(&self, storage: &Arc<Storage>, repair: &Arc<Repair>) -> Result<(), StoreError> {
+    pub(super) async fn count(&mut self, storage: &Arc<Storage>, repair: &Arc<Repair>) -> Result<(), StoreError> {
         let repair = repair.clone();
         let has_fallen_short = self.has_fallen_short;
         let count = move |storage: &Storage| {
             let context = repair.repair_context();
             let running_ms = storage.ctx.running_ms();
-            let mut reclaimable_bytes = 0;
+            let mut by_segment = BTreeMap::<u64, SegmentCopies>::new();
             let mut held = OldCopies::default();
-            let may_reclaim = context.is_short_of_space && !has_fallen_short;
             let mut sample = Vec::new();
-            for (position, key) in trashed_copies(&repair, u64::MAX, None).enumerate() {
-                if may_reclaim && position < SAMPLE_SIZE {
+            for (position, key) in trashed_copies(&repair, u64::MAX).enumerate() {
+                if context.is_short_of_space && position < SAMPLE_SIZE {
                     sample.push(estimate(&repair, &context, key));
                 }
                 let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) else { continue };
                 let age = Duration::from_millis(running_ms.saturating_sub(shard.since_ms));
                 let wait = context.config.trash_time.saturating_sub(age);
+                // A copy that has outlasted its time has no keeper, so its space is not on its way.
+                let bytes = if wait.is_zero() { 0 } else { shard.record_bytes };
+                let if_held = OldCopies { bytes, wait, awaits_vetting: false };
+                let copies = by_segment.entry(shard.segment).or_default();
                 // Beyond the sample, its results repeat.
-                if sample.get(position % SAMPLE_SIZE) == Some(&Estimate::Deletable) {
-                    reclaimable_bytes += shard.record_bytes;
-                } else if !wait.is_zero() {
-                    // A copy that has outlasted its time has no keeper, so its space is not on its way.
-                    held.add(OldCopies { bytes: shard.record_bytes, wait, awaits_vetting: false });
+                match sample.get(position % SAMPLE_SIZE) {
+                    Some(Estimate::Deletable) => {
+                        copies.deletable_bytes += shard.record_bytes;
+                        copies.deletable_if_held.add(if_held);
+                    }
+                    Some(Estimate::Unknown) => {
+                        copies.unknown_bytes += shard.record_bytes;
+                        held.add(if_held);
+                    }
+                    Some(Estimate::Kept) | None => held.add(if_held),
                 }
             }
-            storage.store.space.set_reclaimable_copies(reclaimable_bytes);
+
+            let space = &storage.store.space;
+            let mut reclaimable_bytes = 0;
+            let mut segments = BTreeSet::new();
+            for (segment, copies) in by_segment {
+                if !has_fallen_short && space.would_free(segment, copies.deletable_bytes) {
+                    reclaimable_bytes += copies.deletable_bytes;
+                } else {
+                    held.add(copies.deletable_if_held);
+                }
+                if space.would_free(segment, copies.deletable_bytes + copies.unknown_bytes) {
+                    segments.insert(segment);
+                }
+            }
+            space.set_reclaimable_copies(reclaimable_bytes);
             *storage.trashed_old_copies.lock() = held;
+            segments
         };
-        Ok(storage.blocking(count).await?)
+        self.segments = storage.blocking(count).await?;
+        Ok(())
     }
 
-    /// Deletes old copies until enough space is free, the lap ends, or a round's time is over.
+    /// Deletes old copies until enough space is free, the lap ends, or the round's time or candidates run out.
     pub(super) async fn free_space(
         &mut self,
         storage: &Arc<Storage>,
@@ -99,20 +149,28 @@ impl EarlyDeletion {
         let deadline = Instant::now() + ROUND_INTERVAL;
         let mut round =
             Round { storage, repair, stop, cutoff_ms, deadline, failed_keepers: BTreeSet::new(), deleted: 0 };
-        while !round.is_over() {
-            let lacking = storage.blocking(|storage| storage.store.space.trash_to_free()).await?;
-            if lacking == 0 {
-                *self = Self::default();
-                break;
-            }
+        let mut lacking = bytes_lacking(storage).await?;
+        if lacking > 0 {
+            let segments = std::mem::take(&mut self.segments);
             let after = self.resume_after;
-            let candidates = repair.blocking(move |repair| next_candidates(repair, cutoff_ms, after)).await?;
-            if candidates.is_empty() {
-                self.has_fallen_short = !round.failed_keepers.is_empty();
-                self.resume_after = None;
-                break;
+            let page = repair.blocking(move |repair| next_candidates(repair, &segments, cutoff_ms, after)).await?;
+            let mut remaining = &page.candidates[..];
+            while lacking > 0 && !remaining.is_empty() && !round.is_over() {
+                let batch = &remaining[..remaining.len().min(CENSUS_BATCH)];
+                let handled_count = round.delete_batch(batch, lacking).await?;
+                self.resume_after = batch[..handled_count].last().copied().or(self.resume_after);
+                remaining = &remaining[handled_count..];
+                lacking = bytes_lacking(storage).await?;
             }
-            self.resume_after = round.delete_batch(&candidates, lacking).await?.or(after);
+            if remaining.is_empty() {
+                self.resume_after = page.continues_after;
+                if page.continues_after.is_none() {
+                    self.has_fallen_short = !round.failed_keepers.is_empty();
+                }
+            }
+        }
+        if lacking == 0 {
+            *self = Self::default();
         }
         if self.has_fallen_short {
             storage.store.space.set_reclaimable_copies(0);
@@ -142,20 +200,19 @@ impl Round<'_> {
         *self.stop.borrow() || Instant::now() >= self.deadline
     }
 
-    /// Deletes those of the trashed `keys` that are proven duplicates, until `lacking` bytes are freed. Returns the
-    /// last key that it has dealt with.
-    async fn delete_batch(&mut self, keys: &[ShardKey], mut lacking: u64) -> Result<Option<ShardKey>, StoreError> {
+    /// Deletes those copies in `batch` that are proven duplicates, until `lacking` bytes are freed. Returns how many it
+    /// has dealt with.
+    async fn delete_batch(&mut self, batch: &[Candidate], mut lacking: u64) -> Result<usize, StoreError> {
         let Self { storage, repair, .. } = *self;
         let context = repair.repair_context();
+        let keys = Vec::from_iter(batch.iter().map(|candidate| candidate.key));
         let stripes = Vec::from_iter(BTreeSet::from_iter(keys.iter().map(|key| key.stripe)));
-        let answers = poll_other_copies(repair, &context, &stripes, keys).await;
+        let answers = poll_other_copies(repair, &context, &stripes, &keys).await;
 
-        let mut last = None;
-        for key in keys {
+        for (handled_count, key) in keys.iter().enumerate() {
             if lacking == 0 || self.is_over() {
-                break;
+                return Ok(handled_count);
             }
-            last = Some(*key);
             let Some(census) = answers.stripes.get(&key.stripe) else { continue };
             let Some(shard) = storage.store.with_table(|table| table.in_trash(key)) else { continue };
             if self.is_proven_duplicate(*key, census).await && delete(storage, *key, self.cutoff_ms).await? {
@@ -165,7 +222,7 @@ impl Round<'_> {
             // Whether it was deleted or has to stay, no more space is to be had from it.
             storage.store.space.subtract_reclaimable_copies(shard.record_bytes);
         }
-        Ok(last)
+        Ok(keys.len())
     }
 
     /// Returns whether the rules allow the early deletion of a shard, and its keeper has just proved its own copy.
@@ -191,16 +248,50 @@ fn is_garbage(repair: &Repair, stripe: &StripeId) -> bool {
     repair.vaults.live_sets.was_trashed_as_garbage(stripe)
 }
 
-/// Returns the next batch of shards after `after` that may be deletable, and were trashed at `cutoff_ms` or earlier.
-fn next_candidates(repair: &Repair, cutoff_ms: u64, after: Option<ShardKey>) -> Vec<ShardKey> {
-    let context = repair.repair_context();
-    let candidates =
-        trashed_copies(repair, cutoff_ms, after).filter(|key| estimate(repair, &context, *key) != Estimate::Kept);
-    candidates.take(CENSUS_BATCH).collect()
+async fn bytes_lacking(storage: &Arc<Storage>) -> Result<u64, StoreError> {
+    Ok(storage.blocking(|storage| storage.store.space.trash_to_free()).await?)
 }
 
-/// Iterates over the old copies after `after` that were trashed at `cutoff_ms` or earlier.
-fn trashed_copies(repair: &Repair, cutoff_ms: u64, mut after: Option<ShardKey>) -> impl Iterator<Item = ShardKey> {
+/// One round's part of a lap.
+#[derive(Debug, Default)]
+struct CandidatePage {
+    /// The copies that may be deletable, in the order of deletion.
+    candidates: Vec<Candidate>,
+    /// Where the next part begins, or `None` if the lap ends with this one.
+    continues_after: Option<Candidate>,
+}
+
+/// Estimates the next copies after `after` that lie in `segments`, and were trashed at `cutoff_ms` or earlier.
+fn next_candidates(
+    repair: &Repair,
+    segments: &BTreeSet<u64>,
+    cutoff_ms: u64,
+    after: Option<Candidate>,
+) -> CandidatePage {
+    if segments.is_empty() {
+        return CandidatePage::default();
+    }
+    let mut next = BTreeSet::new();
+    let mut continues_after = None;
+    for key in trashed_copies(repair, cutoff_ms) {
+        let Some(shard) = repair.store.with_table(|table| table.in_trash(&key)) else { continue };
+        let candidate = Candidate { segment: shard.segment, key };
+        if segments.contains(&shard.segment) && Some(candidate) > after {
+            next.insert(candidate);
+        }
+        if next.len() > MAX_CANDIDATES_PER_ROUND {
+            next.pop_last();
+            continues_after = next.last().copied();
+        }
+    }
+    let context = repair.repair_context();
+    next.retain(|candidate| estimate(repair, &context, candidate.key) != Estimate::Kept);
+    CandidatePage { candidates: Vec::from_iter(next), continues_after }
+}
+
+/// Iterates over the old copies that were trashed at `cutoff_ms` or earlier.
+fn trashed_copies(repair: &Repair, cutoff_ms: u64) -> impl Iterator<Item = ShardKey> {
+    let mut after = None;
     let pages = std::iter::from_fn(move || {
         let keys = repair.store.trashed_until(cutoff_ms, after, BATCH_SIZE);
         after = Some(*keys.last()?);

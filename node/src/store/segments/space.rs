@@ -128,6 +128,11 @@ fn dead_percent(pressure: SpacePressure) -> u64 {
     }
 }
 
+/// Returns whether enough of a segment is dead to compact it under this `pressure`.
+fn has_enough_dead(stats: &SegmentStats, pressure: SpacePressure) -> bool {
+    stats.dead() * 100 >= stats.bytes * dead_percent(pressure)
+}
+
 /// Returns the segments worth compacting, given `space_for_copies` bytes. The `active` segment is being written, and
 /// never qualifies.
 fn candidates(
@@ -139,7 +144,7 @@ fn candidates(
     segments
         .iter()
         .filter(move |(segment, stats)| active != Some(**segment) && stats.can_be_emptied_into(space_for_copies))
-        .filter(move |(_, stats)| stats.dead() * 100 >= stats.bytes * dead_percent(pressure))
+        .filter(move |(_, stats)| has_enough_dead(stats, pressure))
 }
 
 /// Returns the best segment to compact, if any is worth it.
@@ -200,6 +205,15 @@ impl SpaceAccounting {
     /// Returns the next segment to compact, given `space_for_copies` bytes for copies.
     pub(super) fn best_to_compact(&self, pressure: SpacePressure, space_for_copies: u64) -> Option<u64> {
         choose(lock(&self.table).segments(), self.log.active(), pressure, space_for_copies)
+    }
+
+    /// Returns whether deleting `bytes` of a segment's records would return their space. Both the capacity and the disk
+    /// get it back only by compaction, which skips a segment with few dead records even when puts need the space.
+    #[must_use]
+    pub(crate) fn would_free(&self, segment: u64, bytes: u64) -> bool {
+        let mut stats = lock(&self.table).sizes.of_segment(segment);
+        stats.live = stats.live.saturating_sub(bytes);
+        bytes > 0 && !stats.has_unreadable_parts && has_enough_dead(&stats, SpacePressure::Urgent)
     }
 
     /// Takes `bytes` for a put from the headroom, or fails if they do not fit.

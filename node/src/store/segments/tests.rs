@@ -648,6 +648,29 @@ fn a_disk_counts_as_full_while_it_cannot_create_a_segment() {
 }
 
 #[test]
+fn a_deletion_is_expected_to_free_space_exactly_when_compaction_follows() {
+    let disk = FaultyDisk::new(1, 32 << 20, Faults::default());
+    let store = SegmentStore::open(Arc::new(disk), options(4 << 20)).unwrap();
+    let stripes = (0..u8::MAX).map(|salt| stripe(salt, 300_000));
+    let held = stripes.take_while(|stripe| put(&store, stripe, 0).is_ok());
+    let keys = Vec::from_iter(held.map(|stripe| key(&stripe, 0)));
+    assert_eq!(store.space.pressure(), space::SpacePressure::Urgent);
+    for (deleted_before, key) in keys.into_iter().enumerate() {
+        store.trash(key, 5).unwrap();
+        let shard = store.with_table(|table| table.in_trash(&key)).unwrap();
+        let would_free = store.space.would_free(shard.segment, shard.record_bytes);
+        assert!(store.delete(key, 5).unwrap());
+        let compacted = store.compact().unwrap().map(|compacted| compacted.segment);
+        assert_eq!(compacted, would_free.then_some(shard.segment));
+        if would_free {
+            assert!(deleted_before > 0, "one shard is less than a tenth of the segment");
+            return;
+        }
+    }
+    panic!("no segment was compacted");
+}
+
+#[test]
 fn reclaimable_trash_counts_as_free_space() {
     let disk = FaultyDisk::new(1, 8 << 20, Faults::default());
     let store = SegmentStore::open(Arc::new(disk.clone()), options(256 << 10)).unwrap();

@@ -61,6 +61,12 @@ fn has_file_data(cluster: &SimCluster, key: &ShardKey) -> bool {
     cluster.store(NEW).shards_of(&key.stripe).iter().any(|shard| shard.len > 400_000)
 }
 
+/// Returns the trashed copies of file data. Each is over a third of a simulated segment, so deleting it frees space. A
+/// small shard may be too little of its segment for that, and then stays.
+fn trashed_file_data(cluster: &SimCluster) -> Vec<(usize, ShardKey)> {
+    Vec::from_iter(trashed(cluster).into_iter().filter(|(_, key)| has_file_data(cluster, key)))
+}
+
 fn old_copies(cluster: &SimCluster) -> Option<OldCopies> {
     OldCopies::of_nodes(&Vec::from_iter(OLD_NODES.map(|number| status(cluster, number))))
 }
@@ -84,15 +90,15 @@ fn old_copies_go_when_their_space_is_needed_unless_the_new_holder_has_lost_the_s
         assert!((6 * DAY_MS..7 * DAY_MS).contains(&held.left_ms) && !held.awaits_vetting, "{held:?}");
 
         // Unnoticed, the new holder loses one block each of some large shards, which audits alone would mostly miss.
-        let lost =
-            Vec::from_iter(copies.iter().map(|(_, key)| *key).filter(|key| has_file_data(&cluster, key)).take(3));
+        let of_files = trashed_file_data(&cluster);
+        let lost = Vec::from_iter(of_files.iter().map(|(_, key)| *key).take(3));
         assert_eq!(lost.len(), 3, "seed {}", seed());
         for key in &lost {
             assert!(cluster.damage_row(NEW, *key, 1));
         }
         fill_old_nodes(&cluster);
         let are_others_gone = |cluster: &SimCluster| {
-            copies.iter().all(|(number, key)| lost.contains(key) || !has_shard(cluster, *number, *key))
+            of_files.iter().all(|(number, key)| lost.contains(key) || !has_shard(cluster, *number, *key))
         };
         cluster.until("the proven copies are deleted", 5 * SOME_ROUNDS, are_others_gone).await.unwrap();
 
@@ -163,7 +169,8 @@ fn old_copies_stay_on_full_disks_while_the_new_holder_is_being_vetted() {
 
         cluster.age(&[0, 1, 2, 3, NEW], VETTING_PERIOD).await.unwrap();
         fill_old_nodes(&cluster);
-        let stored = |cluster: &SimCluster| shard_counts(cluster).iter().sum::<u64>() + trashed(cluster).len() as u64;
+        let stored =
+            |cluster: &SimCluster| shard_counts(cluster).iter().sum::<u64>() + trashed_file_data(cluster).len() as u64;
         let are_gone =
             |cluster: &SimCluster| stored(cluster) + status(cluster, NEW).shards <= before.iter().sum::<u64>();
         cluster.until("the old copies are deleted", 5 * SOME_ROUNDS, are_gone).await.unwrap();
@@ -178,7 +185,7 @@ fn old_copies_of_pruned_data_stay_during_its_grace_period() {
         // A locked vault has a grace period.
         session.access().lock(Protection::Bare).await.unwrap();
         join_and_move(&mut cluster).await;
-        let of_files = Vec::from_iter(trashed(&cluster).into_iter().filter(|(_, key)| has_file_data(&cluster, key)));
+        let of_files = trashed_file_data(&cluster);
         assert!(!of_files.is_empty(), "seed {}", seed());
         let environment = cluster.device(1).unwrap().environment;
         let laptop = Session::open(&environment, session.folder().clone(), None).await.unwrap();

@@ -25,6 +25,8 @@ pub(crate) struct TrashedShard {
     pub(crate) since_ms: u64,
     /// The length of its record in the log.
     pub(crate) record_bytes: u64,
+    /// The segment that contains that record.
+    pub(crate) segment: u64,
 }
 
 /// Returns the bound that skips all shards up to and including the stripe `after`.
@@ -141,7 +143,8 @@ impl LogTable {
     #[must_use]
     pub(crate) fn in_trash(&self, key: &ShardKey) -> Option<TrashedShard> {
         let since_ms = *self.trash.get(key)?;
-        Some(TrashedShard { since_ms, record_bytes: self.entry(key)?.record_len() })
+        let entry = self.entry(key)?;
+        Some(TrashedShard { since_ms, record_bytes: entry.record_len(), segment: entry.location.segment })
     }
 
     /// Returns whether a state record, tombstone or fact is the newest for its key, and so is still needed. The result
