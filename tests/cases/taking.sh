@@ -113,6 +113,9 @@ case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
     as ann put ann/f/song /
     ends 1 as ann join --yes --disk tiny --move
     says 'Nothing was moved'
+    # The disks that would be left do not count, so nothing beyond the present offer is possible.
+    ends 1 as ann join --yes --space 300MB --disk tiny --move
+    says 'room for only 200 MB'
     as ann join --yes --no-backup --disk new --move
     eventually eval 'ls new/potluck-shards/*.segment | sed -n 3p | grep .'
     kill -9 "$(<ann/keys/.node.pid)"

@@ -2,15 +2,13 @@
 //!
 //! An *offer* is that amount. The parameter `join` describes this computer's current setup, including its node.
 
-use std::path::PathBuf;
-
 use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_proto::capacity::cluster::ChangePreview;
 use potluck_proto::human::ByteSize;
 
 use crate::system::SystemError;
-use crate::system::join::{JoinOptions, LocalSetup};
+use crate::system::join::{JoinOptions, LocalSetup, NewDisks};
 
 /// The smallest offer, in bytes. A smaller node could hardly hold a shard, so the user has probably mistyped the unit.
 pub(crate) const MIN_OFFER: u64 = 10_000_000;
@@ -24,12 +22,13 @@ pub(crate) fn check_minimum(join: &LocalSetup<'_>, space: ByteSize) -> Result<By
     Ok(space)
 }
 
-/// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
-/// already stores. The result is never less than the current capacity.
-pub(crate) fn largest_offer(join: &LocalSetup<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
+/// Returns the largest possible offer in bytes, counting the new `disks`: the free space plus what the node already
+/// stores on disks that it keeps. The result is never less than the current capacity.
+pub(crate) fn largest_offer(join: &LocalSetup<'_>, disks: NewDisks<'_>) -> Result<u64, SystemError> {
     let capacity = join.current_capacity().unwrap_or(0);
-    // If the node does not report its usage, assume that it is full.
-    Ok(join.free_space(disks)?.saturating_add(join.stored_bytes.unwrap_or(capacity)).max(capacity))
+    // Shards that move need free space on the new disks. If the node does not report its usage, assume that it is full.
+    let staying_bytes = if join.moves_shards_to(disks) { 0 } else { join.stored_bytes.unwrap_or(capacity) };
+    Ok(join.free_space(disks)?.saturating_add(staying_bytes).max(capacity))
 }
 
 /// Rejects an offer that this computer cannot make. `max_offer` is the result of `largest_offer`.

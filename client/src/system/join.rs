@@ -18,7 +18,7 @@ mod vault_setup;
 use std::path::PathBuf;
 
 use potluck_engine::local::home::VaultFolder;
-use potluck_engine::nightly::AgentSettings;
+use potluck_engine::nightly::{AgentSettings, waits_for_first_friend};
 use potluck_engine::session::ListedSnapshot;
 use potluck_engine::vault::keyfile::{KdfCost, Protection};
 use potluck_engine::vault::sheet::RecoverySheet;
@@ -34,6 +34,15 @@ use super::node::LocalNode;
 
 /// An empty marker file that exists once the owner has received the recovery sheet.
 const SHEET_SHOWN: &str = "sheet.shown";
+
+/// The disks that a join gives to the node. The default is none.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NewDisks<'a> {
+    /// A folder on each disk.
+    pub(crate) folders: &'a [PathBuf],
+    /// Whether the user has asked to move all shards there.
+    pub(crate) moves_shards: bool,
+}
 
 /// How this computer is admitted to a cluster.
 #[derive(Clone)]
@@ -238,14 +247,26 @@ impl<'a> LocalSetup<'a> {
         matches!(self.admission, Admission::Founding) && !self.vault.is_set_up()
     }
 
-    /// Returns the free bytes on the node's disks and on these additional `disks`.
-    pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
-        let node_disks = self.node_before.iter().flat_map(|node_info| &node_info.disks);
+    /// Returns whether the node will move all its shards to `new_disks`, and give up its other disks.
+    pub(crate) fn moves_shards_to(&self, new_disks: NewDisks<'_>) -> bool {
+        // A founder who has postponed backups because the node shares a disk with the files adds one to get off it.
+        let leaves_shared_disk = self.node_before.is_some() && waits_for_first_friend(&self.vault);
+        !new_disks.folders.is_empty() && (new_disks.moves_shards || leaves_shared_disk)
+    }
+
+    /// Returns the free bytes on the disks that the node will use once it has `new_disks`.
+    pub(crate) fn free_space(&self, new_disks: NewDisks<'_>) -> Result<u64, SystemError> {
         let mut distinct_disks: Vec<PathBuf> = Vec::new();
-        if self.node_before.as_ref().is_some_and(|node_info| node_info.uses_data_disk) {
-            distinct_disks.push(self.node.data().into());
+        let mut kept_disks: &[PathBuf] = &[];
+        if let Some(node_info) = &self.node_before
+            && !self.moves_shards_to(new_disks)
+        {
+            kept_disks = &node_info.disks;
+            if node_info.uses_data_disk {
+                distinct_disks.push(self.node.data().into());
+            }
         }
-        for disk in node_disks.chain(disks).filter(|disk| disk.exists()) {
+        for disk in kept_disks.iter().chain(new_disks.folders).filter(|disk| disk.exists()) {
             if !distinct_disks.iter().any(|counted| os::is_same_disk(counted, disk)) {
                 distinct_disks.push(disk.clone());
             }

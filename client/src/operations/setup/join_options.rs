@@ -16,7 +16,7 @@ use super::folders::{FolderChoice, ProfileKind};
 use super::prompter::{Prompter, Wizard};
 use super::{EarlyAnswers, SetupOptions, folders, reachability, space};
 use crate::system::error::SystemError;
-use crate::system::join::{JoinOptions, LocalSetup, Locking, PassphraseUse};
+use crate::system::join::{JoinOptions, LocalSetup, Locking, NewDisks, PassphraseUse};
 
 /// Asks for everything that the options leave open, and returns the complete options for the join.
 pub(super) fn complete_options<P: Prompter>(
@@ -35,9 +35,10 @@ pub(super) fn complete_options<P: Prompter>(
     // A founder whose node would share a disk with the files may choose to back up only once a second node has joined.
     // The founder may also choose another disk, which is added to `disks`.
     let awaits_second_node = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
+    let new_disks = NewDisks { folders: &disks, moves_shards: options.moves_shards };
     let space = match options.space {
-        Some(flag_value) => check_space_flag(join, &disks, flag_value)?,
-        None if join.may_have_node() => space::choose(wizard, join, &disks, &folders, &excluded, answers)?,
+        Some(flag_value) => check_space_flag(join, new_disks, flag_value)?,
+        None if join.may_have_node() => space::choose(wizard, join, new_disks, &folders, &excluded, answers)?,
         None => ByteSize(0),
     };
     space::confirm_change(wizard, join, space)?;
@@ -68,7 +69,7 @@ pub(super) fn complete_options<P: Prompter>(
 }
 
 /// Validates the value of `--space`.
-fn check_space_flag(join: &LocalSetup<'_>, disks: &[PathBuf], offer: ByteSize) -> Result<ByteSize, SystemError> {
+fn check_space_flag(join: &LocalSetup<'_>, disks: NewDisks<'_>, offer: ByteSize) -> Result<ByteSize, SystemError> {
     match offer {
         ByteSize(0) if join.is_founding() => Err(SystemError::FounderGivesNothing),
         ByteSize(1..) if !join.may_have_node() => Err(SystemError::SpaceNeedsInvite),

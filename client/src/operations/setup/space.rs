@@ -21,7 +21,7 @@ use crate::operations::space::{self, MIN_OFFER, SpaceChange};
 use crate::system::copies::real_path;
 use crate::system::error::SystemError;
 use crate::system::host::SetupEvent;
-use crate::system::join::LocalSetup;
+use crate::system::join::{LocalSetup, NewDisks};
 
 const GB: u64 = 1_000_000_000;
 
@@ -135,7 +135,7 @@ fn parse_offer(typed: &str, default: u64) -> Result<ByteSize, SystemError> {
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &LocalSetup<'_>,
-    disks: &[PathBuf],
+    disks: NewDisks<'_>,
     folders: &[PathBuf],
     excluded: &[PathBuf],
     answers: &EarlyAnswers,
@@ -187,7 +187,7 @@ pub(super) fn choose<P: Prompter>(
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
 pub(super) fn accept_from_flag(
     join: &LocalSetup<'_>,
-    disks: &[PathBuf],
+    disks: NewDisks<'_>,
     space: ByteSize,
 ) -> Result<ByteSize, SystemError> {
     space::check_minimum(join, space)?;

@@ -23,7 +23,7 @@ use super::prompter::{Prompter, TextQuestion, Wizard};
 use super::{SetupOptions, space, survey};
 use crate::system::error::SystemError;
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
-use crate::system::join::{Admission, JoinOptions, LocalSetup, PassphraseUse};
+use crate::system::join::{Admission, JoinOptions, LocalSetup, NewDisks, PassphraseUse};
 
 /// Reports the node of a `lost` computer as lost or stolen. Returns whether a node was reported.
 pub(super) async fn report_lost_node(
@@ -186,7 +186,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         let prepared_setup = Box::pin(self.open_vault_and_prepare_join(passphrase)).await?;
         let add_node = async {
             let join = prepared_setup?;
-            let free = join.free_space(&[])?.saturating_sub(pending_bytes);
+            let free = join.free_space(NewDisks::default())?.saturating_sub(pending_bytes);
             let space = join.former_capacity.and_then(|bytes| space::successor_offer(bytes, free));
             let space = space.ok_or_else(|| {
                 SystemError::Refused(Message::plain("its disk has too little room beside your files"))

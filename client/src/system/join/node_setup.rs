@@ -8,12 +8,11 @@ use std::net::Ipv4Addr;
 
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::local::shortcuts;
-use potluck_engine::nightly::waits_for_first_friend;
 use potluck_engine::session::Session;
 use potluck_node::admin::{NodeInfo, Request, Setting};
 use potluck_proto::human::Address;
 
-use super::{Admission, JoinOptions, LocalSetup};
+use super::{Admission, JoinOptions, LocalSetup, NewDisks};
 use crate::system::container;
 use crate::system::error::SystemError;
 use crate::system::host::SetupEvent;
@@ -23,8 +22,7 @@ impl LocalSetup<'_> {
     pub(crate) fn start_node(&self, options: &JoinOptions) -> Result<Option<NodeInfo>, SystemError> {
         let JoinOptions { space, disks, moves_shards, .. } = options;
         let is_new_node = self.node_before.is_none();
-        // A founder who has postponed backups because the node shares a disk with the files adds one to get off it.
-        let moves_shards = *moves_shards || (!is_new_node && waits_for_first_friend(&self.vault));
+        let moves_shards = self.moves_shards_to(NewDisks { folders: disks, moves_shards: *moves_shards });
         if is_new_node && space.0 == 0 {
             return Ok(None);
         }

@@ -32,7 +32,7 @@ use crate::operations::setup::{SetupMode, SetupOptions};
 use crate::operations::space::SpaceChange;
 use crate::operations::{setup, space};
 use crate::system::agent::LocalAgent;
-use crate::system::join::{Admission, JoinOptions, LocalSetup};
+use crate::system::join::{Admission, JoinOptions, LocalSetup, NewDisks};
 use crate::system::{SystemError, copies};
 
 /// The time between two updates of the progress bar while the node is drained.
@@ -105,7 +105,7 @@ fn offered_space(local_setup: &LocalSetup<'_>) -> anyhow::Result<ByteSize> {
 pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let local_setup = inspect_local_node(ui)?;
     let current_offer = local_setup.current_capacity().unwrap_or(0);
-    let max_offer = space::largest_offer(&local_setup, &[])?;
+    let max_offer = space::largest_offer(&local_setup, NewDisks::default())?;
     let label = format!("How much do you give? The disk has room for {}", human::size(max_offer));
     let form = Form::question("The space that you give").field(label, human::size(current_offer));
     let new_offer = ui.ask(form, |answer| {
