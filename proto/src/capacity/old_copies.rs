@@ -19,13 +19,29 @@ impl OldCopies {
             awaits_vetting: sum.awaits_vetting || more.awaits_vetting,
         })
     }
+
+    /// Describes the copies for the web UI, in whole sentences without technical terms or commands.
+    #[must_use]
+    pub fn ui_text(&self) -> String {
+        let size = format_size(self.bytes);
+        let left = self.time_left();
+        let condition = if self.awaits_vetting { ", once a new machine is confirmed" } else { "" };
+        format!(
+            "{size} are held by old copies of data that has moved. That space returns within about {left}{condition}."
+        )
+    }
+
+    /// Returns the time until the space returns, rounded up to whole hours.
+    fn time_left(&self) -> Span {
+        let hours = self.left_ms.div_ceil(HOUR_MS).max(1);
+        Span(Duration::from_millis(hours.saturating_mul(HOUR_MS)))
+    }
 }
 
 impl fmt::Display for OldCopies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let size = format_size(self.bytes);
-        let hours = self.left_ms.div_ceil(HOUR_MS).max(1);
-        let left = Span(Duration::from_millis(hours.saturating_mul(HOUR_MS)));
+        let left = self.time_left();
         write!(f, "{size} are held by old copies of shards that have moved. That space returns within about {left}")?;
         if self.awaits_vetting {
             write!(f, ", after the vetting of a new node, which 'potluck node confirm NAME' ends at once")?;
@@ -50,5 +66,10 @@ mod tests {
         let text = OldCopies::of_nodes(&reports).unwrap().to_string();
         assert!(text.starts_with("45 MB") && text.contains("within about 2d2h, after the vetting"), "{text}");
         assert!(OldCopies::of_nodes(&reports[2..]).unwrap().to_string().ends_with("within about 1h"));
+        let ui_text = OldCopies::of_nodes(&reports).unwrap().ui_text();
+        assert!(
+            ui_text.starts_with("45 MB") && ui_text.ends_with("2d2h, once a new machine is confirmed."),
+            "{ui_text}"
+        );
     }
 }

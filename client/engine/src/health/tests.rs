@@ -13,7 +13,7 @@ use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::verdict::{MissingQuorum, SafetyAnswer, Verdict};
-use potluck_proto::wire::{Shortfall, StatusReply};
+use potluck_proto::wire::{OldCopies, Shortfall, StatusReply};
 use serde_json::{Value, json};
 
 use super::facts::capacity_drop::{CapacityDrop, CapacityDropCause};
@@ -385,26 +385,48 @@ fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
     }
 }
 
+/// Returns a member that is up, and has sent `reply`.
+fn replying_node(number: u8, reply: StatusReply) -> NodeStatus {
+    let key = SecretKey::from_seed(&[number; 32]);
+    let node = key.public().into();
+    let record = MemberRecord {
+        cert: MemberCert::issue(&key, node, "", 0, 0),
+        generation: 1,
+        start_count: 1,
+        addresses: Vec::new(),
+        capacity: 1 << 40,
+        left: false,
+        leaving: false,
+        full: reply.full,
+        used_sixteenths: 0,
+        software: String::new(),
+    };
+    NodeStatus { node, record, status: MemberStatus::Member, answer: Some(Ok(reply)) }
+}
+
+#[test]
+fn both_kinds_of_space_advice_mention_old_copies_unless_the_quota_is_the_limit() {
+    for is_limited_by_disks in [true, false] {
+        let mut facts = healthy();
+        let old_copies = Some(OldCopies { bytes: 45_000_000, left_ms: HOUR_MS, awaits_vetting: false });
+        let reports = facts.reports.as_mut().unwrap();
+        reports.nodes = vec![replying_node(1, StatusReply { old_copies, ..Default::default() })];
+        if is_limited_by_disks {
+            reports.free_capacity.bytes = 0;
+        } else {
+            facts.quota = Some(Quota { limit: 1, used: 1 });
+        }
+        let problems = facts.problems();
+        let problem = problems.iter().find(|problem| problem.kind == Kind::LowSpace).unwrap();
+        for advice in [&problem.advice, &problem.summary.advice] {
+            assert_eq!(advice.contains("45 MB are held by old copies"), is_limited_by_disks, "{advice}");
+        }
+    }
+}
+
 #[test]
 fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
-    let machine = |number, full| {
-        let key = SecretKey::from_seed(&[number; 32]);
-        let node = key.public().into();
-        let record = MemberRecord {
-            cert: MemberCert::issue(&key, node, "", 0, 0),
-            generation: 1,
-            start_count: 1,
-            addresses: Vec::new(),
-            capacity: 1 << 40,
-            left: false,
-            leaving: false,
-            full,
-            used_sixteenths: 0,
-            software: String::new(),
-        };
-        let answer = Some(Ok(StatusReply { full, ..Default::default() }));
-        NodeStatus { node, record, status: MemberStatus::Member, answer }
-    };
+    let machine = |number, full| replying_node(number, StatusReply { full, ..Default::default() });
     for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::LowSpace])] {
         let mut facts = healthy();
         facts.reports.as_mut().unwrap().nodes = vec![machine(1, false), machine(2, is_full)];

@@ -6,6 +6,7 @@
 
 use potluck_proto::capacity::planner::narrow_scheme;
 use potluck_proto::verdict::MemberState;
+use potluck_proto::wire::OldCopies;
 
 use super::ProblemList;
 use super::stored::are_nodes_down;
@@ -166,14 +167,23 @@ impl HealthStatus {
         }
     }
 
-    /// Describes `space_remedy` for the web UI.
-    pub(super) fn ui_space_advice(&self) -> &'static str {
-        match self.space_remedy() {
+    /// Returns the old copies of moved shards, if freeing them would let this member store more.
+    fn limiting_old_copies(&self) -> Option<OldCopies> {
+        if self.is_limited_by_quota() { None } else { self.reports.as_ref()?.old_copies() }
+    }
+
+    /// Describes `space_remedy` for the web UI, and mentions the space that old copies hold.
+    pub(super) fn ui_space_advice(&self) -> String {
+        let remedy = match self.space_remedy() {
             Remedy::GiveSpace => "Give more space, or keep less.",
             Remedy::ChooseScheme { .. } if self.cluster_facts.is_operator => {
                 "Keep less, or let the club keep fewer spare copies."
             }
             _ => "Keep less, or ask the members with the smallest disks to give more.",
+        };
+        match self.limiting_old_copies() {
+            Some(copies) => format!("{remedy} {}", copies.ui_text()),
+            None => remedy.into(),
         }
     }
 
@@ -200,7 +210,7 @@ impl HealthStatus {
         {
             advice += &format!(" The room of pruned data returns by {}.", human::date(grace_period_end_ms));
         }
-        if is_limited_by_disks && let Some(copies) = self.reports.as_ref().and_then(|reports| reports.old_copies()) {
+        if let Some(copies) = self.limiting_old_copies() {
             advice += &format!(" {copies}.");
         }
         if let Some(offer) = &self.cluster_facts.higher_capacity_scheme {
