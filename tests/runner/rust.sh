@@ -74,11 +74,15 @@ step_sim() {
     run_tests sim
 }
 
-# The files in cargo's messages. Their names have a hash of all that they were compiled with.
-artifacts() { grep -o '/deps/[^"]*' "$1" | sort -u; }
+# The files in cargo's messages. Their paths have a hash of all that they were compiled with.
+artifacts() { grep -oE '/build/[^/"]+/[0-9a-f]{16}/[^"]*' "$1" | sort -u; }
 
 step_shared() {
     local crate crates
+    if ! artifacts "$RUN/built.json" >/dev/null; then
+        echo "tests/run: cargo's messages name no file in the expected layout" >&2
+        return 1
+    fi
     crates=$(cargo tree --locked --workspace --exclude potluck-features --depth 0 --prefix none | cut -d' ' -f1)
     for crate in $crates; do
         cargo test --locked --profile "$PROFILE" -p "$crate" --no-run --message-format json --quiet >"$RUN/shared.json"

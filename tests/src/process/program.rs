@@ -28,17 +28,17 @@ pub fn program() -> Result<PathBuf> {
 pub fn build_folder() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<()>> = OnceLock::new();
 
-    let mut folder = std::env::current_exe().context("this executable cannot be found")?;
-    folder.pop();
-    // Benchmarks are in the program's folder, tests one level deeper.
-    if folder.ends_with("deps") {
-        folder.pop();
-        // `cargo test -p potluck-tests` builds no program of another crate, so that could be missing or out of date.
-        if let Some(cargo) = std::env::var_os("CARGO") {
-            BUILT.get_or_init(|| build(&cargo, &folder)).as_ref().map_err(|error| anyhow!("{error:#}"))?;
-        }
+    let mut own_folder = std::env::current_exe().context("this executable cannot be found")?;
+    own_folder.pop();
+    // Benchmarks are in the program's folder, and tests somewhere below it. Cargo always creates `examples` there.
+    let folder = own_folder.ancestors().find(|folder| folder.join("examples").is_dir()).unwrap_or(&own_folder);
+    // `cargo test -p potluck-tests` builds no program of another crate, so that could be missing or out of date.
+    if folder != own_folder
+        && let Some(cargo) = std::env::var_os("CARGO")
+    {
+        BUILT.get_or_init(|| build(&cargo, folder)).as_ref().map_err(|error| anyhow!("{error:#}"))?;
     }
-    Ok(folder)
+    Ok(folder.into())
 }
 
 fn build(cargo: &OsStr, folder: &Path) -> Result<()> {
