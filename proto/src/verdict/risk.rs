@@ -68,9 +68,11 @@ fn effective_schemes(replies: &Replies<'_>, scheme: Scheme, tolerated_failures: 
             parity_by_k.entry(k).and_modify(|least| *least = parity.min(*least)).or_insert(parity);
         }
     }
-    // The verdict also knows of shards that a holder has lost since the reports were made.
+    // The verdict also knows of shards that a holder has lost since the reports were made. It does not say of which
+    // stripes, so assume those with the largest k, which are the most likely to lose further shards.
     if parity_by_k.values().all(|parity| *parity > proven_parity) {
-        parity_by_k.insert(scheme.k(), proven_parity);
+        let largest_k = parity_by_k.keys().copied().fold(scheme.k(), usize::max);
+        parity_by_k.insert(largest_k, proven_parity);
     }
     parity_by_k.into_iter().filter_map(|(k, parity)| Scheme::new(k, parity).ok()).collect()
 }
@@ -93,4 +95,22 @@ fn worst_yearly_loss(
         planner.estimate_with_rebuild(*scheme, transfer_ms, total_bytes).yearly_loss
     };
     schemes.iter().map(yearly_loss).fold(0.0, f64::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{Count, HolderSet, Source, VaultCount};
+
+    #[test]
+    fn a_loss_that_no_report_shows_yet_is_charged_to_the_largest_k() {
+        let nodes = Vec::from_iter((0..8).map(|number| NodeId([number; 32])));
+        let sources = nodes.iter().map(|node| Source { node: id_prefix(&node.0), ..Source::default() }).collect();
+        let sets = vec![HolderSet { holders: (0..8).collect(), needed: 6, ..HolderSet::default() }];
+        let count = Count { vaults: vec![VaultCount { sets, ..VaultCount::default() }], sources, ..Count::default() };
+        let status = StatusReply { count: Some(count), ..StatusReply::default() };
+        let replies = nodes.iter().map(|node| (*node, &status)).collect();
+        let schemes = effective_schemes(&replies, Scheme::new(2, 2).unwrap(), Some(1));
+        assert_eq!(schemes, [Scheme::new(6, 1).unwrap()]);
+    }
 }
