@@ -217,7 +217,7 @@ groups:
           severity: look
         annotations:
           summary: "{{ $labels.name }} takes no new shards"
-          description: "Offer more space, or add a node. Its data stays readable."
+          description: "It lacks space, or cannot write. `potluck node status` there says which, and what helps."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknodefull"
 
       - alert: PotluckClusterFillsUp
@@ -239,7 +239,7 @@ groups:
         labels:
           severity: look
         annotations:
-          summary: "a node of cluster {{ $labels.cluster }} is away, and no spare node can take its shards"
+          summary: "a node of cluster {{ $labels.cluster }} is away or gone, and no spare node can take its shards"
           description: "Bring it back, add a node, or recode. `potluck cluster status` compares the remedies."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckrepairblocked"
 

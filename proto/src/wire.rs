@@ -33,6 +33,9 @@ pub const PAYLOAD_LIMIT: usize = crate::stripe::DATA_LIMIT;
 /// The most vaults in one list of a status reply.
 pub const VAULTS_LIMIT: usize = 1024;
 
+/// The most schemes in a head replica's report on one vault. Readers ignore any further ones.
+pub const SCHEMES_LIMIT: usize = 16;
+
 /// Returns the first eight bytes of a vault's id, by which reports name it. That is too long to forge: nobody can find
 /// another key with the same prefix.
 #[must_use]

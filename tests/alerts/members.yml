@@ -144,7 +144,7 @@ tests:
           - exp_labels: { severity: look, cluster: home, id: a1, name: attic, state: full }
             exp_annotations:
               summary: "attic takes no new shards"
-              description: "Offer more space, or add a node. Its data stays readable."
+              description: "It lacks space, or cannot write. `potluck node status` there says which, and what helps."
               runbook_url: RUNBOOK.md#potlucknodefull
       - alertname: PotluckMemberExcluded
         eval_time: 1h

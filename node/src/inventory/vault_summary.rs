@@ -13,14 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use potluck_proto::wire::{HolderSet, SchemeBytes, VaultCount as VaultSummary};
+use potluck_proto::wire::{HolderSet, SCHEMES_LIMIT, SchemeBytes, VaultCount as VaultSummary};
 use smallvec::SmallVec;
 
 use super::stripes::NodeNumber;
 use super::stripes::{ListState, Shard, StripeClass, StripeTable};
-
-/// The most schemes that are reported for one vault.
-const MAX_SCHEMES: usize = 16;
 
 /// What a summary depends on besides the stripes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -167,7 +164,7 @@ impl SummaryInputs {
                 .or_default() += bytes;
         }
         let sets = self.sets_to_report(bytes_by_set);
-        let widest_first = bytes_by_scheme.into_iter().rev().take(MAX_SCHEMES);
+        let widest_first = bytes_by_scheme.into_iter().rev().take(SCHEMES_LIMIT);
         let schemes = widest_first.map(|((width, needed), bytes)| SchemeBytes { needed, width, bytes }).collect();
         // On the wire, `narrowest` is the fewest shards of any scheme, and `vital` the zones that must not fail.
         VaultSummary {

@@ -19,7 +19,7 @@ pub enum MemberState {
     Away,
     /// The node was declared lost.
     Lost,
-    /// The node has no free space.
+    /// The node refuses shards: it has no free space, or cannot write. Its `NodeProblem`s say which.
     Full,
     /// A third of the answering members, and at least two, refuse to give the node shards.
     Excluded,

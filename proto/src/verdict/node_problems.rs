@@ -105,7 +105,7 @@ impl NodeProblemKind {
                 .map(|parts| format!("could not read {parts} of its log when it started")),
             Self::Full => {
                 // `full` is set whenever the node refuses shards, whatever the cause.
-                let lacks_space = status.full && !store.closed && !is_disk_unwritable(status);
+                let lacks_space = status.full && storage_fault(status).is_none();
                 lacks_space.then(|| "is full and takes no new shards".into())
             }
             Self::DiskTooSmall => status
@@ -162,6 +162,11 @@ impl NodeProblem {
     pub fn message_about(&self, label: &str) -> String {
         format!("{label} {}: {}", self.finding, self.kind.remedy())
     }
+}
+
+/// Returns why the node that sent `status` refuses shards however much space it offers, if it does.
+pub(super) fn storage_fault(status: &StatusReply) -> Option<NodeProblem> {
+    NodeProblemKind::StoreClosed.find_in(status).or_else(|| NodeProblemKind::DiskUnwritable.find_in(status))
 }
 
 fn is_cut_off(status: &StatusReply) -> bool {

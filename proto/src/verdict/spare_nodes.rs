@@ -2,8 +2,8 @@
 //!
 //! A node holds at most one shard of each stripe. So a *spare node* is one that the cluster could do without: all
 //! stored stripes would fit on the other nodes that are up. That depends on the schemes of the stripes that are really
-//! stored, which the head replicas report, and on the nodes' free space. Repair is *blocked* if a node is away or lost,
-//! and the others cannot take all of its shards.
+//! stored, which the head replicas report, and on the nodes' free space. Repair is *blocked* if the nodes that are up
+//! cannot take all shards of a node that is away, lost, evicted, excluded or leaving.
 
 mod fit;
 mod remedies;
@@ -33,7 +33,7 @@ pub struct SpareNodes {
 /// The lack of a node to rebuild onto.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpareShortage {
-    /// Whether a node is away or lost, and the others cannot take all of its shards.
+    /// Whether some shards need another node, and the nodes that are up cannot take them all.
     pub is_repair_blocked: bool,
     /// Whether there are enough nodes, but they have too little free space.
     pub lacks_space: bool,
@@ -53,7 +53,7 @@ impl SpareNodes {
     ) -> Self {
         let count = |state| members.iter().filter(|member| member.state == state).count();
         let nodes = UpNode::all(table, replies, members);
-        let stored = StoredStripes::of(replies);
+        let stored = StoredStripes::of(table, replies);
         let dispensable_count = stored.dispensable_count(nodes.iter().map(|node| node.space));
         let mut spare_nodes = Self {
             accepting_count: count(MemberState::Up),
@@ -67,7 +67,10 @@ impl SpareNodes {
             shortfall.reason() == Reason::Full || (shortfall.blocked > 0 && count(MemberState::Full) > 0)
         });
         let has_absent_node = count(MemberState::Away) > 0 || count(MemberState::Lost) > 0;
-        let is_repair_blocked = has_absent_node && (dispensable_count.is_none() || is_stopped_by_full_nodes);
+        // An evicted node is no member, so only the stripes show that it is missing. The estimate of their size is not
+        // enough for that: whole stripes evidently fit where they are.
+        let needs_repair = has_absent_node || nodes.len() < max_width || !stripes.shortfalls.is_empty();
+        let is_repair_blocked = needs_repair && (dispensable_count.is_none() || is_stopped_by_full_nodes);
         let is_small_cluster = members.len() - count(MemberState::Lost) < MIN_NODES_FOR_SPARE;
         let deserves_note = count(MemberState::Away) == 0 && !is_small_cluster && spare_nodes.dispensable_count == 0;
         if is_repair_blocked || deserves_note {

@@ -5,6 +5,7 @@
 
 use super::SentenceBuilder;
 use crate::verdict::entry_points::EntryPoints;
+use crate::verdict::node_problems::storage_fault;
 use crate::verdict::shortfall::Reason;
 use crate::verdict::verdict_text::{VerdictAdvice, VerdictRemedy};
 
@@ -67,6 +68,11 @@ impl SentenceBuilder<'_> {
         if !self.cluster.has_majority {
             return None;
         }
+        if shortage.lacks_space
+            && let Some(advice) = self.advise_on_storage_faults()
+        {
+            return Some(advice);
+        }
         let (at_terminal, in_web_ui) = match self.cluster.away.len() {
             0 => ("", ""),
             1 => ("Bring it back, or else make room for repair. ", "Have it switched on, unless it is gone for good. "),
@@ -80,8 +86,27 @@ impl SentenceBuilder<'_> {
         Some(advice.with_remedy(if shortage.lacks_space { VerdictRemedy::GiveSpace } else { VerdictRemedy::Invite }))
     }
 
-    /// Returns those remedies while repair still waits for the absent nodes. A small cluster gets none yet, because it
-    /// has no spare node by default, and would be told to grow whenever a node sleeps.
+    /// Names the nodes that cannot write, if there are any. Repair takes them for full, but more space would not help.
+    fn advise_on_storage_faults(&self) -> Option<VerdictAdvice> {
+        let replies = self.cluster.replies.iter();
+        let faulty =
+            Vec::from_iter(replies.filter(|(_, status)| storage_fault(status).is_some()).map(|(node, _)| node));
+        if faulty.is_empty() {
+            return None;
+        }
+        let names = self.list_nodes(faulty);
+        let or_else = if self.cluster.away.is_empty() { "Or add" } else { "Or bring the absent nodes back, or add" };
+        Some(self.advise(
+            &format!(
+                "Repair needs room, and {names} cannot write to disk: 'potluck node status' there says what to do. \
+                 {or_else} a node."
+            ),
+            &format!("Repair needs room, and {names} cannot write to disk. Have that looked at, or add a machine."),
+        ))
+    }
+
+    /// Returns the remedies for a blocked repair while it still waits for the absent nodes. A small cluster gets none
+    /// yet, because it has no spare node by default, and would be told to grow whenever a node sleeps.
     pub(super) fn advise_while_repair_waits(&self) -> Option<VerdictAdvice> {
         let is_small_cluster = self.cluster.spare_nodes.blocked_repair()?.is_small_cluster;
         if is_small_cluster { None } else { self.advise_on_blocked_repair() }
@@ -110,6 +135,7 @@ impl SentenceBuilder<'_> {
                 "Some machines miss each other: check the network.",
                 "Some machines cannot reach each other. Under Club, each member can test the own machine.",
             ),
+            Reason::Full if let Some(advice) = self.advise_on_storage_faults() => advice,
             Reason::Full => self
                 .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
                 .with_remedy(VerdictRemedy::GiveSpace),

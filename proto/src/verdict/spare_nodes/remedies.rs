@@ -9,6 +9,7 @@ use crate::coding::availability::ASSUMED_UPTIME;
 use crate::id::NodeId;
 use crate::member::{AgedNodes, MemberTable};
 use crate::stripe::Scheme;
+use crate::verdict::node_problems::storage_fault;
 use crate::verdict::{StripeTotals, total};
 
 /// The most schemes whose durability is estimated. Those with the least parity are taken.
@@ -114,9 +115,10 @@ impl Search<'_> {
         NewNodes { count, capacity_bytes, yearly_loss: self.yearly_loss(self.stored, &added) }
     }
 
-    /// Returns the capacity with which the smallest node would be enough, if there is one.
+    /// Returns the capacity with which the smallest node that can write would be enough, if there is one.
     fn larger_disk(&self) -> Option<LargerDisk> {
-        let smallest = self.nodes.iter().min_by_key(|node| node.space)?;
+        let writable_nodes = self.nodes.iter().filter(|node| storage_fault(node.status).is_none());
+        let smallest = writable_nodes.min_by_key(|node| node.space)?;
         let is_enough_with = |capacity: u64| {
             let others = self.nodes.iter().filter(|node| node.member.id != smallest.member.id);
             self.is_enough(others.map(|node| node.space).chain([shard_space(capacity)]))

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::stripe::Scheme;
-use crate::wire::SchemeBytes;
+use crate::wire::{SCHEMES_LIMIT, SchemeBytes, StoreStatus};
 
 const GB: u64 = 1_000_000_000;
 
@@ -95,4 +95,96 @@ fn a_small_cluster_only_learns_that_repair_would_need_a_node() {
         storing(4, &["2+2"], GB, &[3]).said(),
         "Yes. The machine D is away; one more may fail. No node is spare, so repair would need a new node. "
     );
+}
+
+#[test]
+fn repair_is_blocked_after_an_eviction_although_no_member_is_absent() {
+    for (nodes, stored) in [(6, "3+3"), (4, "2+2")] {
+        let world = storing(nodes, &[stored], GB, &[0]).evicting(0);
+        let said = world.said();
+        assert!(shortage(&world).is_repair_blocked && said.contains("repair would need a new node"), "{said}");
+        assert_eq!(shortage(&world).remedies.new_nodes.count, 1);
+    }
+    assert!(storing(7, &["3+3"], GB, &[0]).evicting(0).overview().spare_nodes.blocked_repair().is_none());
+}
+
+fn finds_no_room(status: &mut StatusReply) {
+    status.shortfalls = vec![Shortfall { reason: Reason::Full.into(), stripes: 3, ..Shortfall::default() }];
+}
+
+#[test]
+fn repair_is_blocked_after_an_eviction_if_the_spare_node_is_full() {
+    let world = storing(5, &["2+2"], GB, &[0]).evicting(0).change([4], |status| status.full = true);
+    let shortage = shortage(&world.change([1], finds_no_room));
+    assert!(shortage.is_repair_blocked && shortage.lacks_space);
+}
+
+#[test]
+fn whole_stripes_need_no_repair_even_if_their_estimated_size_does_not_fit() {
+    assert!(!shortage(&storing(6, &["3+3"], 4 * OFFER, &[])).is_repair_blocked);
+}
+
+fn is_blocked(world: &World) -> bool {
+    world.overview().spare_nodes.blocked_repair().is_some()
+}
+
+const TOO_WIDE: SchemeBytes = SchemeBytes { needed: 10, width: 20, bytes: GB };
+
+#[test]
+fn one_replica_can_neither_invent_nor_hide_a_blocked_repair() {
+    let lies: [fn(&mut StatusReply); 5] = [
+        |status| count(status).vaults[0].schemes.push(TOO_WIDE),
+        |status| count(status).vaults[0].schemes[0].bytes = u64::MAX,
+        |status| count(status).vaults[0].pruned_bytes = u64::MAX,
+        |status| count(status).vaults.push(VaultCount { vault: 1, schemes: vec![TOO_WIDE], ..Default::default() }),
+        |status| {
+            count(status).vaults[0].schemes = vec![TOO_WIDE];
+            let repeated = count(status).vaults[0].clone();
+            count(status).vaults.push(repeated);
+        },
+    ];
+    for (number, lie) in lies.into_iter().enumerate() {
+        assert!(!is_blocked(&storing(7, &["3+3"], GB, &[0]).change([1], lie)), "lie {number}");
+    }
+    let blocked = storing(6, &["3+3"], GB, &[0]);
+    assert!(is_blocked(&blocked.change([1], |status| count(status).vaults[0].schemes[0].width = 4)));
+}
+
+#[test]
+fn replicas_that_may_not_know_a_scheme_do_not_overrule_the_one_that_does() {
+    let of_version_0_6 = |status: &mut StatusReply| count(status).vaults[0].schemes.clear();
+    let lagging = |status: &mut StatusReply| {
+        count(status).lags = true;
+        count(status).vaults[0].schemes[0].width = 4;
+    };
+    assert!(is_blocked(&storing(6, &["3+3"], GB, &[0]).change(2..6, of_version_0_6)));
+    assert!(is_blocked(&storing(6, &["3+3"], GB, &[0]).change(2..6, lagging)));
+}
+
+#[test]
+fn schemes_beyond_the_limit_are_not_read() {
+    let with_wide_scheme_after = |narrow_count| {
+        storing(7, &vec!["2+2"; narrow_count], GB, &[0]).change_all(|it| count(it).vaults[0].schemes.push(TOO_WIDE))
+    };
+    assert!(is_blocked(&with_wide_scheme_after(SCHEMES_LIMIT - 1)));
+    assert!(!is_blocked(&with_wide_scheme_after(SCHEMES_LIMIT)));
+}
+
+#[test]
+fn a_node_that_cannot_write_is_not_told_to_offer_more_space() {
+    let unwritable = StoreStatus { unwritable: Some(true), ..StoreStatus::default() };
+    let closed = StoreStatus { closed: true, ..StoreStatus::default() };
+    for store in [unwritable, closed] {
+        let break_disk = |status: &mut StatusReply| {
+            status.full = true;
+            status.store = Some(store);
+        };
+        let with_broken_disk = |away| storing(5, &["2+2"], GB, away).change([4], break_disk);
+        assert_eq!(shortage(&with_broken_disk(&[])).remedies.larger_disk, None);
+        let without_schemes = one(&[3], &[3]).change([4], break_disk).change([1], finds_no_room);
+        for world in [with_broken_disk(&[0]), with_broken_disk(&[0]).change([1], finds_no_room), without_schemes] {
+            let said = world.said();
+            assert!(said.contains("E cannot write to disk") && !said.contains("offer"), "{said}");
+        }
+    }
 }

@@ -33,7 +33,7 @@ pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview, scheme: Sch
     gauges.add("repair_info", help, [(label("text", &words), stage as u8)]);
     let help = "Nodes that are up and have room, beyond those that the stored stripes and the scheme need.";
     gauges.one("spare_nodes", help, overview.spare_nodes.count(scheme) as u64);
-    let help = "1 while a node is away or lost, and the others cannot take all of its shards.";
+    let help = "1 while the nodes that are up cannot take all shards of a node that is away or gone.";
     gauges.one("repair_blocked", help, u64::from(blocked_repair.is_some()));
     gauges.into_text()
 }
