@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use potluck_proto::human::escape_controls;
 pub use potluck_proto::human::{chance, format_size as size, shell_word};
+use potluck_proto::text::node_name::escape_name;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::dates;
@@ -92,7 +93,7 @@ pub fn survival(number: usize) -> String {
 pub fn survival_in_zones(number: usize, vital: Option<&str>) -> String {
     match vital {
         Some(zone) if number > 0 => {
-            format!("{}, but not of the whole zone '{}'", survival(number), zone.escape_debug())
+            format!("{}, but not of the whole zone '{}'", survival(number), escape_name(zone))
         }
         _ => survival(number),
     }

@@ -5,6 +5,8 @@
 
 use std::str::FromStr;
 
+use unicode_normalization::char::is_combining_mark;
+
 use crate::text::{case_fold, composed, normalize_secret, strip_blanks_and_quotes};
 
 /// The most characters in a name.
@@ -103,8 +105,24 @@ fn is_printable(letter: char) -> bool {
     let is_invisible =
         matches!(u32::from(letter), 0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x2800 | 0x3164 | 0xffa0)
             || matches!(u32::from(letter), 0x180b..=0x180f | 0xfe00..=0xfe0f | 0xfffc | 0x1d159 | 0xe0100..=0xe01ef);
-    // After a first letter, `escape_debug` escapes controls, format characters, and private or unassigned ones.
-    letter.is_ascii_graphic() || (!is_invisible && format!("a{letter}").escape_debug().count() == 2)
+    // `escape_debug` escapes controls, format characters, and private or unassigned ones. It also escapes combining
+    // marks and a few letters, without which Hindi or Thai cannot be written.
+    let is_visible = letter.is_alphanumeric() || is_combining_mark(letter) || letter.escape_debug().len() == 1;
+    letter.is_ascii_graphic() || (is_visible && !is_invisible)
+}
+
+/// Escapes quotes, backslashes and unprintable characters, so that a name can stand between quotes.
+#[must_use]
+pub fn escape_name(name: &str) -> String {
+    let mut escaped = String::with_capacity(name.len());
+    for letter in name.chars() {
+        if !letter.is_ascii() && is_printable(letter) {
+            escaped.push(letter);
+        } else {
+            escaped.extend(letter.escape_debug());
+        }
+    }
+    escaped
 }
 
 #[cfg(test)]
@@ -131,6 +149,12 @@ mod tests {
             assert_eq!(shown(&format!("a{hidden}b")), Err(NameError::Unprintable(hidden)));
         }
         assert_eq!(shown(r#"a" is up” or'' \"#).as_deref(), Ok(r#""a\" is up\” or'\' \\""#));
+    }
+
+    #[test]
+    fn escaping_leaves_combining_marks_alone() {
+        assert_eq!(escape_name("हिन्दी น้ำ"), "हिन्दी น้ำ");
+        assert_eq!(escape_name("a'\n\u{202e}"), r"a\'\n\u{202e}");
     }
 
     #[test]

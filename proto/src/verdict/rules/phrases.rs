@@ -9,7 +9,7 @@ use super::{ReadingPlace, SentenceBuilder};
 use crate::human::{format_size, pluralize};
 use crate::id::{NodeId, VaultId};
 use crate::placement::quorum::HEAD_REPLICAS_LIMIT;
-use crate::text::node_name::is_one_word;
+use crate::text::node_name::{escape_name, is_one_word};
 use crate::verdict::StripeTotals;
 use crate::verdict::findings::DataAmount;
 
@@ -24,7 +24,7 @@ impl SentenceBuilder<'_> {
     pub(super) fn describe_critical_zones(&self) -> String {
         let zones = self.findings.critical_zones.iter().map(|zone| match self.audience.place {
             ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
-            _ => format!("'{}'", zone.escape_debug()),
+            _ => format!("'{}'", escape_name(zone)),
         });
         let which = match self.findings.critical_zones.len() {
             0 => return String::new(),
@@ -124,7 +124,7 @@ impl SentenceBuilder<'_> {
     pub(super) fn describe_owners(&self, amount: &DataAmount) -> String {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.admin_records().owner_name(vault) {
-            Some(name) => name.escape_debug().to_string(),
+            Some(name) => escape_name(name),
             None if self.audience.is_web_ui() => "another member".into(),
             None => format!("the vault {}", vault.short()),
         };
