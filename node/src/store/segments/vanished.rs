@@ -101,7 +101,7 @@ impl SegmentStore {
             self.reader.files.insert(active, file);
         }
         // Without the file that holds the store's id, the whole folder is gone.
-        if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
+        if !names.iter().any(|name| name == STORE_NAME) {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the store's folder is gone"));
         }
         Ok(segments)
