@@ -165,7 +165,8 @@ impl NodeProblem {
 }
 
 /// Returns why the node that sent `status` refuses shards however much space it offers, if it does.
-pub(super) fn storage_fault(status: &StatusReply) -> Option<NodeProblem> {
+#[must_use]
+pub fn storage_fault(status: &StatusReply) -> Option<NodeProblem> {
     NodeProblemKind::StoreClosed.find_in(status).or_else(|| NodeProblemKind::DiskUnwritable.find_in(status))
 }
 

@@ -11,7 +11,7 @@ use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::time_units::DAY_MS;
 use potluck_proto::verdict::MemberState;
-use potluck_proto::verdict::node_problems::NodeProblemKind;
+use potluck_proto::verdict::node_problems::storage_fault;
 use potluck_proto::wire::StatusReply;
 
 use super::reports::NodeReports;
@@ -218,8 +218,7 @@ impl MemberView<'_> {
     }
 
     fn failing_disks(&self) -> Vec<FailingDisk> {
-        let replies =
-            self.reports.replies().filter(|(_, status)| NodeProblemKind::DiskUnwritable.find_in(status).is_some());
+        let replies = self.reports.replies().filter(|(_, status)| storage_fault(status).is_some());
         replies
             .map(|(node, _)| FailingDisk { names: NodeNames::of(self.reports, node), is_own: self.is_own(&node) })
             .collect()
