@@ -408,7 +408,7 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
             cluster.start(number).await.unwrap();
         }
         tells(&cluster, "unreadable any more").await;
-        tells(&cluster, "Resolved: this node reaches").await;
+        tells(&cluster, "No longer the case: this node reaches").await;
         cluster.kill(0).await;
         cluster.start(0).await.unwrap();
         cluster.fill(0);
@@ -416,7 +416,7 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
         assert_eq!(health(&cluster), Ok(()), "a full node still serves its shards");
         let told = activity(&cluster);
         assert_eq!(told["problems"][0]["kind"], "full", "seed {}: {told:#}", seed());
-        let counts = ["has started", "This node reaches at most half", "Resolved: this node reaches"]
+        let counts = ["has started", "This node reaches at most half", "No longer the case: this node reaches"]
             .map(|text| times(&cluster, text));
         assert_eq!(counts, [2, 1, 1], "seed {}: {told:#}", seed());
         let hours = told["hours"].as_array().unwrap();

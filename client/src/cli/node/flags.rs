@@ -87,7 +87,8 @@ struct SettingFlags {
     /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 30d
     #[arg(long, env = env_unless_empty("POTLUCK_LOST_AFTER"), value_name = "TIME")]
     lost_after: Option<Span>,
-    /// Running time for which unwanted shards are kept before deletion; one day if their space is needed. Default: 7d
+    /// Running time for which unwanted shards are kept before deletion; if their space is needed, one day, or none for
+    /// proven duplicates. Default: 7d
     #[arg(long, env = env_unless_empty("POTLUCK_TRASH_TIME"), value_name = "TIME")]
     trash_time: Option<Span>,
     /// Time between two surveys of the stripes that this node looks after. Default: 1m

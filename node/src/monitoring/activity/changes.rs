@@ -133,7 +133,7 @@ impl NodeSnapshot {
         }
         for (kind, problem) in &before.problems {
             if !self.problems.contains_key(kind) {
-                add(Level::Info, &format!("Resolved: this node {}.", problem.finding));
+                add(Level::Info, &format!("No longer the case: this node {}.", problem.finding));
             }
         }
         if has_grown(|state| state.unreadable_stripes) {
@@ -234,7 +234,7 @@ mod tests {
             state,
             &seeing(&[Up, Lost, LeftOrEvicted]),
             false,
-            &["n0 is back", "n1 is declared", "Resolved: this node reaches", "any more"],
+            &["n0 is back", "n1 is declared", "No longer the case: this node reaches", "any more"],
         );
     }
 
@@ -251,6 +251,6 @@ mod tests {
         };
         step(state, &bad(1, true), false, &["1 damaged shard", "is full", "damaged or gone"]);
         step(state, &bad(9, true), false, &[]);
-        step(state, &bad(10, false), false, &["10 damaged", "Resolved: this node is full", "10 blocks"]);
+        step(state, &bad(10, false), false, &["10 damaged", "No longer the case: this node is full", "10 blocks"]);
     }
 }

@@ -126,12 +126,6 @@ impl RepairQueue {
         }
         batch.iter().filter_map(|stripe| self.remove(stripe)).collect()
     }
-
-    /// Takes a batch of any size, with unmeasured links.
-    #[cfg(test)]
-    pub(super) fn take_all(&mut self) -> Vec<StripeId> {
-        tests::take(self, u64::MAX, &RepairLinks::new(Instant::now()))
-    }
 }
 
 #[cfg(test)]
@@ -149,7 +143,14 @@ mod tests {
         Urgency::new(margin, turn, std::iter::empty())
     }
 
-    pub(super) fn take(queue: &mut RepairQueue, bytes: u64, links: &RepairLinks) -> Vec<StripeId> {
+    impl RepairQueue {
+        /// Takes a batch of any size, with unmeasured links.
+        pub(in crate::repair::policy) fn take_all(&mut self) -> Vec<StripeId> {
+            take(self, u64::MAX, &RepairLinks::new(Instant::now()))
+        }
+    }
+
+    fn take(queue: &mut RepairQueue, bytes: u64, links: &RepairLinks) -> Vec<StripeId> {
         let limit = BatchLimit { bytes, send_time: Duration::MAX };
         queue.take(limit, links, Instant::now()).iter().map(|repair| repair.stripe).collect()
     }

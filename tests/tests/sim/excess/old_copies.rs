@@ -127,6 +127,9 @@ fn no_old_copy_goes_in_a_minority_or_for_another_in_the_trash() {
         assert!(copies.iter().all(|(number, key)| *number != former_holder || has_shard(&cluster, *number, *key)));
         assert_eq!(status(&cluster, former_holder).trash_ready, 0);
 
+        // Repair may have rebuilt shards while the nodes were being stopped.
+        let [_, rebuilt_before] = moved(&cluster);
+
         // Both holders now have each shard in their trash, and both need the space.
         for (_, key) in &copies {
             cluster.store(NEW).trash(*key, 0).unwrap();
@@ -143,7 +146,7 @@ fn no_old_copy_goes_in_a_minority_or_for_another_in_the_trash() {
             }
         }
         assert!(copies.iter().all(|(_, key)| listed_indices(&cluster, &key.stripe).contains_key(&key.index)));
-        assert_eq!(moved(&cluster)[1], 0, "seed {}", seed());
+        assert_eq!(moved(&cluster)[1], rebuilt_before, "seed {}", seed());
     });
 }
 
