@@ -159,13 +159,25 @@ step_reader() {
     POTLUCK_PYTHON=$tools/python tests/reader "$PROGRAM"
 }
 
+# wrap FOLDER COMMAND ARGUMENT...: puts a script there that runs the command with these arguments and the present PATH.
+wrap() {
+    printf '#!/usr/bin/env bash\nPATH=%q exec %s "$@"\n' "$PATH" "$(printf '%q ' "${@:2}")" >"$1/$2"
+    chmod +x "$1/$2"
+}
+
 step_library() {
-    local check=../shared/released/library
+    local check=../shared/released/library wrappers=$RUN/library
     [ -x "$check" ] || skip "there is no $check"
     command -v python3 >/dev/null || install_packages python3
+    # It gives rustc one folder of dependencies, but cargo has a folder for each crate. So a wrapper adds them all.
+    # Cargo must not see that wrapper, or it would compile the crates again.
+    mkdir -p "$wrappers"
+    printf -- '-Ldependency=%s\n' "$PWD/${PROGRAM%/*}"/build/*/*/out >"$wrappers/folders"
+    wrap "$wrappers" rustc "@$wrappers/folders"
+    wrap "$wrappers" cargo
     # It builds the crate of the current folder. This one has the whole workspace's features, and is compiled already.
     cd tests || return
-    "../$check" "$PROFILE"
+    PATH=$wrappers:$PATH "../$check" "$PROFILE"
 }
 
 # lint_for TARGET

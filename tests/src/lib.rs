@@ -24,3 +24,5 @@ pub mod store_writer;
 pub mod vaults;
 
 pub use potluck_simnet as sim;
+// Only tests use these. Cargo.toml says why they are normal dependencies.
+use {mimalloc as _, proptest as _, shuttle as _, stateright as _};
