@@ -94,7 +94,9 @@ impl SegmentIndex {
     fn with<T>(&self, work: impl FnOnce(&sled::Db) -> Result<T, sled::Error>) -> Option<T> {
         let mut db = lock(&self.db);
         if matches!(*db, Db::Closed) {
-            *db = open_sled(&self.folder).map_or(Db::Failed, Db::Open);
+            // Sled would create a missing folder again, where the store's disk may only be unmounted.
+            let reopened = if self.folder.is_dir() { open_sled(&self.folder).ok() } else { None };
+            *db = reopened.map_or(Db::Failed, Db::Open);
         }
         let Db::Open(sled) = &*db else { return None };
         let failure = match catch_unwind(AssertUnwindSafe(|| work(sled))) {
