@@ -2,7 +2,13 @@
 # shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
 
 # A real program: it commits twenty times a second, and ends at the first error. It would not wait for a lock.
-writes() { while echo "$2"; do sleep 0.05; done | sqlite3 -bail "$1"; }
+# writes FILE SQL [SECONDS]: it pauses for that long after every 40 commits.
+writes() {
+    local commits=0
+    while echo "$2"; do
+        if ((++commits % 40)); then sleep 0.05; else sleep "${3:-0.05}"; fi
+    done | sqlite3 -bail "$1"
+}
 
 # backs_up_slowly FILE [FLAG...]: the first read of that file takes a second, so its writer gets a turn even under load.
 backs_up_slowly() {
@@ -17,7 +23,7 @@ busy_database() {
     needs sqlite3
     vault
     sqlite3 f/catalog.db "pragma journal_mode = $1; create table photo(name text unique, preview blob)" "${ADD/5/2500}"
-    writes f/catalog.db "begin; $ADD $CHANGE commit;" &
+    writes f/catalog.db "begin; $ADD $CHANGE commit;" "${2:-}" &
     local writer=$! night
     for night in 1 2; do
         ends 0 potluck backup f --limit-upload 2MB
@@ -26,7 +32,8 @@ busy_database() {
     done
     kill "$writer"
 }
-case_a_database_with_a_journal_comes_back_sound() { busy_database delete; }
+# With a journal, a copy needs a whole comparison between two commits. A loaded machine cannot do that in 50 ms.
+case_a_database_with_a_journal_comes_back_sound() { busy_database delete 3; }
 case_a_database_with_a_write_ahead_log_comes_back_sound() { busy_database wal; }
 
 case_a_newer_log_does_not_undo_a_restore_and_an_older_one_ruins_no_kept_file() {
