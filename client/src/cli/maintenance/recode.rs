@@ -34,8 +34,8 @@ pub(crate) struct RecodeArgs {
     /// Also free the old copies, as 'potluck prune' does
     #[arg(long, conflicts_with = "dry_run")]
     prune: bool,
-    /// Also recode data with more shards than new data, to leave a node spare for repair. This may reduce its parity,
-    /// but never below two shards
+    /// Also recode data that is spread over more nodes than new data, to leave a node spare for repair. It may then
+    /// tolerate fewer failures, but at least two
     #[arg(long)]
     narrow: bool,
     #[arg(skip)]
