@@ -138,8 +138,7 @@ case_the_room_names_the_disk_that_limits_it() {
 
 case_without_a_spare_node_no_repair_is_promised_and_a_recode_helps() {
     export POTLUCK_SURVEY_INTERVAL=1s
-    vault 5
-    potluck vault scheme 2+3
+    vault 5 --scheme 2+3
     potluck backup f -q
     notes() { tells 0 Yes status && says '^note +No node is spare.*probability of loss.*vault recode --narrow'; }
     eventually notes || notes

@@ -123,7 +123,7 @@ case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
     eventually as ann join --yes --no-backup
     eventually test ! -e old/potluck-shards
     umount old
-    silent find ann/keys -name '*.segment' -o -name '*.dropped'
+    eventually silent find ann/keys -name '*.segment' -o -name '*.dropped'
     as ann put ann/f/song /again
     silent find ann/keys -name '*.segment' -o -name in-use
     kill "$(<ann/keys/.node.pid)"
