@@ -503,7 +503,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
 
     session.scheme_choice().set(None).unwrap();
     let doubt = session.scheme_choice().weak_scheme_warning().unwrap();
-    assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+3"), "{doubt}");
+    assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+2"), "{doubt}");
     let weak = session.maintenance().find_weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
     // Data that already has the right scheme is not touched.
@@ -516,9 +516,9 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let recoded = recoding::recode(&mut writer, &weak, &Progress::default()).await.unwrap();
     assert!(recoded.chunks > 3 && recoded.unreadable == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
-    assert!(!committed.unchanged && committed.losses_survived == 3, "{committed:?}");
+    assert!(!committed.unchanged && committed.losses_survived == 2, "{committed:?}");
     // Padding adds up to an eighth, depending on where the vault's key cuts.
-    assert!(committed.bytes_stored < 5 * (26 << 20) / 2, "{committed:?}");
+    assert!(committed.bytes_stored < 2 * (26 << 20), "{committed:?}");
     assert_eq!(new().await, untouched);
 
     let state = session.state().await.unwrap();

@@ -128,7 +128,8 @@ const TARGET: [&str; 5] = ["instance", "job", "cluster", "name", "machine"];
 pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
     let mut faults = Vec::new();
     let mut labels: Vec<&str> = TARGET.to_vec();
-    let mut any = false;
+    // The time of the evaluation is the only value that may come from no metric.
+    let mut any = query.expr == "vector(time())";
     for (name, rest) in names(&query.expr) {
         any = true;
         let Some(metric) = find(name, known) else {
