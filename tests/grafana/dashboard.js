@@ -75,7 +75,8 @@ test("a tile is green only while its figure is good", () => {
 test("bytes are counted in GB, as the commands count them", () => {
   // A series that is multiplied by zero only proves that there is data.
   const isBytes = ({ expr }) => /_bytes/.test(expr.replaceAll(/\b0 \* max\(\w+/g, "")) && !expr.includes(" / ");
-  const ofBytes = panels.filter((panel) => panel.targets.some(isBytes));
+  const showsValues = (panel) => panel.options?.textMode !== "name";
+  const ofBytes = panels.filter((panel) => showsValues(panel) && panel.targets.some(isBytes));
   assert.ok(ofBytes.length > 10);
   for (const panel of ofBytes) {
     const sizes = units(panel).filter((unit) => panel.type !== "table" || !/^(percent|date)/.test(unit));
