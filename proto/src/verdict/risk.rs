@@ -39,7 +39,9 @@ impl RiskEstimate {
             SafetyAnswer::No => Some(1.0),
             SafetyAnswer::Yes | SafetyAnswer::Careful => {
                 let of_new_data = SchemePlanner::estimate_for_cluster(table, replies.values().copied(), scheme);
-                Some(of_new_data.yearly_loss.max(worst_yearly_loss(table, overview, &replies, &schemes)))
+                let of_stored_data = worst_yearly_loss(table, overview, &replies, &schemes);
+                let without_spare_node = overview.spare_nodes.stored_estimate().map_or(0.0, |it| it.yearly_loss);
+                Some(of_new_data.yearly_loss.max(of_stored_data).max(without_spare_node))
             }
         };
 

@@ -13,6 +13,7 @@ use self::fit::{StoredStripes, UpNode};
 pub use self::remedies::{LargerDisk, NewNodes, RecodeRemedy, SpareRemedies};
 use super::shortfall::Reason;
 use super::{MemberState, MemberSummary, Replies, StripeTotals};
+use crate::capacity::planner::DurabilityEstimate;
 use crate::member::MemberTable;
 use crate::stripe::Scheme;
 
@@ -76,13 +77,11 @@ impl SpareNodes {
         if is_repair_blocked || deserves_note {
             // A blocked repair must be able to finish. Otherwise the goal is to repair the next failure.
             let wanted_spare_count = usize::from(!is_repair_blocked);
-            let search = remedies::Search { table, nodes: &nodes, stored: &stored, stripes, wanted_spare_count };
-            spare_nodes.shortage = Some(SpareShortage {
-                is_repair_blocked,
-                lacks_space: nodes.len() >= max_width + wanted_spare_count,
-                is_small_cluster,
-                remedies: search.remedies(),
-            });
+            let lacks_space = nodes.len() >= max_width + wanted_spare_count;
+            let search =
+                remedies::Search { table, nodes: &nodes, stored: &stored, stripes, wanted_spare_count, lacks_space };
+            spare_nodes.shortage =
+                Some(SpareShortage { is_repair_blocked, lacks_space, is_small_cluster, remedies: search.remedies() });
         }
         spare_nodes
     }
@@ -94,6 +93,13 @@ impl SpareNodes {
             return 0;
         }
         self.dispensable_count.min(self.accepting_count.saturating_sub(scheme.n()))
+    }
+
+    /// Returns the estimate that the advice on a shortage names for the stored data. No other figure may be better.
+    #[must_use]
+    pub fn stored_estimate(&self) -> Option<&DurabilityEstimate> {
+        let shortage = self.shortage.as_ref().filter(|shortage| !shortage.is_small_cluster)?;
+        Some(&shortage.remedies.present)
     }
 
     /// Returns the shortage if it blocks repair now.

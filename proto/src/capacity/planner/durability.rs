@@ -44,7 +44,7 @@ const SAMPLE_FILE_BYTES: u64 = 1 << 30;
 const SAMPLE_VAULT_BYTES: u64 = 1 << 40;
 
 /// The estimated availability and durability of data with one scheme.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct DurabilityEstimate {
     /// The fraction of the time for which all of a file of 1 GiB can be read.
     #[serde(rename = "readable")]
@@ -154,6 +154,16 @@ impl SchemePlanner {
         let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
         let has_spare_node =
             scheme.n() < self.node_count_without_tiny() && shards_fit(without_largest, scheme.n(), total_bytes);
+        self.estimate_given_spare(scheme, transfer_ms, has_spare_node)
+    }
+
+    /// Like `estimate_with_rebuild`, for a caller that knows better than the capacities whether a node is spare.
+    pub(crate) fn estimate_given_spare(
+        &self,
+        scheme: Scheme,
+        transfer_ms: u64,
+        has_spare_node: bool,
+    ) -> DurabilityEstimate {
         let replacement_ms = if has_spare_node { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
         let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
         let (availability, yearly_loss) = match self.narrowed_to_node_count(scheme) {

@@ -4,7 +4,7 @@
 use super::MIN_NODES_FOR_SPARE;
 use super::fit::{StoredStripes, UpNode};
 use crate::capacity::cluster::CapacityModel;
-use crate::capacity::planner::{NodeProfile, SchemePlanner, shard_space};
+use crate::capacity::planner::{DurabilityEstimate, NodeProfile, SchemePlanner, shard_space};
 use crate::coding::availability::ASSUMED_UPTIME;
 use crate::id::NodeId;
 use crate::member::{AgedNodes, MemberTable};
@@ -18,8 +18,8 @@ const MAX_ESTIMATED_SCHEMES: usize = 8;
 /// The ways to end a shortage of spare nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpareRemedies {
-    /// The annual probability of loss with the nodes that are up, if nothing is done.
-    pub yearly_loss: f64,
+    /// The estimate for the weakest stored data on the nodes that are up, if nothing is done.
+    pub present: DurabilityEstimate,
     /// The nodes that would have to join.
     pub new_nodes: NewNodes,
     /// The disk that would do instead, if only space is missing.
@@ -35,7 +35,9 @@ pub struct NewNodes {
     pub count: usize,
     /// The bytes that each must offer.
     pub capacity_bytes: u64,
-    /// The annual probability of loss with them.
+    /// The capacity of a typical node of the cluster, if that is more.
+    pub typical_capacity_bytes: u64,
+    /// The annual probability of loss with them, if each has that typical capacity.
     pub yearly_loss: f64,
 }
 
@@ -69,12 +71,26 @@ pub(super) struct Search<'a> {
     pub(super) stripes: &'a StripeTotals,
     /// How many nodes must be spare afterwards.
     pub(super) wanted_spare_count: usize,
+    /// Whether there are enough nodes, but they have too little free space.
+    pub(super) lacks_space: bool,
+}
+
+/// What an estimate assumes about repair.
+#[derive(Clone, Copy)]
+enum RepairOutlook {
+    /// The planner decides from the nodes' capacities whether one is spare.
+    ByCapacities,
+    /// A node is spare.
+    HasSpareNode,
+    /// Repair lacks space, whatever the capacities are. So shards that are missing stay missing.
+    LacksSpace,
 }
 
 impl Search<'_> {
     pub(super) fn remedies(&self) -> SpareRemedies {
+        let outlook = if self.lacks_space { RepairOutlook::LacksSpace } else { RepairOutlook::ByCapacities };
         SpareRemedies {
-            yearly_loss: self.yearly_loss(self.stored, &[]),
+            present: self.weakest_estimate(self.stored, &[], outlook),
             new_nodes: self.new_nodes(),
             larger_disk: self.larger_disk(),
             recode: self.recode(),
@@ -112,7 +128,10 @@ impl Search<'_> {
         let capacity =
             capacities.get(capacities.len() / 2).map_or(capacity_bytes, |median| capacity_bytes.max(*median));
         let added = vec![NodeProfile { capacity, zone: String::new(), uptime: ASSUMED_UPTIME }; count];
-        NewNodes { count, capacity_bytes, yearly_loss: self.yearly_loss(self.stored, &added) }
+        let outlook =
+            if self.wanted_spare_count > 0 { RepairOutlook::HasSpareNode } else { RepairOutlook::ByCapacities };
+        let yearly_loss = self.weakest_estimate(self.stored, &added, outlook).yearly_loss;
+        NewNodes { count, capacity_bytes, typical_capacity_bytes: capacity, yearly_loss }
     }
 
     /// Returns the capacity with which the smallest node that can write would be enough, if there is one.
@@ -153,24 +172,40 @@ impl Search<'_> {
             })
         };
         let scheme = first_leaving(1).or_else(|| first_leaving(self.wanted_spare_count))?;
-        let yearly_loss = self.yearly_loss(&self.stored.recoded_to(scheme), &[]);
+        let yearly_loss =
+            self.weakest_estimate(&self.stored.recoded_to(scheme), &[], RepairOutlook::ByCapacities).yearly_loss;
         Some(RecodeRemedy { scheme, is_in_force: scheme == in_force, yearly_loss })
     }
 
-    /// Estimates the annual probability of loss for the weakest of these stripes, on the nodes that are up and the
-    /// `added` ones.
-    fn yearly_loss(&self, stored: &StoredStripes, added: &[NodeProfile]) -> f64 {
+    /// Estimates the durability of the weakest of these stripes, on the nodes that are up and the `added` ones.
+    fn weakest_estimate(
+        &self,
+        stored: &StoredStripes,
+        added: &[NodeProfile],
+        outlook: RepairOutlook,
+    ) -> DurabilityEstimate {
         let profiles = self.nodes.iter().map(|node| NodeProfile::of(self.table, node.record));
         let planner = SchemePlanner::new(profiles.chain(added.iter().cloned()));
         let on_fullest_node = self.nodes.iter().map(|node| node.member.used_bytes).max().unwrap_or(0);
         let mut schemes = Vec::from_iter(stored.groups.iter().map(|group| group.scheme));
         schemes.sort_by_key(|scheme| scheme.m());
-        let losses = schemes.into_iter().take(MAX_ESTIMATED_SCHEMES).map(|scheme| {
+        let fewest_spare_shards = self.stripes.by_spare.iter().position(|count| *count > 0).unwrap_or(usize::MAX);
+        let estimates = schemes.into_iter().take(MAX_ESTIMATED_SCHEMES).map(|scheme| {
             let repair_rates = self.nodes.iter().map(|node| node.status.repair_rate);
             let transfer_ms = planner.transfer_time_ms(scheme, on_fullest_node, repair_rates);
-            planner.estimate_with_rebuild(scheme, transfer_ms, stored.shard_bytes() as u64).yearly_loss
+            match outlook {
+                RepairOutlook::ByCapacities => {
+                    planner.estimate_with_rebuild(scheme, transfer_ms, stored.shard_bytes() as u64)
+                }
+                RepairOutlook::HasSpareNode => planner.estimate_given_spare(scheme, transfer_ms, true),
+                RepairOutlook::LacksSpace => {
+                    let remaining = Scheme::new(scheme.k(), scheme.m().min(fewest_spare_shards)).unwrap_or(scheme);
+                    planner.estimate_given_spare(remaining, transfer_ms, false)
+                }
+            }
         });
-        losses.fold(0.0, f64::max)
+        // Remedies are only sought if stripes are stored, so the default is never used.
+        estimates.max_by(|left, right| left.yearly_loss.total_cmp(&right.yearly_loss)).unwrap_or_default()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Describes a shortage of spare nodes and its remedies, for a terminal and for the web UI.
 
-use super::SpareShortage;
+use super::{NewNodes, SpareShortage};
 use crate::human::{chance, format_size};
 
 impl SpareShortage {
@@ -33,11 +33,16 @@ impl SpareShortage {
         if !self.is_small_cluster {
             text += &format!(
                 ": the annual probability of loss, now {}, is then {}",
-                chance(remedies.yearly_loss),
+                chance(remedies.present.yearly_loss),
                 chance(remedies.new_nodes.yearly_loss)
             );
         }
         text += ".";
+        let NewNodes { capacity_bytes, typical_capacity_bytes, .. } = remedies.new_nodes;
+        if typical_capacity_bytes > capacity_bytes {
+            let typical = format_size(typical_capacity_bytes);
+            text += &format!(" It should offer {typical} like the others, or it may limit the space for new backups.");
+        }
         if let Some(disk) = &remedies.larger_disk {
             let capacity = format_size(disk.capacity_bytes);
             text += &format!(" Or have {} offer at least {capacity} ('potluck join --space' there).", disk.label);

@@ -34,7 +34,9 @@ fn an_absence_without_a_spare_node_is_reported_before_any_node_has_noticed_it() 
     )]);
     let said = world.said();
     assert!(said.contains("recode to 2+2") && said.contains("'potluck vault recode --narrow --prune'"), "{said}");
-    let SpareRemedies { yearly_loss, new_nodes, recode, larger_disk } = shortage(&world).remedies;
+    assert!(said.contains("like the others, or it may limit the space"), "{said}");
+    let SpareRemedies { present, new_nodes, recode, larger_disk } = shortage(&world).remedies;
+    let yearly_loss = present.yearly_loss;
     assert!(new_nodes.yearly_loss < yearly_loss && recode.unwrap().yearly_loss < yearly_loss);
     assert_eq!(larger_disk, None);
     assert_eq!(shortage(&storing(7, &["3+3"], GB, &[3, 4, 5])).remedies.new_nodes.count, 2);
@@ -56,7 +58,9 @@ fn while_all_nodes_are_up_the_lack_is_only_a_note() {
     assert_eq!(world.said(), "Yes. Any three machines may fail. ");
     let spare_nodes = world.overview().spare_nodes;
     let remedies = &spare_nodes.note().unwrap().remedies;
-    assert!(spare_nodes.blocked_repair().is_none() && remedies.new_nodes.yearly_loss < remedies.yearly_loss / 10.0);
+    assert!(
+        spare_nodes.blocked_repair().is_none() && remedies.new_nodes.yearly_loss < remedies.present.yearly_loss / 10.0
+    );
     assert!(remedies.recode.unwrap().scheme.n() < 6);
 }
 
@@ -86,6 +90,15 @@ fn a_node_without_enough_room_is_no_spare() {
     // Deleted data takes space until its grace period ends.
     let with_deleted_data = enlarged.change_all(|status| count(status).vaults[0].pruned_bytes = 100 * GB);
     assert!(shortage(&with_deleted_data).is_repair_blocked);
+}
+
+#[test]
+fn the_odds_count_on_no_quick_repair_while_the_spare_nodes_lack_space() {
+    let world = storing(6, &["2+2"], 200 * GB, &[]).change([4, 5], |status| status.disk_holds = Some(GB));
+    let remedies = shortage(&world).remedies;
+    assert!(remedies.present.replacement_ms > 0, "{remedies:?}");
+    assert!(remedies.new_nodes.yearly_loss < remedies.present.yearly_loss / 10.0, "{remedies:?}");
+    assert_eq!(world.overview().spare_nodes.stored_estimate(), Some(&remedies.present));
 }
 
 #[test]

@@ -72,7 +72,11 @@ impl NodeReports {
         let has_few_zones = ring.has_few_zones(scheme);
         let replies_by_node: BTreeMap<_, _> = replies(&nodes).collect();
         let free_capacity = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
-        let durability = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
+        let mut durability = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
+        // The planner goes by the scheme for new data and by the capacities, so it may count on a spare node in vain.
+        if let Some(of_stored_data) = overview.spare_nodes.stored_estimate() {
+            keep_worse_figures(&mut durability, of_stored_data);
+        }
         // Only a session knows which nodes are vetted (known for 30 days), so assume that none is. `query` corrects
         // that.
         let capacity_model =
