@@ -142,11 +142,6 @@ case_without_a_spare_node_no_repair_is_promised_and_a_recode_helps() {
     potluck backup f -q
     notes() { tells 0 Yes status && says '^note +No node is spare.*probability of loss.*vault recode --narrow'; }
     eventually notes || notes
-    # The odds go by the stored data, although new data would leave a node spare.
-    potluck vault scheme 2+2
-    ends 0 potluck status --all
-    says 'until somebody brings a new machine'
-    potluck vault scheme 2+3
     stop 5
     all_tell 0 'Yes.* is away.*No node is spare'
     says "potluck invite NAME.*Or recode to 2\+2, which gives about 1 in"
@@ -155,7 +150,11 @@ case_without_a_spare_node_no_repair_is_promised_and_a_recode_helps() {
     never_says 'repair begins'
     for n in 1 2 3 4; do potluck node status --data "node$n"; done >nodes.txt
     ends 1 grep 'repair begins' nodes.txt
+    # This commits a stripe with 2+2, which could be repaired. So it must come after the checks above.
     potluck vault scheme 2+2
+    # The odds go by the stored data, although new data would leave a node spare.
+    has_odds() { ends 0 potluck status --all && says 'until somebody brings a new machine'; }
+    eventually has_odds || has_odds
     potluck vault recode --narrow --prune -q
     is_unblocked() { ends 0 potluck cluster status --json && says '"repair_blocked":false'; }
     eventually is_unblocked || is_unblocked
