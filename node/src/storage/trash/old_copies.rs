@@ -5,7 +5,7 @@
 //! nothing of that. It needs a new census, and the keeper must re-read its whole shard and then pass several audits.
 //!
 //! Space returns only when a segment of the log is compacted. So copies are deleted segment by segment, and they are
-//! neither counted nor deleted where that would leave too little of their segment dead.
+//! neither counted nor deleted in the active segment, or where that would leave too little of their segment dead.
 //!
 //! Two nodes never both delete a shard on each other's proof. A node that answers an audit takes the shard out of its
 //! trash, and a copy is deleted only if it has been in the trash since before its keeper was asked. So each node would
@@ -271,12 +271,26 @@ fn next_candidates(
     if segments.is_empty() {
         return CandidatePage::default();
     }
+    let copies = trashed_copies(repair, cutoff_ms).filter_map(|key| {
+        let shard = repair.store.with_table(|table| table.in_trash(&key))?;
+        Some(Candidate { segment: shard.segment, key })
+    });
+    let context = repair.repair_context();
+    plan_page(copies, segments, after, |key| estimate(repair, &context, key))
+}
+
+/// Selects the next of the `copies` in `segments`, in the order of deletion. Copies that have to be kept count against
+/// the round's limit too, because the limit bounds the calls of `estimate_copy`.
+fn plan_page(
+    copies: impl IntoIterator<Item = Candidate>,
+    segments: &BTreeSet<u64>,
+    after: Option<Candidate>,
+    mut estimate_copy: impl FnMut(ShardKey) -> Estimate,
+) -> CandidatePage {
     let mut next = BTreeSet::new();
     let mut continues_after = None;
-    for key in trashed_copies(repair, cutoff_ms) {
-        let Some(shard) = repair.store.with_table(|table| table.in_trash(&key)) else { continue };
-        let candidate = Candidate { segment: shard.segment, key };
-        if segments.contains(&shard.segment) && Some(candidate) > after {
+    for candidate in copies {
+        if segments.contains(&candidate.segment) && Some(candidate) > after {
             next.insert(candidate);
         }
         if next.len() > MAX_CANDIDATES_PER_ROUND {
@@ -284,8 +298,7 @@ fn next_candidates(
             continues_after = next.last().copied();
         }
     }
-    let context = repair.repair_context();
-    next.retain(|candidate| estimate(repair, &context, candidate.key) != Estimate::Kept);
+    next.retain(|candidate| estimate_copy(candidate.key) != Estimate::Kept);
     CandidatePage { candidates: Vec::from_iter(next), continues_after }
 }
 
@@ -320,4 +333,63 @@ fn find_keeper(repair: &Repair, context: &RepairContext<'_>, key: ShardKey, mut 
     }
     let up = census.live.keys().copied().filter(|node| context.is_usable(node)).collect();
     Placement::new(context, &up, &key.stripe, &census).keeper_for_early_deletion(key.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(segment: u64, index: usize) -> Candidate {
+        Candidate { segment, key: ShardKey { stripe: StripeId([0; 32]), index } }
+    }
+
+    /// Returns copies whose keys alternate between the segments 2 and 1, as the trash lists them.
+    fn interleaved(count: usize) -> Vec<Candidate> {
+        Vec::from_iter((0..count).map(|index| copy(2 - index as u64 % 2, index)))
+    }
+
+    #[test]
+    fn copies_go_segment_by_segment_and_only_where_that_frees_space() {
+        let copies = [copy(7, 0), copy(3, 1), copy(5, 2), copy(7, 3), copy(3, 4), copy(3, 5)];
+        let estimate_copy = |key: ShardKey| match key.index {
+            4 => Estimate::Kept,
+            5 => Estimate::Unknown,
+            _ => Estimate::Deletable,
+        };
+        let plan = |after| plan_page(copies, &BTreeSet::from([3, 7]), after, estimate_copy);
+        assert_eq!(plan(None).candidates, [copy(3, 1), copy(3, 5), copy(7, 0), copy(7, 3)]);
+        assert_eq!(plan(Some(copy(3, 5))).candidates, [copy(7, 0), copy(7, 3)]);
+        assert_eq!(plan(None).continues_after, None);
+    }
+
+    #[test]
+    fn a_lap_takes_each_copy_once_in_rounds_of_bounded_size() {
+        const LIMIT: usize = MAX_CANDIDATES_PER_ROUND;
+        for (count, expected_sizes) in [(LIMIT, vec![LIMIT]), (2 * LIMIT + 1, vec![LIMIT, LIMIT, 1])] {
+            let mut copies = interleaved(count);
+            let mut pages = Vec::new();
+            let mut after = None;
+            for _ in &expected_sizes {
+                let page = plan_page(copies.iter().copied(), &BTreeSet::from([1, 2]), after, |_| Estimate::Deletable);
+                after = page.continues_after;
+                pages.push(page.candidates);
+            }
+            assert_eq!(after, None);
+            assert_eq!(Vec::from_iter(pages.iter().map(Vec::len)), expected_sizes);
+            copies.sort_by_key(|candidate| (candidate.segment, candidate.key));
+            assert_eq!(pages.concat(), copies);
+        }
+    }
+
+    #[test]
+    fn a_round_of_copies_that_must_stay_is_bounded_and_advances_the_lap() {
+        let mut estimate_count = 0;
+        let page = plan_page(interleaved(2 * MAX_CANDIDATES_PER_ROUND), &BTreeSet::from([1, 2]), None, |_| {
+            estimate_count += 1;
+            Estimate::Kept
+        });
+        assert_eq!(estimate_count, MAX_CANDIDATES_PER_ROUND);
+        assert!(page.candidates.is_empty());
+        assert_eq!(page.continues_after, Some(copy(1, 2 * MAX_CANDIDATES_PER_ROUND - 1)));
+    }
 }

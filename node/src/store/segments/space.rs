@@ -18,7 +18,7 @@ use super::disk::{Disk, StoreSpace};
 use super::format::RecordKind;
 use super::log::{Log, lock};
 use super::table::{LogTable, SegmentStats};
-use crate::store::StoreError;
+use crate::store::{ShardKey, StoreError};
 
 /// The reserve is a twentieth of the disk, up to `RESERVE_BYTES`, but at least three segments.
 const RESERVE_BYTES: u64 = 512 << 20;
@@ -209,8 +209,12 @@ impl SpaceAccounting {
 
     /// Returns whether deleting `bytes` of a segment's records would return their space. Both the capacity and the disk
     /// get it back only by compaction, which skips a segment with few dead records even when puts need the space.
+    /// It also skips the active segment, and a full store writes too little to seal that.
     #[must_use]
     pub(crate) fn would_free(&self, segment: u64, bytes: u64) -> bool {
+        if self.log.active() == Some(segment) {
+            return false;
+        }
         let mut stats = lock(&self.table).sizes.of_segment(segment);
         stats.live = stats.live.saturating_sub(bytes);
         bytes > 0 && !stats.has_unreadable_parts && has_enough_dead(&stats, SpacePressure::Urgent)
@@ -361,6 +365,13 @@ impl SegmentStore {
     #[must_use]
     pub fn capacity(&self) -> u64 {
         self.space.capacity()
+    }
+
+    /// Returns whether a shard is in the trash, and lies in the segment that is being written. Its space cannot be
+    /// reclaimed until that is sealed.
+    #[must_use]
+    pub fn is_trashed_in_active_segment(&self, key: &ShardKey) -> bool {
+        self.with_table(|table| table.in_trash(key)).is_some_and(|shard| self.log.active() == Some(shard.segment))
     }
 
     /// Changes the capacity. Returns false and changes nothing if the segment length would not suit the new capacity,
