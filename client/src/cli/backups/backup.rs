@@ -5,6 +5,7 @@
 
 mod args;
 mod lists;
+mod shortage;
 mod summary;
 
 use std::path::Path;
@@ -15,6 +16,7 @@ use std::time::Instant;
 use potluck_engine::archive::{BackupResult, Event, Pattern, Reporter, Source};
 use potluck_engine::nightly::StepResult;
 use potluck_engine::session::Session;
+use potluck_engine::vault::gaps::GapKind;
 use potluck_engine::{ExitCode, archive, human};
 use potluck_process::signals::StopSignal;
 
@@ -107,8 +109,19 @@ async fn run_backup(
         }
         event => progress.report(event),
     };
-    let result = backup.run(&start_state, context.begin_transaction(&session).await?, &reporter).await?;
+    let result = backup.run(&start_state, context.begin_transaction(&session).await?, &reporter).await;
     drop(progress);
+    let result = result.map_err(anyhow::Error::from);
+    let do_nodes_lack_space = match &result {
+        Ok(BackupResult { stats, .. }) => {
+            stats.is_limited_by_nodes && stats.gaps.open().any(|gap| gap.kind == GapKind::OutOfSpace)
+        }
+        Err(error) => shortage::is_cause_of(error),
+    };
+    if do_nodes_lack_space {
+        shortage::warn_of_causes(screen, &session).await;
+    }
+    let result = result?;
     // Report the backup to the nodes, unless it has an explicit time, as an import does: that is no evidence that
     // regular backups are running.
     if result.complete && args.time.is_none() {
