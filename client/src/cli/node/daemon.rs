@@ -38,7 +38,8 @@ fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     error
 }
 
-fn host_name() -> Option<NodeName> {
+/// Returns the name of a node that was given none.
+pub(super) fn host_name() -> Option<NodeName> {
     NodeName::of_host(potluck_sys::os::host_name().to_str()?)
 }
 
