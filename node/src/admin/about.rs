@@ -141,7 +141,7 @@ pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Opt
 }
 
 /// Reads the copy of the member table in the data folder. A missing or undecodable copy gives an empty table.
-fn read_saved_table(data: &Path, cluster: ClusterId) -> Result<MemberTable, AdminError> {
+pub fn read_saved_table(data: &Path, cluster: ClusterId) -> Result<MemberTable, AdminError> {
     let saved = durable::read(&data.join(TABLE_FILE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     let mut table = MemberTable::new(cluster);
     table.merge(&saved.unwrap_or_default());

@@ -4,15 +4,16 @@ use std::io;
 
 use anyhow::Context;
 use clap::Args;
-use potluck_node::admin::{AdminError, config_file, setup};
+use potluck_node::admin::{AdminError, about, config_file, setup};
 use potluck_node::config::{Config, ConfigSources};
 use potluck_node::identity::{self, IdentityError};
 use potluck_node::membership::join::JoinError;
+use potluck_proto::cert::MemberCert;
 use potluck_proto::human::{Address, format_size, shell_word};
 use potluck_proto::invite::Invitation;
 use potluck_proto::text::Text;
 
-use super::daemon::run_node;
+use super::daemon::{host_name, run_node};
 use super::flags::ConfigFlags;
 use super::{EXIT_OK, INPUT_LIMIT, consent, key, meet};
 
@@ -52,7 +53,7 @@ pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
         "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
-         If this node is lost, 'potluck node restore-key' uses them to let another node invite.\n"
+         If this node is lost, 'potluck node restore-key' on another node uses them to let that one invite.\n"
     );
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
@@ -81,7 +82,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let cert = match setup::join(&config, token).await {
         // The data folder is locked because the node is running, so pass the addresses to that process.
         Err(AdminError::Join(JoinError::Identity(IdentityError::FolderInUse(_)))) if needs_only_addresses => {
-            eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
+            say_on_stderr!("note: the node is running, so it takes only the token's addresses, and no new certificate");
             return meet::meet(&config.data, &inviter_addresses).await;
         }
         cert => cert?,
@@ -93,6 +94,9 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let outcome = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
     say!("Node {} {outcome} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
     print_if_offer_exceeds_limit(config.capacity, cert.capacity_limit())?;
+    if !is_member && let Some(offer) = replacement_offer(&config, &cert) {
+        say_on_stderr!("note: {offer}");
+    }
     if let Some(address) = args.node.first() {
         say!("If the running node finds no other: potluck node meet {address} --data {}", shell_word(&config.data));
     }
@@ -103,6 +107,12 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     }
     say!("Next: potluck node run --data {}", shell_word(&config.data));
     Ok(EXIT_OK)
+}
+
+/// Returns the offer to replace a member with this node's name, judging by the member table that the inviter has sent.
+fn replacement_offer(config: &Config, cert: &MemberCert) -> Option<String> {
+    let name = config.name.clone().or_else(host_name)?;
+    about::read_saved_table(&config.data, cert.cluster()).ok()?.names().offer_to_newcomer(&name, cert)
 }
 
 /// Parses the invite token from the arguments, or from standard input for `-`.
