@@ -60,7 +60,7 @@ test("a tile is green only while its figure is good", () => {
     "Node problems": { 0: "blue", 1: "orange" },
     "Cannot be read": { 0: "green", 1: "red" },
     "At risk": { 0: "green", 1: "orange" },
-    "Full machines": { 0: "green", 1: "orange" },
+    "Full or unwritable": { 0: "green", 1: "orange" },
     "Space taken": { 0: "green", 0.75: "yellow", 0.86: "red" },
     "Corrupt shards, last day": { 0: "green", 1: "orange" },
     "Oldest survey": { 0: "green", 700: "yellow", 3601: "red" },

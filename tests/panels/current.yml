@@ -37,6 +37,22 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{name="None"}', value: 0 }]
 
+  - name: a node that cannot write is not shown as full
+    interval: 1m
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2 }
+      - { series: 'potluck_cluster_member_info{cluster="home",instance="a",id="1",state="full"}', values: 1 }
+      - series:
+          'potluck_cluster_member_info{cluster="home",instance="a",id="2",state="full",storage_fault="store_closed"}'
+        values: 1
+    promql_expr_test:
+      - panel: Machines
+        eval_time: 0m
+        exp_samples:
+          - { labels: '{id="1",state="full"}', value: 1 }
+          - { labels: '{id="2",state="unwritable"}', value: 1 }
+
   - name: no sample arrives any more, and no staleness marker either
     interval: 1m
     input_series:

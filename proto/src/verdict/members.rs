@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::node_problems::{NodeProblemKind, storage_fault};
 use super::{Replies, VAULTS_LIMIT, total, vault_prefix};
 use crate::id::{NodeId, VaultId};
 use crate::member::{FILL_PARTS, MemberStatus, MemberTable, SignedRecord};
@@ -19,7 +20,7 @@ pub enum MemberState {
     Away,
     /// The node was declared lost.
     Lost,
-    /// The node refuses shards: it has no free space, or cannot write. Its `NodeProblem`s say which.
+    /// The node refuses shards: it has no free space, or cannot write. `MemberSummary::storage_fault` says which.
     Full,
     /// A third of the answering members, and at least two, refuse to give the node shards.
     Excluded,
@@ -55,6 +56,8 @@ pub struct MemberSummary {
     pub zone: String,
     /// The node's state.
     pub state: MemberState,
+    /// Why the node cannot write, if it reports that.
+    pub storage_fault: Option<NodeProblemKind>,
     /// The bytes that the node holds; an estimate if it has not answered.
     pub used_bytes: u64,
     /// The bytes that the node offers.
@@ -63,6 +66,14 @@ pub struct MemberSummary {
     pub reachability: Option<String>,
     /// The node's software and version.
     pub software: String,
+}
+
+impl MemberSummary {
+    /// Returns the state as people see it. Metrics and JSON keep `MemberState::name`, and give the fault separately.
+    #[must_use]
+    pub fn state_text(&self) -> &'static str {
+        if self.storage_fault.is_some() { "unwritable" } else { self.state.name() }
+    }
 }
 
 /// How much one vault stores.
@@ -105,6 +116,7 @@ pub(super) fn summarize_members(
             label: labels.get(&id).cloned().unwrap_or_else(|| id.short()),
             zone: record.cert.zone().into(),
             state,
+            storage_fault: status.and_then(|status| storage_fault(status)).map(|fault| fault.kind),
             used_bytes: status.map_or(record.used(), |status| status.used).min(capacity_bytes),
             capacity_bytes,
             reachability: status.and_then(|status| status.reach.as_ref()).map(|reach| reach.way().name()),

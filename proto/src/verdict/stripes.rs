@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use super::node_problems::storage_fault;
 use super::shortfall::Reason;
 use super::{Replies, shortfall, total};
+use crate::human::pluralize;
 use crate::id::NodeId;
 use crate::member::MemberTable;
 use crate::wire::{Shortfall, StatusReply};
@@ -47,6 +49,8 @@ pub struct StripeTotals {
     pub may_miss_stripes: bool,
     /// Nodes whose survey is missing, stale, or from before nodes came or went.
     pub unsurveyed_node_count: u64,
+    /// Nodes that cannot write. Repair takes them for full.
+    pub unwritable_node_count: u64,
     /// Shards that the nodes hold.
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
@@ -97,6 +101,7 @@ impl StripeTotals {
             silent_node_count: silent_count as u64,
             may_miss_stripes: silent_count >= min_stripe_width,
             unsurveyed_node_count: count_stale_surveys(&members, replies),
+            unwritable_node_count: sum(&|status| u64::from(storage_fault(status).is_some())),
             shards: sum(&|status| status.shards),
             repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
             unblocked_repair_left_ms: unblocked_repair_times.max().unwrap_or(0),
@@ -106,6 +111,28 @@ impl StripeTotals {
             moving_shards: sum(&|status| status.moving_shards),
             shortfalls,
         }
+    }
+
+    /// Returns whether `shortfall` is reported as a lack of space while a node cannot write.
+    #[must_use]
+    pub fn is_due_to_storage_fault(&self, shortfall: &Shortfall) -> bool {
+        shortfall.reason() == Reason::Full && self.unwritable_node_count > 0
+    }
+
+    /// Like `Shortfall::message`, but names a cause that only the replies of all nodes show.
+    #[must_use]
+    pub fn shortfall_message(&self, shortfall: &Shortfall) -> String {
+        format!("{} {}", shortfall.stripes, self.shortfall_predicate(shortfall))
+    }
+
+    /// Returns that sentence without the number.
+    #[must_use]
+    pub fn shortfall_predicate(&self, shortfall: &Shortfall) -> String {
+        if !self.is_due_to_storage_fault(shortfall) {
+            return shortfall.predicate();
+        }
+        let nodes = pluralize(self.unwritable_node_count, "node", "nodes");
+        format!("cannot be repaired while {nodes} cannot write to disk: have that checked, or add nodes")
     }
 
     /// Returns the number of stripes that were once complete.

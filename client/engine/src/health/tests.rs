@@ -425,6 +425,25 @@ fn both_kinds_of_space_advice_mention_old_copies_unless_the_quota_is_the_limit()
 }
 
 #[test]
+fn a_failing_disk_that_stops_backups_is_not_called_full() {
+    // The free space is either gone, or only on nodes that are down.
+    for free_bytes in [0, 1 << 40] {
+        let mut facts = healthy();
+        let reports = facts.reports.as_mut().unwrap();
+        reports.free_capacity.bytes = free_bytes;
+        let machine = |number, full| replying_node(number, StatusReply { full, ..Default::default() });
+        reports.nodes = vec![machine(1, false), machine(2, true)];
+        let names = NodeNames { terminal: "attic".into(), web_ui: "attic".into() };
+        facts.cluster_facts.failing_disks.push(FailingDisk { names, is_own: false });
+        let problems = facts.problems();
+        let problem = problems.iter().find(|problem| problem.kind == Kind::LowSpace).unwrap();
+        for text in [&problem.text, &problem.advice, &problem.summary.advice] {
+            assert!(text.contains("attic") && text.contains("cannot write to its disk"), "{text}");
+        }
+    }
+}
+
+#[test]
 fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
     let machine = |number, full| replying_node(number, StatusReply { full, ..Default::default() });
     for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::LowSpace])] {

@@ -6,6 +6,7 @@
 use potluck_engine::cluster::NodeStatus;
 use potluck_engine::health::NodeReports;
 use potluck_proto::member::MemberStatus;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::wire::Shortfall;
 use serde_json::{Value, json};
 
@@ -86,6 +87,7 @@ fn node_object(reports: &NodeReports, node: &NodeStatus, distrust: Distrust, awa
         "label": reports.label(node.node),
         "zone": node.record.cert.zone(),
         "state": state(node),
+        "storage_fault": member.and_then(|member| member.storage_fault).map(NodeProblemKind::name),
         "away_since_ms": away_since_ms,
         "used_percent": counted.and_then(|member| used_percent(member.used_bytes, member.capacity_bytes)),
         "addresses": node.record.addresses,

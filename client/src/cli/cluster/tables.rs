@@ -64,17 +64,18 @@ fn percent_cell(used_bytes: u64, capacity_bytes: u64) -> String {
 
 /// Returns the cell with a node's state. An evicted node has no `member`.
 fn state(member: Option<&MemberSummary>, away_since_ms: Option<u64>) -> Cell {
-    let Some(MemberSummary { state, .. }) = member else {
+    let Some(member) = member else {
         return Cell::styled("evicted", Style::new().dimmed());
     };
-    let style = match state {
+    let style = match member.state {
+        _ if member.storage_fault.is_some() => Style::new().red(),
         MemberState::Up => Style::new().green(),
         MemberState::Away | MemberState::Full | MemberState::Leaving => Style::new().yellow(),
         MemberState::Lost | MemberState::Excluded => Style::new().red(),
     };
     match away_since_ms {
-        Some(ms) if *state == MemberState::Away => Cell::styled(format!("away since {}", human::date(ms)), style),
-        _ => Cell::styled(state.name(), style),
+        Some(ms) if member.state == MemberState::Away => Cell::styled(format!("away since {}", human::date(ms)), style),
+        _ => Cell::styled(member.state_text(), style),
     }
 }
 
@@ -149,7 +150,7 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     }
     // A shortfall counts the stripes that still lack shards for one reason.
     for short in &stripes.shortfalls {
-        facts.labelled_row("short", short.message());
+        facts.labelled_row("short", stripes.shortfall_message(short));
     }
     for offer in &reports.overview.replacement_offers {
         facts.labelled_row("replace", offer.to_string());

@@ -189,8 +189,7 @@ pub(super) fn add_dht(status: &HealthStatus, table: &mut Table) {
 
 /// Adds the number of nodes in each state, a warning if only one node can invite, and the nodes on the DHT.
 fn add_nodes(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
-    let states =
-        reports.count_by_state().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
+    let states = reports.count_by_state_text().into_iter().map(|(state, count)| format!("{count} {state}"));
     table.labelled_row(
         "machines",
         format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),

@@ -20,10 +20,12 @@ const buttons = (offers) => offers.filter(([may]) => may).map(([, label, errand,
  * @param {Machine} machine
  * @param {boolean} governs The member may decide on this machine.
  */
-function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capacity, invites, vetted, seen_ms: seen }, governs) {
+function machineLine(machine, governs) {
+  const { id, name, state, used_bytes: used, capacity_bytes: capacity, invites, vetted, seen_ms: seen } = machine;
   const label = name ?? "A machine";
+  const stateText = machine.storage_fault ? "on, but cannot write to its disk" : STATES.get(state);
   const facts = [
-    STATES.get(state) ?? (seen === null ? "off" : `off, last seen ${Date.now() - seen < RECENT_MS ? "in the last two hours" : ago(seen)}`),
+    stateText ?? (seen === null ? "off" : `off, last seen ${Date.now() - seen < RECENT_MS ? "in the last two hours" : ago(seen)}`),
     STATES.has(state) && `${size(used)} of ${size(capacity)} used`,
     invites && "can invite",
     state === "lost" ? "the club goes on without it" : !vetted && "new",

@@ -119,7 +119,7 @@ export interface Member {
 
 export interface Machine {
   id: string; name: string | null; state: string; used_bytes: number; capacity_bytes: number; invites: boolean;
-  vetted: boolean; seen_ms: number | null;
+  vetted: boolean; seen_ms: number | null; storage_fault: string | null;
 }
 
 /** Which buttons a member sees. The nodes decide what it may do. */

@@ -130,12 +130,16 @@ fn add_node_gauges(gauges: &mut Gauges, nodes: &[MemberSummary]) {
     let machines = machine_labels(nodes);
     let id_label = |node: &MemberSummary| label("id", &node.id.short());
     let description = |node: &MemberSummary| {
-        id_label(node)
+        let labels = id_label(node)
             .and("name", &single_line(&node.label))
             .and("machine", &machines[&node.id])
             .and("zone", &single_line(&node.zone))
             .and("state", node.state.name())
-            .and("reached", &single_line(node.reachability.as_deref().unwrap_or_default()))
+            .and("reached", &single_line(node.reachability.as_deref().unwrap_or_default()));
+        match node.storage_fault {
+            Some(fault) => labels.and("storage_fault", fault.name()),
+            None => labels,
+        }
     };
     gauges.add("member_info", "A member and its state.", nodes.iter().map(|node| (description(node), 1)));
     let used_bytes = nodes.iter().map(|node| (id_label(node), node.used_bytes));
@@ -260,23 +264,37 @@ fn is_vault_full(overview: &GatheredOverview, vault: &VaultId) -> bool {
 mod tests {
     use potluck_proto::id::Digest;
     use potluck_proto::member::MemberTable;
+    use potluck_proto::verdict::node_problems::NodeProblemKind;
     use potluck_proto::verdict::{MemberState, VaultUsageSummary};
 
     use super::*;
 
-    #[test]
-    fn nodes_of_the_same_name_get_different_labels() {
-        let node = |number: u8, name: &str| MemberSummary {
+    fn node(number: u8, name: &str) -> MemberSummary {
+        MemberSummary {
             id: NodeId([number; 32]),
             name: Some(name.into()),
             label: String::new(),
             zone: String::new(),
             state: MemberState::Up,
+            storage_fault: None,
             used_bytes: 0,
             capacity_bytes: 0,
             reachability: None,
             software: String::new(),
-        };
+        }
+    }
+
+    #[test]
+    fn a_node_that_cannot_write_keeps_its_state_and_gets_a_label_for_the_fault() {
+        let storage_fault = Some(NodeProblemKind::DiskUnwritable);
+        let mut gauges = cluster_gauges(ClusterId([1; 32]));
+        add_node_gauges(&mut gauges, &[MemberSummary { state: MemberState::Full, storage_fault, ..node(1, "nas") }]);
+        let text = gauges.into_text();
+        assert!(text.contains(r#"state="full""#) && text.contains(r#"storage_fault="disk_unwritable""#), "{text}");
+    }
+
+    #[test]
+    fn nodes_of_the_same_name_get_different_labels() {
         let nodes = [node(1, "nas"), node(2, "nas"), node(3, "attic")];
         let mut gauges = cluster_gauges(ClusterId([1; 32]));
         add_node_gauges(&mut gauges, &nodes);
@@ -302,6 +320,7 @@ mod tests {
                 label: format!("\"{}\" (12345678)", "🏠".repeat(32)),
                 zone: format!("\\\"}} 1\nup{}", "z".repeat(56)),
                 state: MemberState::Excluded,
+                storage_fault: None,
                 used_bytes: u64::MAX,
                 capacity_bytes: u64::MAX,
                 reachability: Some("relayed".into()),

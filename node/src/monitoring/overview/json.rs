@@ -6,6 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use potluck_proto::records::advertisement::is_global;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::verdict::{MemberState, MemberSummary};
 use serde_json::{Value, json};
 
@@ -88,13 +89,14 @@ impl Monitor {
 /// Lists the reasons why stripes lack shards, each with the number of such stripes. The text is a whole sentence, and
 /// the predicate is that sentence without the number, such as "are being repaired".
 fn shortfalls_json(overview: &GatheredOverview) -> Value {
-    let shortfalls = overview.summary.stripes.shortfalls.iter().map(|shortfall| {
+    let stripes = &overview.summary.stripes;
+    let shortfalls = stripes.shortfalls.iter().map(|shortfall| {
         json!({
             "reason": shortfall.reason().name(),
             "stripes": shortfall.stripes,
             "bytes": shortfall.bytes,
-            "text": shortfall.message(),
-            "predicate": shortfall.predicate(),
+            "text": stripes.shortfall_message(shortfall),
+            "predicate": stripes.shortfall_predicate(shortfall),
         })
     });
     shortfalls.collect()
@@ -122,6 +124,7 @@ fn member_json(member: &MemberSummary) -> Value {
         "label": member.label,
         "zone": member.zone,
         "state": member.state.name(),
+        "storage_fault": member.storage_fault.map(NodeProblemKind::name),
         "used_bytes": member.used_bytes,
         "capacity_bytes": member.capacity_bytes,
         "reached": member.reachability,

@@ -4,7 +4,7 @@
 const HOUR_MS = 3_600_000;
 const CHART_HOURS = 48;
 // The order of the machines: those that need a look come first.
-const STATES = ["lost", "excluded", "away", "full", "leaving", "up"];
+const STATES = ["lost", "unwritable", "excluded", "away", "full", "leaving", "up"];
 // The rows that each table shows until its button is pressed.
 const FIRST_ROWS = { machines: 10, zones: 5, vaults: 3, hours: 0, events: 6 };
 
@@ -154,7 +154,8 @@ function drawShares(shares) {
 // A machine that does not answer has not told its use.
 const answers = (member) => member.state !== "away" && member.state !== "lost";
 
-function drawMachines({ members, node }) {
+function drawMachines({ members: reported, node }) {
+  const members = reported.map((member) => (member.storage_fault ? { ...member, state: "unwritable" } : member));
   const rank = (member) => STATES.indexOf(member.state);
   const sorted = [...members].sort((one, other) => rank(one) - rank(other) || alphabetical(one.label, other.label));
   const tally = STATES.map((state) => [members.filter((member) => member.state === state).length, state]).reverse();

@@ -184,6 +184,21 @@ fn schemes_beyond_the_limit_are_not_read() {
 }
 
 #[test]
+fn the_overview_tells_a_node_that_cannot_write_from_a_full_one() {
+    for (is_unwritable, state, cause) in [(true, "unwritable", "1 node cannot write"), (false, "full", "more space")] {
+        let refuse_shards = |status: &mut StatusReply| {
+            status.full = true;
+            status.store = Some(StoreStatus { unwritable: Some(is_unwritable), ..StoreStatus::default() });
+        };
+        let overview = storing(5, &["2+2"], GB, &[]).change([4], refuse_shards).change([1], finds_no_room).overview();
+        let member = overview.members.iter().find(|member| member.state.name() == "full").unwrap();
+        assert_eq!(member.state_text(), state);
+        let message = overview.stripes.shortfall_message(&overview.stripes.shortfalls[0]);
+        assert!(message.contains(cause), "{message}");
+    }
+}
+
+#[test]
 fn a_node_that_cannot_write_is_not_told_to_offer_more_space() {
     let unwritable = StoreStatus { unwritable: Some(true), ..StoreStatus::default() };
     let closed = StoreStatus { closed: true, ..StoreStatus::default() };

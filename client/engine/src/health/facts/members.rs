@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::time_units::HOUR_MS;
 use potluck_proto::verdict::ClusterOverview;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::wire;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +40,8 @@ pub(crate) struct MemberNode {
     id: String,
     name: Option<String>,
     state: &'static str,
+    /// The kind of problem that keeps the node from writing, if it has one.
+    storage_fault: Option<&'static str>,
     used_bytes: u64,
     capacity_bytes: u64,
     /// The node may invite others.
@@ -152,6 +155,7 @@ fn add_nodes(members: &mut BTreeMap<String, MemberOverview>, session: &Session, 
             id: node.id.short(),
             name: node.name.clone(),
             state: node.state.name(),
+            storage_fault: node.storage_fault.map(NodeProblemKind::name),
             used_bytes: node.used_bytes,
             capacity_bytes: node.capacity_bytes,
             invites: capacity_model.inviters().any(|inviter| inviter == node.id),

@@ -58,6 +58,9 @@ pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
             Reason::CutOff if stripes.silent_node_count == 0 => "waits until the machines reach each other",
             Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
             Reason::TooFewNodes => "needs more machines",
+            Reason::Full if stripes.is_due_to_storage_fault(shortfall) => {
+                "needs a machine that cannot write to its disk"
+            }
             Reason::Full => "needs room",
             Reason::Quota => "needs a larger quota",
             Reason::Malformed => "is impossible: 'potluck check' names the files",
@@ -78,6 +81,13 @@ mod tests {
     use potluck_proto::wire::Shortfall;
 
     use super::*;
+
+    #[test]
+    fn a_repair_does_not_need_room_if_a_disk_fails() {
+        let shortfalls = vec![Shortfall { reason: Reason::Full.into(), stripes: 2, ..Default::default() }];
+        let work = cluster_work(&StripeTotals { shortfalls, unwritable_node_count: 1, ..StripeTotals::default() });
+        assert!(work[0].ends_with("cannot write to its disk"), "{work:?}");
+    }
 
     #[test]
     fn only_a_running_repair_is_under_way() {

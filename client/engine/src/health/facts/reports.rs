@@ -19,6 +19,16 @@ use crate::cluster::NodeStatus;
 use crate::session::{Session, SessionError};
 use crate::tasks::{Observer, waiting};
 
+/// The states of nodes, in the order in which they are listed.
+const STATES: [MemberState; 6] = [
+    MemberState::Up,
+    MemberState::Full,
+    MemberState::Leaving,
+    MemberState::Away,
+    MemberState::Excluded,
+    MemberState::Lost,
+];
+
 /// The nodes' status replies, and the figures that are derived from them.
 pub struct NodeReports {
     /// The cluster's ID.
@@ -194,18 +204,26 @@ impl NodeReports {
         self.free_capacity.bottleneck_message.as_deref()
     }
 
-    /// Returns the number of nodes in each state.
+    /// Returns the number of nodes in each state, under the names that JSON uses.
     pub fn count_by_state(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let states = [
-            MemberState::Up,
-            MemberState::Full,
-            MemberState::Leaving,
-            MemberState::Away,
-            MemberState::Excluded,
-            MemberState::Lost,
-        ]
-        .into_iter();
-        states.map(|state| (state.name(), self.overview.members.iter().filter(|member| member.state == state).count()))
+        STATES.into_iter().map(|state| (state.name(), self.members_in(state).count()))
+    }
+
+    /// Returns the number of nodes in each state that occurs, under the names that people see.
+    #[must_use]
+    pub fn count_by_state_text(&self) -> Vec<(&'static str, usize)> {
+        let mut counts = Vec::<(&str, usize)>::new();
+        for text in STATES.into_iter().flat_map(|state| self.members_in(state)).map(MemberSummary::state_text) {
+            match counts.iter_mut().find(|(counted, _)| *counted == text) {
+                Some((_, count)) => *count += 1,
+                None => counts.push((text, 1)),
+            }
+        }
+        counts
+    }
+
+    fn members_in(&self, state: MemberState) -> impl Iterator<Item = &MemberSummary> {
+        self.overview.members.iter().filter(move |member| member.state == state)
     }
 }
 

@@ -229,7 +229,7 @@ pub(super) fn report_capacity_drop(facts: &HealthStatus, list: &mut ProblemList<
         CapacityDropCause::OwnContributionShrank => "One of your machines has gone, or gives less space.".into(),
         CapacityDropCause::ClusterShrank => "Another member's machine has gone, or gives less space.".into(),
         CapacityDropCause::ShareReduced => {
-            "Your machine has been off more than the others, is full, or has failed checks.".into()
+            "Your machine has been off more than the others, is full, cannot write, or has failed checks.".into()
         }
     };
     let [now, before] = [capacity_drop.current_bytes, capacity_drop.previous_bytes].map(human::size);

@@ -6,10 +6,12 @@
 
 use potluck_proto::capacity::planner::narrow_scheme;
 use potluck_proto::verdict::MemberState;
+use potluck_proto::verdict::node_problems::NodeProblemKind;
 use potluck_proto::wire::OldCopies;
 
 use super::ProblemList;
 use super::stored::are_nodes_down;
+use crate::health::facts::outlook::FailingDisk;
 use crate::health::facts::{HealthStatus, NodeReports};
 use crate::health::policy::ProblemKind;
 use crate::human;
@@ -74,7 +76,7 @@ impl Shortage {
 /// Reports that the free space is used up, or soon will be.
 pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(free_bytes) = facts.free_space() else { return };
-    if report_disk_filled_by_repair(facts, list) {
+    if report_failing_disk(facts, free_bytes, list) || report_disk_filled_by_repair(facts, list) {
         return;
     }
     // The account is the nodes' record of what this member contributes and stores.
@@ -91,6 +93,23 @@ pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>)
         .advise(facts.space_advice())
         .delay_if_nodes_down(may_be_due_to_down_nodes)
         .offer_remedy(facts.space_remedy());
+}
+
+/// Reports that a node cannot write, and that the others are too few to store backups in full. Returns whether that is
+/// so. The rules about full disks then do not apply, since more space on that node would not help.
+fn report_failing_disk(facts: &HealthStatus, free_bytes: u64, list: &mut ProblemList<'_>) -> bool {
+    let Some(reports) = &facts.reports else { return false };
+    let Some(disk) = facts.limiting_failing_disk() else { return false };
+    if free_bytes > 0 && !do_refusals_stop_backups(reports) {
+        return false;
+    }
+    let text = format!("too few machines can store data, as {} cannot write to its disk", disk.names.terminal);
+    list.add(ProblemKind::LowSpace, text)
+        .ui_headline("Too few machines can store your backups.")
+        .ui_advice(facts.ui_space_advice())
+        .advise(facts.space_advice())
+        .delay_if_nodes_down(are_nodes_down(facts));
+    true
 }
 
 /// Reports that backups have stopped because repair needs a small disk for the shards of nodes that are away. Returns
@@ -132,11 +151,17 @@ fn can_store_backups(reports: &NodeReports) -> bool {
     count_with_space >= narrow_scheme(reports.scheme, count_with_space).degraded_minimum()
 }
 
+/// Whether some nodes refuse shards, for whatever cause, and the other nodes that are up are too few for an upload.
+fn do_refusals_stop_backups(reports: &NodeReports) -> bool {
+    reports.replies().any(|(_, status)| status.full) && !can_store_backups(reports)
+}
+
 /// Reports that backups cannot be stored because the nodes with free space are down. They may only be asleep, so the
 /// notification is delayed.
 fn report_space_only_on_offline_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
-    let full_nodes = Vec::from_iter(reports.replies().filter(|(_, status)| status.full));
+    let full_nodes =
+        Vec::from_iter(reports.replies().filter(|(_, status)| NodeProblemKind::Full.find_in(status).is_some()));
     if !full_nodes.is_empty() && !can_store_backups(reports) {
         let names = Vec::from_iter(full_nodes.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::LowSpace, format!("too few of the machines that are on have room. Full: {names}"))
@@ -158,13 +183,22 @@ impl HealthStatus {
     /// on several nodes.
     pub(super) fn space_remedy(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
-        if has_share && self.is_limited_by_quota() && !self.cluster_facts.is_limited_by_others {
+        if self.limiting_failing_disk().is_some() {
+            Remedy::ByHand
+        } else if has_share && self.is_limited_by_quota() && !self.cluster_facts.is_limited_by_others {
             Remedy::GiveSpace
         } else if let Some(offer) = &self.cluster_facts.higher_capacity_scheme {
             Remedy::ChooseScheme { scheme: offer.scheme }
         } else {
             Remedy::ByHand
         }
+    }
+
+    /// Returns a node that cannot write, if fixing it would let this member store more. That is so if the disks are
+    /// the limit, or if too few nodes take shards, whatever the quota allows.
+    fn limiting_failing_disk(&self) -> Option<&FailingDisk> {
+        let has_too_few_nodes = self.reports.as_ref().is_some_and(do_refusals_stop_backups);
+        if self.is_limited_by_quota() && !has_too_few_nodes { None } else { self.cluster_facts.failing_disks.first() }
     }
 
     /// Returns the old copies of moved shards, if freeing them would let this member store more.
@@ -174,6 +208,9 @@ impl HealthStatus {
 
     /// Describes `space_remedy` for the web UI, and mentions the space that old copies hold.
     pub(super) fn ui_space_advice(&self) -> String {
+        if let Some(disk) = self.limiting_failing_disk() {
+            return format!("Have the owner of {} look at it, as it cannot write to its disk.", disk.names.web_ui);
+        }
         let remedy = match self.space_remedy() {
             Remedy::GiveSpace => "Give more space, or keep less.",
             Remedy::ChooseScheme { .. } if self.cluster_facts.is_operator => {
@@ -190,7 +227,7 @@ impl HealthStatus {
     /// Returns the terminal's advice on low space. It mentions space that will be freed without any action.
     pub(super) fn space_advice(&self) -> String {
         let is_limited_by_disks = !self.is_limited_by_quota();
-        if is_limited_by_disks && let Some(disk) = self.cluster_facts.failing_disks.first() {
+        if let Some(disk) = self.limiting_failing_disk() {
             return format!(
                 "The machine {} cannot write to its disk: have its owner look at that.",
                 disk.names.terminal

@@ -26,7 +26,7 @@ pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview, scheme: Sch
         && stage != RepairStage::Stuck
     {
         stage = RepairStage::Stuck;
-        words = if shortage.lacks_space { LACKS_ROOM } else { NO_SPARE_NODE }.into();
+        words = if shortage.lacks_space { space_obstacle(&overview.stripes) } else { NO_SPARE_NODE }.into();
     }
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
     let help = "When repair is done, in words. 0: it is done; 1: it runs or waits; 2: it lacks something.";
@@ -67,11 +67,17 @@ fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
         // The shards are lost only if every node has answered. Otherwise a silent one may have them.
         Reason::TooFewShards if stripes.silent_node_count == 0 => "Too many pieces are lost",
         Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
-        Reason::Full | Reason::Quota => LACKS_ROOM,
+        Reason::Full => space_obstacle(stripes),
+        Reason::Quota => LACKS_ROOM,
         Reason::Malformed => "Some files must be stored again",
         Reason::Unknown => "This node is too old to say",
     };
     (RepairStage::Stuck, lack.into())
+}
+
+/// Says why no node takes the rebuilt shards.
+fn space_obstacle(stripes: &StripeTotals) -> &'static str {
+    if stripes.unwritable_node_count > 0 { "A disk is unwritable" } else { LACKS_ROOM }
 }
 
 /// Rounds a duration up coarsely, because Prometheus keeps a time series for each text.
@@ -91,6 +97,13 @@ mod tests {
     use potluck_proto::wire::Shortfall;
 
     use super::*;
+
+    #[test]
+    fn a_failing_disk_is_not_called_a_lack_of_room() {
+        let shortfalls = vec![Shortfall { reason: Reason::Full.into(), stripes: 1, ..Shortfall::default() }];
+        let stripes = StripeTotals { shortfalls, unwritable_node_count: 1, ..StripeTotals::default() };
+        assert_eq!(outlook(&stripes, true).1, "A disk is unwritable");
+    }
 
     #[test]
     fn a_repair_that_waits_says_when_it_begins_or_what_it_lacks() {
