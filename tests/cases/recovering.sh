@@ -314,6 +314,20 @@ case_a_recovery_without_a_quorum_catches_up_by_itself() {
     ends 4 at kate potluck vault sheet
 }
 
+case_the_command_ends_if_the_agent_cannot_begin_a_run() {
+    club
+    cat_has_photos
+    loses cat
+    # A run that cannot take its lock leaves no entry in the journal.
+    at kate mkdir -p keys/.agent/work-default
+    ends 1 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says 'not working on the recovery'
+    grep -F 'a worker has failed' home/kate/keys/.agent/log
+    rmdir home/kate/keys/.agent/work-default
+    ends 0 at kate potluck recover --yes
+    same "$(<home/kate/Docs/letter)" 'Dear all'
+}
+
 case_after_a_theft_the_files_of_before_come_back() {
     club
     house cat

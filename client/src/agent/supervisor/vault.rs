@@ -341,9 +341,16 @@ impl VaultSupervisor {
         let working = self.backup.is_running();
         let progress = if working { self.backup.progress() } else { None };
         let activity = AgentActivity { working, begun_ms: self.backup.begun_ms, progress, waits_for };
-        let has_changed = self.published_activity.as_ref() != Some(&activity);
-        if has_changed && folder.write(&AgentActivity::file(&self.vault), &activity).is_ok() {
+        if self.published_activity.as_ref() == Some(&activity) {
+            return;
+        }
+        let file = AgentActivity::file(&self.vault);
+        if folder.write(&file, &activity).is_ok() {
             self.published_activity = Some(activity);
+        } else if !working {
+            // On a full disk, the old file would still say that the backup runs. A missing file means idle.
+            let _ = std::fs::remove_file(folder.path(&file));
+            self.published_activity = None;
         }
     }
 

@@ -25,6 +25,7 @@ use potluck_engine::nightly::RunOutcome;
 use potluck_engine::recovery::{Recovery, RecoveryPlan};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
+use tokio::time::Instant;
 
 use super::terminal_prompter::TerminalPrompter;
 use super::{FirstRun, finish_setup, parse_switch, read_cluster_key, require_terminal};
@@ -38,11 +39,14 @@ use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::operations::setup;
 use crate::operations::setup::{RecoveryOptions, SetupMode, SetupOptions, SetupOutcome};
-use crate::system::agent_folder::AgentFolder;
+use crate::system::agent_folder::{self, AgentFolder};
 use crate::system::agent_report::{AgentReport, recovery_object};
 
 /// The time between two polls of the agent's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the command waits while the agent runs nothing. The agent starts a requested run within a second or two.
+const IDLE_AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(
@@ -268,8 +272,8 @@ async fn recover_without_cluster(
 }
 
 /// Shows the agent's progress, and prints the summary once the recovery has ended. If it had ended incomplete before
-/// `began_ms`, when this command began, the agent is first asked for one more run. Fails if the agent stops, or if one
-/// of its runs ends before the recovery has.
+/// `began_ms`, when this command began, the agent is first asked for one more run. Fails if the agent stops or stays
+/// idle, or if one of its runs ends before the recovery has.
 pub(super) async fn follow_progress(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
@@ -287,6 +291,7 @@ pub(super) async fn follow_progress(
     let meter = ProgressMeter::bytes(screen, "fetching", total_bytes);
 
     let mut interrupted = std::pin::pin!(signalled());
+    let mut last_seen_working = Instant::now();
     loop {
         let report = read_report()?;
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
@@ -303,10 +308,20 @@ pub(super) async fn follow_progress(
         };
         let live_bytes = activity.progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
         meter.set(live_bytes.unwrap_or(recovery.tally.bytes));
-        let has_run_failed =
-            !activity.working && has_newer_run_ended(&report, &first_report) && recovery.ended_ms.is_none();
-        if has_run_failed {
+        if activity.working {
+            last_seen_working = Instant::now();
+        }
+        let stays_idle = last_seen_working.elapsed() >= IDLE_AGENT_TIMEOUT;
+        // A run may have ended even before the first report was read.
+        let has_run_ended =
+            has_newer_run_ended(&report, &first_report) || (stays_idle && has_finished_run_since(&report, began_ms));
+        if !activity.working && has_run_ended && recovery.ended_ms.is_none() {
             return Err(unfinished_recovery_error(&report));
+        }
+        // A run that fails without a journal entry, as on a full disk, is repeated only much later.
+        if stays_idle {
+            let log = human::path(&AgentFolder::of(&context.home).path(agent_folder::LOG));
+            anyhow::bail!("the agent is not working on the recovery: {log} says why. 'potluck recover' tries again");
         }
 
         tokio::select! {
