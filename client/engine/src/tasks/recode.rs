@@ -49,7 +49,7 @@ pub struct RecodeOutcome {
     /// The scheme of the new stripes, as "k+m".
     pub(crate) scheme: String,
     /// How many node failures the new stripes tolerate.
-    pub(crate) losses_survived: usize,
+    pub losses_survived: usize,
     /// Why that is less than the scheme promises, if it is.
     #[serde(skip)]
     pub degraded: Option<String>,

@@ -5,6 +5,7 @@
 //! *weak*.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use clap::Args;
 use potluck_engine::session::{Progress, Session, WeakStripes};
@@ -97,14 +98,6 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
     Ok(code)
 }
 
-/// Describes how many failures the current scheme tolerates.
-fn tolerance(session: &Session) -> String {
-    match session.scheme().m() {
-        0 => "is as safe as one machine can make it".into(),
-        losses => human::survival(losses),
-    }
-}
-
 /// Prints what would be recoded.
 fn print_plan(
     context: &CommandContext<'_>,
@@ -113,11 +106,13 @@ fn print_plan(
     args: &RecodeArgs,
 ) -> std::io::Result<()> {
     let screen = context.screen;
-    let tolerance = tolerance(session);
+    let tolerance = human::survival(session.scheme().m());
     if screen.json {
         screen.object(&json!({ "stripes": weak.stripes(), "bytes": weak.bytes }))
     } else if weak.is_empty() {
-        screen.remark(format!("Everything in the vault {tolerance}: there is nothing to recode"))
+        // The scan has compared schemes. Only `status` knows how many of their shards exist.
+        let scheme = session.scheme();
+        screen.remark(format!("No data has a weaker scheme than {scheme}: there is nothing to recode"))
     } else if args.narrow {
         screen.remark(format!(
             "{} would be recoded to {}, which {tolerance}",
@@ -137,7 +132,6 @@ async fn run_plan(
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let writer = context.begin_transaction(session).await?;
-    let size = human::size(planned.weak().bytes);
     let progress = Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "coding", 0);
     meter.follow(&progress, session);
@@ -158,7 +152,10 @@ async fn run_plan(
     if screen.json {
         screen.object(&json!(recoded))?;
     } else {
-        screen.remark(format!("recoded {size} of files and snapshots: the data now {}", tolerance(session)))?;
+        // While nodes are away, the new stripes may lack shards, and tolerate less than their scheme.
+        let tolerance = human::survival_in_zones(recoded.losses_survived, session.cluster().writer().critical_zone());
+        let size = human::size(progress.bytes_read.load(Ordering::Relaxed));
+        screen.remark(format!("recoded {size} of files and snapshots: that data now {tolerance}"))?;
     }
     if let Some(why) = &recoded.degraded {
         screen.warn(why);
