@@ -15,6 +15,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+pub(crate) use self::durability::RebuildTarget;
 pub use self::durability::{ASSUMED_REPAIR_RATE, DurabilityEstimate, NODE_REPLACEMENT_TIME};
 pub use self::free_capacity::{FreeCapacity, capacity_for_stripes, free_shard_space, shards_fit};
 pub(crate) use self::free_capacity::{max_column_bytes, shard_space};

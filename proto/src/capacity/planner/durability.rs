@@ -43,6 +43,15 @@ pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(30 * DAY_MS);
 const SAMPLE_FILE_BYTES: u64 = 1 << 30;
 const SAMPLE_VAULT_BYTES: u64 = 1 << 40;
 
+/// Where repair rebuilds the shards of a failed node.
+#[derive(Clone, Copy)]
+pub(crate) enum RebuildTarget {
+    /// A node that the cluster already has.
+    SpareNode,
+    /// A new node, which joins after `NODE_REPLACEMENT_TIME`.
+    ReplacementNode,
+}
+
 /// The estimated availability and durability of data with one scheme.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct DurabilityEstimate {
@@ -154,17 +163,21 @@ impl SchemePlanner {
         let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
         let has_spare_node =
             scheme.n() < self.node_count_without_tiny() && shards_fit(without_largest, scheme.n(), total_bytes);
-        self.estimate_given_spare(scheme, transfer_ms, has_spare_node)
+        let rebuild_target = if has_spare_node { RebuildTarget::SpareNode } else { RebuildTarget::ReplacementNode };
+        self.estimate_for_target(scheme, transfer_ms, rebuild_target)
     }
 
     /// Like `estimate_with_rebuild`, for a caller that knows better than the capacities whether a node is spare.
-    pub(crate) fn estimate_given_spare(
+    pub(crate) fn estimate_for_target(
         &self,
         scheme: Scheme,
         transfer_ms: u64,
-        has_spare_node: bool,
+        rebuild_target: RebuildTarget,
     ) -> DurabilityEstimate {
-        let replacement_ms = if has_spare_node { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
+        let replacement_ms = match rebuild_target {
+            RebuildTarget::SpareNode => 0,
+            RebuildTarget::ReplacementNode => NODE_REPLACEMENT_TIME.as_millis() as u64,
+        };
         let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
         let (availability, yearly_loss) = match self.narrowed_to_node_count(scheme) {
             Some(scheme) => {
