@@ -59,7 +59,7 @@ impl ProblemKind {
             Self::RecoveryDecision => ["Some files have not come back as they last were.", "Look whether you miss any."],
             Self::FileMayBeDamaged => ["A file has changed in a way that may be damage.",
                 "Its earlier version is kept too."],
-            Self::MountConflict => ["Two computers changed the same file.", "Compare the two files, and then remove or rename that copy."],
+            Self::MountConflict => ["A file has two versions.", "Compare the two files, and then remove or rename that copy."],
             Self::PathErased => ["Another computer has erased a path from this one's backups.",
                 "If it is still here and not left out, it is backed up again."],
             Self::CacheLeftOut => ["A folder that may be your own is left out as a cache.",

@@ -195,6 +195,6 @@ pub(super) fn report_conflicts(facts: &HealthStatus, list: &mut ProblemList<'_>)
             .since(*found_ms)
             .event(*found_ms)
             .advise("Compare the two files, and then remove or rename that copy.")
-            .notification_text("Two computers changed the same file in a mount, and both versions are kept.");
+            .notification_text("A file in a mount has two versions, and both are kept.");
     }
 }
