@@ -14,14 +14,15 @@ case_its_data_opens_and_its_commands_are_accepted() {
     "$cases/../released/open" ../stored.tar.gz
 }
 
-# Each of the two clients reads what the other has backed up.
+# Each of the two clients reads what the other has backed up. `latest` would name the reader's own backup.
 clients_agree() {
+    local snapshot
     head -c 1M /dev/urandom >f/old
-    earlier potluck backup f
-    POTLUCK_HOME=$here/new potluck dump latest "$here/f/old" | cmp - f/old
+    snapshot=$(earlier potluck backup f | grep -oP '^snapshot \K\w+')
+    POTLUCK_HOME=$here/new potluck dump "$snapshot" "$here/f/old" | cmp - f/old
     head -c 1M /dev/urandom >f/new
-    POTLUCK_HOME=$here/new potluck backup f
-    earlier potluck dump latest "$here/f/new" | cmp - f/new
+    snapshot=$(POTLUCK_HOME=$here/new potluck backup f | grep -oP '^snapshot \K\w+')
+    earlier potluck dump "$snapshot" "$here/f/new" | cmp - f/new
 }
 
 is_before_0_6() { [[ $("$EARLIER" --version) == 'potluck 0.'[1-5].* ]]; }
