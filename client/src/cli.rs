@@ -420,7 +420,6 @@ fn parse_arguments() -> Arguments {
     let matches = command
         .try_get_matches_from::<Vec<OsString>, _>(words)
         .unwrap_or_else(|error| help::with_suggestions(error, &Arguments::command()).exit());
-    node::select_node(&matches);
     Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 

@@ -4,17 +4,11 @@
 //! work is done by `potluck_node::admin`. The *cluster key* signs administrative decisions. The founding node has it on
 //! disk unless it was *locked* (removed), after which commands ask for its 24 words.
 
-/// Prints a line to standard output. See `print`.
+/// Prints a line to standard output.
 macro_rules! say {
     ($($text:tt)*) => { $crate::cli::node::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
-/// Like `say`, for standard error.
-macro_rules! say_on_stderr {
-    ($($text:tt)*) => { eprintln!("{}", $crate::cli::node::advice::complete(&format!($($text)*))) };
-}
-
-mod advice;
 mod consent;
 mod daemon;
 mod disks;
@@ -48,7 +42,6 @@ use potluck_process::output;
 use potluck_proto::human::error_line;
 use potluck_proto::id::NodeId;
 
-pub(crate) use self::advice::select_node;
 pub(crate) use self::flags::parse_settings;
 use self::flags::{ConfigFlags, env_unless_empty, path};
 pub(crate) use self::reports::reports;
@@ -158,19 +151,12 @@ pub(crate) struct TargetNodeArgs {
 
 /// Runs a command and returns its exit code. An error is a single line without repeated causes.
 pub(crate) fn run(command: NodeCommand) -> LocalBoxFuture<'static, anyhow::Result<u8>> {
-    Box::pin(async {
-        dispatch(command).await.map_err(|error| anyhow::anyhow!("{}", advice::complete(&error_line(&*error))))
-    })
+    Box::pin(async { dispatch(command).await.map_err(|error| anyhow::anyhow!(error_line(&*error))) })
 }
 
-/// Prints to standard output, and adds the node's folder to the commands in `text`.
+/// Prints to standard output.
 fn print(text: &str) -> io::Result<()> {
-    output::write(|out| out.write_all(advice::complete(text).as_bytes()))
-}
-
-/// Prints JSON on several lines. Its texts stay as they are, because a quoted folder would break them.
-fn print_json(value: &serde_json::Value) -> io::Result<()> {
-    output::write(|out| writeln!(out, "{value:#}"))
+    output::write(|out| out.write_all(text.as_bytes()))
 }
 
 async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
@@ -245,7 +231,7 @@ async fn find_absent_node(admin_client: &AdminClient, selector: &NodeSelector) -
     }
     let status = admin_client.status().await?;
     let node = selector.find_absent(&admin_client.members().await?, |node| status.is_up(node))?;
-    say_on_stderr!("note: several nodes have that name, and {} is the one that is away", node.short());
+    eprintln!("note: several nodes have that name, and {} is the one that is away", node.short());
     Ok(node)
 }
 

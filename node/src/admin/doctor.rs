@@ -124,7 +124,7 @@ fn has_other_delegate(table: &MemberTable, this_node: NodeId) -> bool {
 fn reachability_step(this_node: &TestedNode) -> String {
     if this_node.reachability.is_public() {
         "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
-         'potluck node doctor' there, which says what to forward."
+         'potluck node doctor', which says what to forward there."
             .into()
     } else {
         format!(
@@ -137,5 +137,5 @@ fn reachability_step(this_node: &TestedNode) -> String {
 
 /// Returns the instructions for making a member a delegate.
 fn delegate_step(name: &str, short_id: &str) -> String {
-    format!("Only this machine can invite. To make {name} your deputy, run 'potluck node delegate {short_id}'.")
+    format!("Only this machine can invite. To make {name} your deputy: potluck node delegate {short_id}")
 }

@@ -179,8 +179,8 @@ fn absent_node_note(table: &MemberTable, status: &wire::StatusReply, invited_zon
     // An empty list of nodes that are up means that the status could not be fetched.
     (!absent_labels.is_empty() && !status.up.is_empty()).then(|| {
         format!(
-            "note: away in that zone: {}. If the new node is a replacement for one of them, run \
-             'potluck node lost NAME' on the founder, so that repair starts without waiting",
+            "note: away in that zone: {}. If the new node is a replacement, run 'potluck node lost NAME' for the old \
+             one on the founder, so that repair starts without waiting",
             absent_labels.join(", ")
         )
     })

@@ -39,7 +39,7 @@ pub async fn begin(client: &AdminClient, report: impl Fn(&str)) -> Result<(), Ad
     if identity::has_cluster_key(&client.data) {
         report(
             "This node has the cluster's key. Unless another has it too, nobody can invite, evict, or change a quota \
-             from now on: give it to one that stays, with its 24 words and 'potluck node restore-key' there.",
+             from now on: give it to one that stays, with its 24 words and 'potluck node restore-key'.",
         );
     }
     Ok(())

@@ -39,7 +39,7 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
         match check {
             Ok(_) if args.json => {}
             Ok(good) => say!("- {good}"),
-            Err(flaw) => say_on_stderr!("warning: {flaw}"),
+            Err(flaw) => eprintln!("warning: {flaw}"),
         }
     }
 
@@ -71,7 +71,7 @@ async fn diagnose_reachability(args: &StatusArgs, checks: &[DoctorCheck]) -> any
         if !checks.is_empty() {
             json_report["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
         }
-        super::print_json(&json_report)?;
+        say!("{json_report:#}");
     } else {
         for finding in &reachability.findings {
             say!("- {finding}");

@@ -60,7 +60,7 @@ pub(super) fn fsck(args: &FsckArgs) -> u8 {
         Ok(true) => EXIT_OK,
         Ok(false) => EXIT_DAMAGED,
         Err(error) => {
-            say_on_stderr!("potluck node fsck: {}", error_line(&*error));
+            eprintln!("potluck node fsck: {}", error_line(&*error));
             EXIT_UNCHECKED
         }
     }
@@ -86,7 +86,7 @@ fn check_and_repair(args: &FsckArgs) -> anyhow::Result<bool> {
 
     let done = if args.repair { Some(repair_store(&disk, &folder, &report)?) } else { None };
     if args.json {
-        super::print_json(&output::json(&report, done.as_ref()))?;
+        say!("{:#}", output::json(&report, done.as_ref()));
     } else {
         super::print(&output::outcome(&report, done.as_ref(), &args.path))?;
     }
@@ -129,7 +129,7 @@ fn progress() -> impl FnMut(u64, u64) {
     move |done, of| {
         if shown && last.elapsed() >= PROGRESS_INTERVAL {
             last = Instant::now();
-            say_on_stderr!("{done} of {of} segments read");
+            eprintln!("{done} of {of} segments read");
         }
     }
 }

@@ -90,8 +90,8 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     let reply = invite::create(&admin_client, &terms).await?;
     if args.both {
         match preview::preview_join(&admin_client, &reply.name, replaces).await {
-            Ok(forecast) => say_on_stderr!("{forecast}"),
-            Err(why) => say_on_stderr!("warning: the consequences cannot be shown: {why:#}"),
+            Ok(forecast) => eprintln!("{forecast}"),
+            Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
         }
     }
     admin_client.close().await;
@@ -106,11 +106,11 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
                 (_, true) => "potluck vault create",
                 _ => "potluck node join",
             };
-            say_on_stderr!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
+            eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
         }
     }
     for warning in &reply.warnings {
-        say_on_stderr!("{warning}");
+        eprintln!("{warning}");
     }
     Ok(EXIT_OK)
 }

@@ -24,7 +24,7 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
     super::print(&text).context(advice)?;
     // The user gets no other reminder to write the phrase down.
     if potluck_process::output::is_closed() {
-        say_on_stderr!("warning: {advice}");
+        eprintln!("warning: {advice}");
     }
     Ok(())
 }
@@ -35,7 +35,7 @@ fn read() -> anyhow::Result<[u8; 32]> {
     if !input.is_terminal() {
         return seed(&Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy());
     }
-    say_on_stderr!("Type the 24 words of the cluster's key, on one line or on several:");
+    eprintln!("Type the 24 words of the cluster's key, on one line or on several:");
     let mut lines = input.lock().take(INPUT_LIMIT);
     let mut text = Vec::new();
     let is_incomplete = |text: &[u8]| {

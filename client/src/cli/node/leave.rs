@@ -41,7 +41,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         return Ok(EXIT_OK);
     }
 
-    let report = |line: &str| say_on_stderr!("{line}");
+    let report = |line: &str| eprintln!("{line}");
     leave::begin(&admin_client, report).await?;
     if args.no_wait {
         say!(

@@ -37,8 +37,8 @@ pub(super) fn confirm_on_terminal(question: &str) -> bool {
 /// Prints what a change would do. If the preview fails, this only warns.
 pub(super) async fn print_preview(admin_client: &AdminClient, title: &str, change: ClusterChange) {
     match cluster_model(admin_client).await {
-        Ok((_, model)) => say_on_stderr!("{title}:\n{}", model.preview(&[change])),
-        Err(why) => say_on_stderr!("warning: the consequences cannot be shown: {why:#}"),
+        Ok((_, model)) => eprintln!("{title}:\n{}", model.preview(&[change])),
+        Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
     };
 
     model.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
-    say_on_stderr!("With {scheme}:\n{}", describe_choice(scheme));
+    eprintln!("With {scheme}:\n{}", describe_choice(scheme));
     let is_harmful = model.preview(&[ClusterChange::ChooseScheme(scheme)]).is_harmful();
     let needs_confirmation = is_harmful && io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(!needs_confirmation || confirm_on_terminal("Go on?"), "nothing was changed");

@@ -82,7 +82,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let cert = match setup::join(&config, token).await {
         // The data folder is locked because the node is running, so pass the addresses to that process.
         Err(AdminError::Join(JoinError::Identity(IdentityError::FolderInUse(_)))) if needs_only_addresses => {
-            say_on_stderr!("note: the node is running, so it takes only the token's addresses, and no new certificate");
+            eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
             return meet::meet(&config.data, &inviter_addresses).await;
         }
         cert => cert?,
@@ -95,7 +95,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     say!("Node {} {outcome} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
     print_if_offer_exceeds_limit(config.capacity, cert.capacity_limit())?;
     if !is_member && let Some(offer) = replacement_offer(&config, &cert) {
-        say_on_stderr!("note: {offer}");
+        eprintln!("note: {offer}");
     }
     if let Some(address) = args.node.first() {
         say!("If the running node finds no other: potluck node meet {address} --data {}", shell_word(&config.data));

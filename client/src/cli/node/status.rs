@@ -35,7 +35,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     if args.json {
         let mut json = status_json(&status);
         json["name"] = members.as_ref().and_then(|table| table.names().name(&node)).into();
-        super::print_json(&json)?;
+        say!("{json:#}");
         return Ok(EXIT_OK);
     }
 

@@ -70,7 +70,8 @@ pub(super) fn find_store_folder(path: &Path) -> anyhow::Result<PathBuf> {
 /// Explains why a store folder could not be opened.
 pub(super) fn open_error(error: io::Error, path: &Path) -> anyhow::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
-        return anyhow::anyhow!("{error} (for a running node, use 'potluck node status')");
+        let data = potluck_proto::human::shell_word(path);
+        return anyhow::anyhow!("{error} (for a running node, use 'potluck node status --data {data}')");
     }
     anyhow::Error::new(error).context(format!("cannot open the store in {}", path.display()))
 }
@@ -88,7 +89,7 @@ pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
         report,
     };
     if args.json {
-        super::print_json(&stats.json())?;
+        say!("{:#}", stats.json());
     } else {
         super::print(&stats.text())?;
     }

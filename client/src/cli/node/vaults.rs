@@ -123,10 +123,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     }
     // A vault's certificate is void if the node that admitted it has lost its right to invite.
     for cert in table.delegations().void_vaults() {
-        say_on_stderr!(
-            "warning: vault {} is shut out with its inviter: a new quota lets it in again",
-            cert.vault().short()
-        );
+        eprintln!("warning: vault {} is shut out with its inviter: a new quota lets it in again", cert.vault().short());
     }
 
     if json {
@@ -140,7 +137,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 "days_left": row.days_left,
             })
         };
-        super::print_json(&serde_json::json!({ "vaults": rows.iter().map(vault).collect::<Vec<_>>() }))?;
+        say!("{:#}", serde_json::json!({ "vaults": rows.iter().map(vault).collect::<Vec<_>>() }));
         return Ok(EXIT_OK);
     }
     if rows.is_empty() {
@@ -192,7 +189,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
         );
     }
     if !reply.text.is_empty() {
-        say_on_stderr!("warning: {}", reply.text);
+        eprintln!("warning: {}", reply.text);
     }
     Ok(EXIT_OK)
 }
