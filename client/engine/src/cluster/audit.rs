@@ -43,8 +43,8 @@ impl StripeAuditor<'_> {
         self.prove_and_protect(stripes, None, silent).await
     }
 
-    /// Like [`Self::prove`]. If `protect_from_live_set` is the number of a live set, each node also protects its shards
-    /// from being deleted by that live set, and only the protected shards count.
+    /// Like [`Self::prove`], but can also keep the stripes from garbage collection. With `protect_from_live_set` set to
+    /// `Some(7)`, each node keeps its shards even if live set 7 omits them, and only shards so protected count.
     pub(crate) async fn prove_and_protect(
         self,
         stripes: &[StripeId],
@@ -66,16 +66,19 @@ impl StripeAuditor<'_> {
                 .collect()
                 .await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
-        let claims = replies.into_iter().flat_map(|(node, holdings)| {
-            // One claim for each shard that a node says it holds.
-            let claims = stripes.iter().zip(holdings.unwrap_or_default());
-            claims.flat_map(move |(id, holding)| {
+
+        // One claim for each shard that a node says it holds.
+        let mut claims: Vec<(StripeId, NodeId, usize)> = Vec::new();
+        for (node, holdings) in replies {
+            for (stripe, holding) in stripes.iter().zip(holdings.unwrap_or_default()) {
                 // Count each shard once, even if the node repeats it.
-                let live: BTreeSet<usize> = holding.live.into_iter().map(|index| index as usize).collect();
-                live.into_iter().take_while(|index| *index < SHARDS_LIMIT).map(move |index| (*id, node, index))
-            })
-        });
-        let mut answers = stream::iter(claims.collect::<Vec<_>>())
+                let indices: BTreeSet<usize> = holding.live.into_iter().map(|index| index as usize).collect();
+                claims.extend(indices.range(..SHARDS_LIMIT).map(|index| (*stripe, node, *index)));
+            }
+        }
+
+        // Challenge each claim.
+        let mut answers = stream::iter(claims)
             .map(
                 |(stripe, node, index)| async move { (stripe, node, index, self.prove_one(stripe, node, index).await) },
             )

@@ -59,12 +59,12 @@ pub(super) const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 1 << 10;
 
-/// A node seems unreachable once a connection attempt has lasted until the start of this range. An attempt that is
-/// older than the end of the range is disregarded, so that the node is tried again.
+/// A node seems unreachable while the age of its connection attempt is in this range. An older attempt is disregarded,
+/// so that the node is tried again.
 const SLOW_DIAL: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
 
-/// After this much silence beyond the round trip, a node seems unreachable, although only the end of the connection
-/// attempt confirms it. This allows for one lost packet, which is retransmitted after 300 ms.
+/// After this much silence, a node seems unreachable. It allows for one lost packet, which is retransmitted after
+/// 300 ms.
 pub(super) const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
 /// After this much silence, calls to a node are given up. It is long enough for a node that is merely busy.
@@ -399,8 +399,10 @@ impl NodeCalls {
             let is_busy = |(node, node_state): &(&NodeId, &Arc<NodeCallState>)| {
                 node_state.permits.available_permits() < MAX_CALLS_PER_NODE && self.silence(node) < MIN_HEDGE_DELAY
             };
-            let longest = node_states.iter().filter(is_busy).map(|(_, node_state)| node_state.hedge_after(0)).max();
-            let Some(until) = longest.map(|longest| begun + longest.min(BRIEF_WAIT)) else { return };
+            // The hedge delay for zero bytes is a node's usual latency.
+            let latencies = node_states.iter().filter(is_busy).map(|(_, node_state)| node_state.hedge_after(0));
+            let Some(slowest_latency) = latencies.max() else { return };
+            let until = begun + slowest_latency.min(BRIEF_WAIT);
             let now = Instant::now();
             if now >= until {
                 return tracing::debug!("a node is slow: it will catch up from the others");

@@ -84,7 +84,8 @@ impl<'c> StripeReader<'c> {
         self.read_ahead(stripe, range, verify, 0)
     }
 
-    /// Reads a range ahead of time, for a caller that will consume `lead_bytes` other bytes before it needs these.
+    /// Reads a range ahead of time. `lead_bytes` is how many other bytes the caller will consume before it needs these.
+    /// The more there are, the less urgent the read is.
     pub(crate) fn read_ahead(
         self,
         stripe: StripeId,
@@ -107,11 +108,11 @@ impl<'c> StripeReader<'c> {
         self.read_range(stripe, range, verify, lead_bytes, ReadAttempt::KnownHolders)
     }
 
-    /// Salvages the blocks that can still be decoded after a read of the stripe has failed, each with its offset in the
-    /// data.
+    /// After a read of the stripe has failed, returns its header and the blocks that can still be decoded, each with
+    /// its offset in the stripe's data.
     ///
-    /// Returns `None` if no node has sent the header. So nothing is salvaged from a stripe that is known only from
-    /// local folders, whose bytes may be unverified.
+    /// Returns `None` if no node has sent the header. That excludes a stripe that is known only from local folders,
+    /// whose bytes may be unverified.
     pub(crate) async fn salvage_blocks(self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
         let header = self.cluster.cache.header(&stripe)?;
         let shard_len = u64::from(header.shard_len);
@@ -267,10 +268,14 @@ fn decode(header: &SignedHeader, segments: Vec<DataSegment>) -> Result<StripeByt
 /// wrong. A partly covered shard cannot be hashed, and is skipped.
 fn shard_hashes_match(header: &SignedHeader, range: &Range<u64>, data: &StripeBytes) -> bool {
     let shard_len = u64::from(header.shard_len);
-    (range.start.div_ceil(shard_len)..range.end.div_ceil(shard_len)).all(|index| {
+    let mut shards_starting_in_range = range.start.div_ceil(shard_len)..range.end.div_ceil(shard_len);
+    shards_starting_in_range.all(|index| {
         let start = index * shard_len;
         let end = u64::from(header.data_len).min(start + shard_len);
-        let Some(shard) = data.get((start - range.start) as usize..(end - range.start) as usize) else { return true };
+        let Some(shard) = data.get((start - range.start) as usize..(end - range.start) as usize) else {
+            // The shard extends past the end of the range.
+            return true;
+        };
         let padding = vec![0; shard_len as usize - shard.len()];
         blake3::Hasher::new().update(&shard).update(&padding).finalize() == header.shards[index as usize].0
     })

@@ -10,8 +10,9 @@
 //! - A head *supersedes* another if its version vector is at least as new in every entry. A head is *maximal* if no
 //!   other head supersedes it.
 //!
-//! If a read finds a head on too few replicas, it writes that head back to a quorum. The module `round` makes the calls
-//! of one round: the same request to all replicas.
+//! The entry points are `read_heads` and `write_head`. Both work in *rounds*, each of which sends the same request to
+//! all replicas (see `round`). If a read finds a head on less than a quorum, it *writes back* that head to a quorum, so
+//! that every later read finds it too.
 
 mod history;
 mod round;
@@ -182,7 +183,7 @@ struct ReadAttempt<'a> {
     heads: HeadSet,
     /// The read has already started over because the replica list changed.
     has_restarted: bool,
-    /// The last write-back was refused because its head is older than the newest live set.
+    /// The last write-back was refused because its head was written without knowledge of the newest prune.
     was_older_than_live_set: bool,
 }
 
@@ -216,7 +217,7 @@ impl ReadAttempt<'_> {
         self.client.ask_replicas(self.vault, tally, HeadRequest::Read, self.deadline).await;
         tally.add_reported_heads_to(&mut self.heads);
         if tally.has_quorum() {
-            return self.write_back(tally).await;
+            return self.finish_with_write_back(tally).await;
         }
 
         let reason = self.client.explain_missing_quorum(tally, self.deadline).await;
@@ -231,9 +232,9 @@ impl ReadAttempt<'_> {
 
     /// Ends a round that had a quorum, by writing back the heads that too few replicas hold.
     ///
-    /// Replicas always refuse a head that is older than the newest live set. That is worth only one retry, in case a
-    /// newer head is in flight.
-    async fn write_back(&mut self, tally: &QuorumTally) -> ReadRoundOutcome {
+    /// Replicas refuse a head that predates the newest prune's live set, and would refuse it again. So the read retries
+    /// only once after such a refusal, in case a newer head is in flight.
+    async fn finish_with_write_back(&mut self, tally: &QuorumTally) -> ReadRoundOutcome {
         let result = self.client.write_back(tally, &mut self.heads, self.deadline).await;
         let is_older_than_live_set = matches!(result, Err(WriteHeadError::StaleLiveSet(_)));
         let is_second_refusal = is_older_than_live_set && self.was_older_than_live_set;
@@ -263,8 +264,8 @@ impl HeadClient<'_> {
 
     /// Notifies the replicas that the vault is being created, so that they have nothing to catch up with.
     ///
-    /// Suppose that node C has joined A and B, and B is down. C would look for the vault's heads on a quorum of the
-    /// earlier list, and that needs both A and B. So C could not settle, although A and C are enough for a write.
+    /// Without this, the first write could block. Suppose that node C has joined A and B, and B is down. To settle, C
+    /// would have to read the vault's heads from a quorum of the earlier list {A, B}, which is impossible without B.
     pub(crate) async fn announce_new_vault(self, vault: VaultId) {
         let list = self.cluster.members().view().replica_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
@@ -300,9 +301,10 @@ impl HeadClient<'_> {
         attempt.run().await
     }
 
-    /// Returns the heads that guests (devices that only add snapshots) have since replaced, and that no owner has
-    /// merged yet, oldest first. They matter because a guest's newest head may lack their snapshots. Waits for a quorum
-    /// plus `QUORUM_GRACE_PERIOD`.
+    /// Returns the earlier heads of guests (devices that only add snapshots) that no other device has merged yet,
+    /// oldest first. A guest's newest head may lack snapshots that its earlier heads have.
+    ///
+    /// Waits for a quorum of replies, and then for `QUORUM_GRACE_PERIOD` at most.
     pub(crate) async fn unmerged_guest_heads(self, vault: VaultId) -> Vec<SignedHead> {
         if let Some(local) = self.cluster.local_heads() {
             return local.earlier_guest_heads;
@@ -330,9 +332,11 @@ impl HeadClient<'_> {
         guest_heads.into_values().collect()
     }
 
-    /// Like [`Self::read_heads`], but also asks every other member. A node that has ceased to be a replica keeps its
-    /// heads, so it may have the newest if too many replicas were lost at once. Such a head is written back to a
-    /// quorum. `may_have_lost_heads` is then set, because heads held only by the lost replicas are gone.
+    /// Like [`Self::read_heads`], but also asks the members that are not replicas. A former replica keeps its heads, so
+    /// it may have the newest surviving head if too many replicas were lost at once.
+    ///
+    /// A head that only those members have is written back to a quorum. It also sets `may_have_lost_heads`, because the
+    /// lost replicas may have had a still newer head.
     pub(crate) async fn read_heads_from_all_members(self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
         let mut heads = HeadSet::default();
@@ -486,8 +490,8 @@ impl HeadClient<'_> {
         StaleReason::TooFew { answered, needed, replicas, down }
     }
 
-    /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses. Returns whether
-    /// there is time for another round before `deadline`.
+    /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses. Returns `false`
+    /// if `deadline` has passed, so that no further round may begin.
     async fn prepare_retry(self, tally: &QuorumTally, deadline: Instant) -> bool {
         if Instant::now() >= deadline {
             return false;

@@ -5,8 +5,8 @@
 //! its hashes. The *put* (this device's upload of the stripe) sends the rest itself: the shards for nodes on the LAN,
 //! and all that the helper has not delivered in time. The *write schedule* decides when each stripe may use the uplink.
 //!
-//! A helper is called three times for each stripe: `ask_ready`, `hand_over` and `await_finished`. All three send the
-//! same `Spread` request, but only the second carries the data.
+//! The entry point is `schedule_and_maybe_delegate`. It calls a helper three times for each stripe: `ask_ready`,
+//! `hand_over` and `await_finished`. All three send the same `Spread` request, but only the second carries the data.
 
 mod schedule;
 
@@ -103,9 +103,8 @@ impl ScheduledUpload<'_> {
         }
     }
 
-    /// Builds the request that tells a helper which node gets which shard. The target of a shard for the LAN stays
-    /// empty. The helper passes `enrolls` on to the holders: it says that the writer will itself register the stripe in
-    /// the vault's inventory, the list of stripes that must exist.
+    /// Builds the request that tells a helper which node gets which shard. A shard that this device sends itself has an
+    /// empty target.
     fn spread_request(
         &self,
         header: &SignedHeader,
@@ -117,6 +116,7 @@ impl ScheduledUpload<'_> {
             targets[*index] = Bytes::copy_from_slice(node.as_bytes());
         }
         let timeout_ms = u32::try_from(time_limit.as_millis()).unwrap_or(u32::MAX);
+        // `enrolls` tells the holders that the writer will itself register the stripe in the vault's inventory.
         wire::Spread { header: header.bytes().clone(), enrolls: put_request.enrolls, targets, timeout_ms }
     }
 }
@@ -187,6 +187,7 @@ impl<'c> StripeWriter<'c> {
             return None;
         }
 
+        // Queue for the uplink.
         let schedule = &self.cluster.write_schedule.schedule;
         let data_len = header.data_len as usize;
         let load = StripeLoad {
@@ -200,6 +201,7 @@ impl<'c> StripeWriter<'c> {
         let upload = ScheduledUpload { schedule, ticket, remote_shards };
         upload.wait_for_turn(&offers).await;
 
+        // Find a helper, hand the data over, and check what has reached the holders.
         let time_limit = schedule.lock().time_limit(&load);
         let request = upload.spread_request(header, put_request, time_limit);
         let Some(helper) = self.start_and_choose_helper(ticket, &offers, &request).await else { return Some(upload) };
@@ -271,9 +273,9 @@ impl<'c> StripeWriter<'c> {
 fn may_use_helper(header: &SignedHeader, remote_shard_count: usize, newest_live_set: u64) -> bool {
     // The helper must get k shards' worth of data, so it saves traffic only if more than k shards are remote.
     let saves_traffic = remote_shard_count > header.scheme.k();
-    // A stripe that was made (`born`) before the last prune is not delegated. Its holders must learn that it is still
-    // needed, or they may delete it as garbage. Only the unsigned request says so, and nothing would prove that a
-    // helper had passed it on. For a newer stripe, the signed header says it.
+    // Holders may delete a stripe as garbage unless they learn that it was still needed after the last prune:
+    // - A stripe that was made after the prune says so in its signed header, whose `born` is that live set's number.
+    // - For an older stripe only the unsigned request says so. A helper could omit that, so it gets no such stripe.
     let header_names_newest_live_set = newest_live_set <= header.born;
     header.data_len >= MIN_HELPED_BYTES && saves_traffic && header_names_newest_live_set
 }

@@ -1,9 +1,13 @@
 //! First contact with a cluster: fetches the member table from a few addresses, before a `Cluster` exists.
 //!
-//! A client without a certificate may redeem a vault's invite, or recover a vault with its recovery phrase. For both,
-//! its `Endpoint` must authenticate with the vault's key instead of a device's. The endpoint's *gate* (the policy for
-//! handshakes) must be `ClientGate::anonymous`, which presents no certificate and admits only nodes of the cluster. A
-//! device that has a certificate uses `fetch_members`.
+//! | the client has | and calls |
+//! |---|---|
+//! | an invite for a vault | `redeem_vault` |
+//! | the recovery phrase | `fetch_vault` |
+//! | a device's certificate | `fetch_members` |
+//!
+//! In the first two cases the client has no certificate yet. Its `Endpoint` must then authenticate with the vault's
+//! key, and use the handshake policy `ClientGate::anonymous`.
 //!
 //! A *short token* is an invite that holds only a secret and some bootstrap addresses. One kind admits one more device
 //! to a vault. The other admits a new member, and has two parts: the member's node and their vault each redeem one.

@@ -110,7 +110,7 @@ struct MembershipState {
     ring: Arc<Ring>,
     /// Computed from the table on first use.
     capacity_models: Option<capacity::CapacityModels>,
-    /// The nodes that have been members long enough to be trusted.
+    /// The nodes that have been members long enough to be vetted (trusted).
     aged_nodes: AgedNodes,
     /// The nodes that other nodes have reported up. Empty until the first report, and all members count as up
     /// meanwhile.
@@ -121,7 +121,7 @@ struct MembershipState {
     last_exchange: Option<Instant>,
     /// No node answered the last exchange.
     is_offline: bool,
-    /// Why the last exchange failed, or that a node has refused this device since.
+    /// Set if the last exchange failed, or if a node has since said that this device is revoked.
     disconnection: Option<Disconnected>,
     /// Addresses of nodes that do not come from the table, such as those that the user has named. The best come first.
     extra_addresses: Vec<NodeAddress>,
@@ -295,6 +295,7 @@ impl Members {
         let mut state = self.state.lock();
         state.avoided_until.remove(&node);
         state.is_offline = false;
+        // Before the first report the set must stay empty, or all other nodes would count as down.
         if !state.reported_up.is_empty() && state.table.record(&node).is_some() {
             state.reported_up.insert(node);
         }

@@ -31,9 +31,10 @@ pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(3);
 const CENSUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's census says about whether a vault has unreadable stripes. Such a stripe need not be lost for good,
-/// since its holders may return. If nodes disagree, the last variant wins: a finished census outranks an unfinished
-/// one, and a loss outranks its absence.
+/// What one node's census says about whether a vault has unreadable stripes. Here *loss* includes stripes whose
+/// holders may still return.
+///
+/// The variants go from the weakest to the strongest. If nodes disagree, the strongest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
     /// The node reports no loss, but may not know all stripes.
@@ -77,8 +78,8 @@ fn knows_all_stripes(census: &wire::Count) -> bool {
 
 /// Whether the census reports a loss that may be this vault's.
 ///
-/// The test is loose, because a false alarm only costs a check of each stripe. It compares just the first four bytes of
-/// the vaults' ids, and takes `VAULTS_LIMIT` damaged vaults to mean that any vault may be damaged.
+/// That is so if a damaged vault's id begins with the same four bytes, or if at least `VAULTS_LIMIT` vaults are
+/// damaged. The test may be this loose, because a false alarm only costs a check of each stripe.
 fn may_report_loss_of(census: &wire::Count, vault: &VaultId) -> bool {
     let damaged_entries = census.vaults.iter().filter(|entry| has_unreadable_stripes(census, entry));
     // An entry has the first eight bytes of its vault's id, and the cast keeps the first four.

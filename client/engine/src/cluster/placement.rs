@@ -6,6 +6,9 @@
 //! shards are on n distinct nodes. With no spare left, the put waits for slow nodes, but not for those that have long
 //! been *silent*: they acknowledge no packets at all.
 //!
+//! The caller sends each shard that `Placement::next` returns, reports the replies to `on_stored` and `on_failed`, and
+//! stops once there is an `outcome`.
+//!
 //! A node is *ready* if it is believed to be up and to accept shards. A preference list is passed as pairs of a node
 //! and whether it is ready.
 
@@ -46,15 +49,16 @@ pub(super) enum PutOutcome {
     TooFew,
 }
 
-/// What a put has done with one node. `index` is that of the shard. `mark_slow_nodes` sets `is_slow`, so that a spare
-/// may get the shard too, and `is_long_silent`, so that the put waits for the node only if it would otherwise fail.
+/// What a put has done with one node. `index` is that of the shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CandidateState {
     Untried,
     Sending {
         index: usize,
         since: Instant,
+        /// A spare may get the shard too.
         is_slow: bool,
+        /// The put waits for this node only if it would otherwise fail.
         is_long_silent: bool,
     },
     Stored {
@@ -109,7 +113,7 @@ pub(super) fn prefer_vetted(
     preference_list: &mut Vec<(NodeId, bool)>,
     vetted: impl Iterator<Item = NodeId>,
 ) {
-    let mut vetted = BTreeSet::from_iter(vetted);
+    let vetted = BTreeSet::from_iter(vetted);
     let home_count = scheme.n().min(preference_list.len());
 
     // Find the positions of the unvetted homes, those that are not ready first, and keep as many as must be replaced.
@@ -124,16 +128,17 @@ pub(super) fn prefer_vetted(
     let vetted_home_count = home_count - homes_to_replace.len();
     homes_to_replace.truncate((scheme.k() + 1).saturating_sub(vetted_home_count));
 
-    // Find the positions of the vetted spares. Afterwards, `vetted` has only the nodes that the list lacks.
+    // Find the positions of the vetted spares, and the vetted nodes that are not in the list at all.
+    let mut unlisted_vetted = vetted;
     let mut vetted_spares = Vec::new();
     for (position, (node, _)) in preference_list.iter().enumerate() {
-        let is_vetted = vetted.remove(node);
+        let is_vetted = unlisted_vetted.remove(node);
         if is_vetted && position >= home_count {
             vetted_spares.push(position);
         }
     }
-    // A flood of new nodes may have pushed those off the preference list.
-    for node in vetted.into_iter().take(homes_to_replace.len()) {
+    // A flood of new nodes may have pushed vetted nodes off the list, so append them as further ready spares.
+    for node in unlisted_vetted.into_iter().take(homes_to_replace.len()) {
         vetted_spares.push(preference_list.len());
         preference_list.push((node, true));
     }
@@ -157,7 +162,7 @@ impl Placement {
     pub(super) fn next(&mut self, now: Instant) -> Option<(usize, NodeId)> {
         let n = self.scheme.n();
         let mut found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
-        // Turn to failed or absent nodes only if the shards that are stored or in flight cannot make the put succeed.
+        // Turn to nodes that have failed or are not ready only if the put cannot succeed without them.
         if found.is_none() && self.has_too_few() {
             found = (0..n).find_map(|index| Some((index, self.last_resort(index, now)?)));
         }
@@ -185,7 +190,8 @@ impl Placement {
         progress
     }
 
-    /// Returns the position of the node that should get shard `index` now, if any.
+    /// Returns the position of the node that should get shard `index` now, if any: its home, or else a spare, or else
+    /// a node that was busy and is due for a retry.
     fn candidate_for(&self, index: usize, now: Instant) -> Option<usize> {
         let n = self.scheme.n();
         let progress = self.progress(index);
@@ -195,12 +201,13 @@ impl Placement {
         if progress == ShardProgress::OnTrack || is_uplink_slow {
             return None;
         }
-        let is_usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
+        let is_ready_and_untried =
+            |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
         // The home of a shard is at the position that equals the shard's index.
-        if self.candidates.get(index).is_some_and(is_usable) {
+        if self.candidates.get(index).is_some_and(is_ready_and_untried) {
             return Some(index);
         }
-        if let Some(spare) = self.candidates.iter().skip(n).position(is_usable) {
+        if let Some(spare) = self.candidates.iter().skip(n).position(is_ready_and_untried) {
             return Some(n + spare);
         }
         // The slow node may still succeed, and nodes that have failed are no better.
@@ -211,7 +218,7 @@ impl Placement {
         }
     }
 
-    /// A failed or absent node for shard `index`. These cost time, so they are used only when too few others remain.
+    /// Returns the position of a node that has failed or is not ready, for a shard that no node has been given.
     fn last_resort(&self, index: usize, now: Instant) -> Option<usize> {
         if self.progress(index) != ShardProgress::Unassigned {
             return None;
@@ -242,13 +249,13 @@ impl Placement {
         is_covered.iter().filter(|&&covered| covered).count() < self.scheme.degraded_minimum()
     }
 
-    fn find(&mut self, node: NodeId) -> Option<&mut Candidate> {
+    fn candidate_mut(&mut self, node: NodeId) -> Option<&mut Candidate> {
         self.candidates.iter_mut().find(|candidate| candidate.node == node)
     }
 
     /// Records that a node has its shard on disk.
     pub(super) fn on_stored(&mut self, node: NodeId, now: Instant) {
-        if let Some(candidate) = self.find(node)
+        if let Some(candidate) = self.candidate_mut(node)
             && let CandidateState::Sending { index, since, .. } = candidate.state
         {
             candidate.state = CandidateState::Stored { index };
@@ -258,7 +265,7 @@ impl Placement {
 
     /// Records that a node has shown that it holds a shard which a helper node delivered.
     pub(super) fn on_proved(&mut self, index: usize, node: NodeId) {
-        if let Some(candidate) = self.find(node) {
+        if let Some(candidate) = self.candidate_mut(node) {
             candidate.state = CandidateState::Stored { index };
         }
     }
@@ -296,7 +303,7 @@ impl Placement {
 
     /// Records that a node did not accept its shard. `retry_at` is the earliest time to ask it again.
     pub(super) fn on_failed(&mut self, node: NodeId, failure: PutFailure, retry_at: Instant) {
-        let Some(candidate) = self.find(node) else { return };
+        let Some(candidate) = self.candidate_mut(node) else { return };
         let CandidateState::Sending { index, .. } = candidate.state else { return };
         candidate.state = if failure == PutFailure::Refused || candidate.tries >= MAX_ATTEMPTS {
             CandidateState::Excluded
@@ -341,9 +348,9 @@ impl Placement {
         if self.stored_shards().len() == self.scheme.n() {
             return Some(PutOutcome::Whole);
         }
-        let sending =
+        let may_still_reply =
             |candidate: &Candidate| matches!(candidate.state, CandidateState::Sending { is_long_silent: false, .. });
-        if self.candidates.iter().any(sending) || self.retries().next().is_some() {
+        if self.candidates.iter().any(may_still_reply) || self.retries().next().is_some() {
             return None;
         }
         // Wait for nodes that have long been silent only if the put would otherwise fail.

@@ -189,7 +189,8 @@ impl ActiveStripe {
         segments
     }
 
-    /// Stores each run of intact blocks in its rows, and records the damaged blocks.
+    /// Stores each run of intact blocks in its rows, and records the damaged blocks. A reply for rows 0..8 in which row
+    /// 3 is damaged has the runs 0..3 and 4..8.
     fn store_reply(&mut self, request: &ShardRequest, reply: &ShardReply) {
         let ShardRequest { index, node, ref range, .. } = *request;
         // Each damaged row ends a run, and the next run begins after it.
@@ -250,7 +251,7 @@ pub(super) struct ReadSchedule {
     throttled_until: Duration,
     /// The bytes of all finished reads.
     delivered_bytes: u64,
-    /// The source of the numbers for tickets, calls and plans.
+    /// The last number that was given to a ticket, a call or a plan.
     counter: u64,
     /// The actions that the next plan returns.
     actions: Vec<ReadAction>,
@@ -284,7 +285,10 @@ impl ReadSchedule {
     }
 
     /// Returns a position in the queue, for a caller that will consume `lead_bytes` other bytes before it needs this
-    /// read. An urgent read thus overtakes the read-ahead of others, but cannot starve it.
+    /// read.
+    ///
+    /// For example, after 100 MB have been delivered, a read-ahead with a lead of 8 MB gets the position 108 MB. Urgent
+    /// reads, with a lead of 0, overtake it only until 108 MB have been delivered, so it cannot starve.
     pub(super) fn ticket(&mut self, lead_bytes: u64) -> ReadTicket {
         ReadTicket { needed_at_byte: self.delivered_bytes.saturating_add(lead_bytes), number: self.next_number() }
     }
@@ -421,7 +425,10 @@ impl ReadSchedule {
     /// Releases the rows of a read that has ended. If it was the stripe's last read, also cancels the stripe's
     /// searches.
     ///
-    /// A row that no other read waits for moves to the cache if a later read may need it, and is dropped otherwise.
+    /// A row that no other read waits for is dropped, except in two cases in which it moves to the cache:
+    ///
+    /// - The read was short. Small objects share blocks, so the next read is likely to want the same row.
+    /// - The row has data that no read has taken yet, and the stripe's data shards are not all on the LAN.
     fn release(&mut self, read: &PendingRead, ending: Ending) {
         let Some(stripe) = self.stripes.get_mut(&read.stripe) else { return };
         let read_bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();

@@ -28,6 +28,13 @@ const STATUS_REQUEST: request::Kind = request::Kind::Status(wire::Status { brief
 /// Most nodes that are asked at once.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
+/// What to do about a node that does not answer a status request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnSilence {
+    GiveUp,
+    RetryIfReportedUp,
+}
+
 /// One node's member record and its status report.
 #[derive(Debug, Clone)]
 pub struct NodeStatus {
@@ -53,16 +60,16 @@ impl StatusClient<'_> {
     /// Asks every member for its status. A node has `CALL_TIMEOUT` to reply, but `call_unless_silent` gives up on a
     /// silent one after a second, or sooner if it is reported down.
     pub async fn status(self) -> Vec<NodeStatus> {
-        self.gather_status(false).await
+        self.gather_status(OnSilence::GiveUp).await
     }
 
     /// Like `status`, but retries a silent node that all others report up. Use it for a verdict, which counts silent
     /// nodes as absent.
     pub async fn status_for_verdict(self) -> Vec<NodeStatus> {
-        self.gather_status(true).await
+        self.gather_status(OnSilence::RetryIfReportedUp).await
     }
 
-    async fn gather_status(self, retries_silent: bool) -> Vec<NodeStatus> {
+    async fn gather_status(self, on_silence: OnSilence) -> Vec<NodeStatus> {
         let view = self.cluster.members().view();
         let known: Vec<(NodeId, MemberRecord, MemberStatus)> = (view.table.records())
             .filter_map(|record| Some((record.node(), (**record).clone(), view.table.status(&record.node())?)))
@@ -89,10 +96,10 @@ impl StatusClient<'_> {
             .buffered(MAX_CONCURRENT_CALLS)
             .collect()
             .await;
-        if retries_silent {
+        if on_silence == OnSilence::RetryIfReportedUp {
             self.retry_silent(&mut all).await;
         }
-        // A node that has left may still be running, but does not count as up.
+        // Each reply lists the nodes that its sender reaches. Remove former members, which may still be running.
         for answer in all.iter_mut().filter_map(|node| node.answer.as_mut()?.as_mut().ok()) {
             answer.up.retain(|node| members.contains(node));
         }
@@ -102,13 +109,13 @@ impl StatusClient<'_> {
     /// Retries the nodes that all others report up. A few lost packets, or NAT traversal, can silence a node for a
     /// second.
     async fn retry_silent(self, all: &mut [NodeStatus]) {
-        // A node qualifies if its call has failed, some node has answered, and all answers list it as up.
-        let is_seen_up = |node: &NodeStatus| {
-            let mut reports =
-                all.iter().filter_map(NodeStatus::reply).map(|reply| reply.up.iter().any(|up| **up == node.node.0));
-            matches!(node.answer, Some(Err(_))) && reports.next() == Some(true) && reports.all(|is_up| is_up)
+        let has_any_reply = all.iter().any(|node| node.reply().is_some());
+        let deserves_retry = |node: &NodeStatus| {
+            let has_failed = matches!(node.answer, Some(Err(_)));
+            let lists_node_as_up = |reply: &wire::StatusReply| reply.up.iter().any(|up| **up == node.node.0);
+            has_failed && has_any_reply && all.iter().filter_map(NodeStatus::reply).all(lists_node_as_up)
         };
-        let silent: BTreeSet<NodeId> = all.iter().filter(|node| is_seen_up(node)).map(|node| node.node).collect();
+        let silent: BTreeSet<NodeId> = all.iter().filter(|node| deserves_retry(node)).map(|node| node.node).collect();
         let asked = all.iter_mut().filter(|node| silent.contains(&node.node)).take(MAX_CONCURRENT_CALLS).map(
             |node| async move {
                 let call = self.cluster.calls.call(node.node, STATUS_REQUEST, Bytes::new(), RETRY_TIMEOUT);
@@ -122,7 +129,7 @@ impl StatusClient<'_> {
     /// bytes on nodes that do not answer are estimated.
     pub async fn used_bytes(self, vault: VaultId) -> Option<u64> {
         let answers = Vec::from_iter(self.ask_usage(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
-        (!answers.is_empty()).then(|| self.disks().estimate_total(&answers))
+        (!answers.is_empty()).then(|| self.usable_space().estimate_total(&answers))
     }
 
     /// Returns the member's account that a vault is charged to. Returns `None` if the cluster does not divide its space
@@ -130,7 +137,7 @@ impl StatusClient<'_> {
     pub(crate) async fn account(self, vault: VaultId) -> Option<MemberAccount> {
         let answers = self.ask_usage(vault).await;
         let usage_reports = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
-        Shares::of(&self.cluster.members().view().table, &self.disks(), usage_reports).of_vault(&vault).cloned()
+        Shares::of(&self.cluster.members().view().table, &self.usable_space(), usage_reports).of_vault(&vault).cloned()
     }
 
     /// Asks up to `MAX_USAGE_REPORTS` nodes that are up for a vault's usage: those of its preference list, and then
@@ -154,7 +161,7 @@ impl StatusClient<'_> {
     }
 
     /// Returns the usable space of each node, which weights the estimates.
-    fn disks(self) -> UsableSpace {
+    fn usable_space(self) -> UsableSpace {
         self.cluster.members().capacity_model().usable_space()
     }
 }

@@ -173,9 +173,8 @@ impl<'c> StripeWriter<'c> {
     /// Puts a stripe's n shards on n different nodes. `live_set` is the number of the newest live set that the writer
     /// knows, and `context` links the put to the writer's other stripes.
     ///
-    /// The stripe is always queued to be registered in the vault's inventory with this client's next head.
-    /// `will_commit` promises the holders that there will be such a head, so that they need not register the stripe
-    /// themselves.
+    /// The stripe must also be registered in the vault's inventory, which this client does with its next head. If it
+    /// may write no head, `will_commit` is false, and the holders register the stripe themselves.
     pub(crate) async fn put(
         self,
         header: &SignedHeader,
@@ -187,8 +186,8 @@ impl<'c> StripeWriter<'c> {
         check_shards(header, &shards)?;
         let _reservation = self.cluster.calls.put_budget.reserve(shards.iter().map(Bytes::len).sum()).await;
         let mut view = self.cluster.members().view();
-        // In a cluster of two nodes, the header's scheme may name a third copy for repair to add later. `placed_scheme`
-        // omits it.
+        // `placed_scheme` is what the put tries to store. It is the header's scheme, except in a cluster of two nodes:
+        // there the header may name a third copy, which repair adds once a third node joins.
         let placed_scheme = self.cluster.members().capacity_model().placement_scheme_for(header.scheme);
         if ready_nodes(&view).count() < placed_scheme.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
@@ -196,12 +195,14 @@ impl<'c> StripeWriter<'c> {
         }
         availability::check_cluster_size(placed_scheme, view.ring.len())?;
 
+        // A large stripe waits for its turn on the uplink, and a helper may place some of its shards.
         let mut placement = self.plan_placement(&view, header);
         let call =
             wire::PutShard { header: header.bytes().clone(), live_set, enrolls: will_commit, ..Default::default() };
         let scheduled_upload =
             Box::pin(self.schedule_and_maybe_delegate(&view, header, &shards, &call, &mut placement, context)).await;
 
+        // Send the remaining shards directly.
         let mut progress = PutProgress { placement, refusals: Refusals::default(), unavailable_nodes: BTreeSet::new() };
         let on_stored = |placement: &Placement| {
             if let Some(upload) = &scheduled_upload {
@@ -277,8 +278,8 @@ impl<'c> StripeWriter<'c> {
         }
     }
 
-    /// Returns the time until the next check for slow nodes. That is `POLL_INTERVAL`, or less if by then a node will
-    /// have been silent for `SUSPECT_AFTER`, after which it is replaced.
+    /// Returns the time until the next check for slow nodes: `POLL_INTERVAL`, or less if a node's silence will reach
+    /// `SUSPECT_AFTER` before then. That node's shard can then go to another node without delay.
     fn time_until_slowness_check(self, placement: &Placement) -> Duration {
         let time_until_suspect = |node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node));
         placement.sending().map(time_until_suspect).filter(|time| !time.is_zero()).fold(POLL_INTERVAL, Duration::min)
@@ -298,8 +299,8 @@ impl<'c> StripeWriter<'c> {
 
     /// Records what the put has shown about the nodes and the stripe, and turns its outcome into the caller's result.
     ///
-    /// The header's scheme decides whether the put is degraded. The holders are alerted only if it also falls short of
-    /// `placed_scheme`, which omits a copy that the cluster has no node for.
+    /// A put that stores 2 of 3 copies in a cluster of two nodes is degraded. But it has met `placed_scheme`, so the
+    /// holders are not alerted to repair it.
     async fn finish_put(
         self,
         view: &ClusterView,
@@ -407,8 +408,8 @@ impl<'c> StripeWriter<'c> {
     }
 }
 
-/// Finds a zone that has more of these holders than the `spare_shards` that their stripe can lose. Returns
-/// `None` if `spare_shards` is 0, since the failure of any single node is then the greater risk.
+/// Finds a zone whose failure alone would make the stripe unreadable, because it has more than `spare_shards` of the
+/// holders. Returns `None` if `spare_shards` is 0, since the failure of any single node is then the greater risk.
 fn find_critical_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare_shards: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
     zones().find(|zone| {

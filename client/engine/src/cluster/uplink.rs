@@ -154,9 +154,8 @@ impl UplinkSlot<'_> {
             let delivered = delivered();
             let mut in_flight = self.uplink.in_flight.lock();
             in_flight.update_rate(Instant::now(), delivered);
-            // A shard that started before the rate was known has never passed the test for admission, so it takes that
-            // test now. An admitted shard is given up only if the rate has dropped sharply, since cancelling wastes
-            // what it has sent.
+            // Cancelling wastes what has been sent, so a shard is given up only if it would be very late. A shard that
+            // was admitted blindly, before the rate was known, is given up if it would be late at all.
             if in_flight.would_be_very_late(self.number) || (self.is_unmeasured && in_flight.would_be_late(self.number))
             {
                 return;

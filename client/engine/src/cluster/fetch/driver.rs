@@ -78,14 +78,17 @@ impl ReadScheduler {
 }
 
 /// Withdraws a read if its caller is dropped.
-struct WithdrawOnDrop<'a>(&'a ReadScheduler, ReadTicket);
+struct WithdrawOnDrop<'a> {
+    scheduler: &'a ReadScheduler,
+    ticket: ReadTicket,
+}
 
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        if state.waiting.remove(&self.1).is_some() {
-            state.schedule.withdraw(self.1);
-            self.0.changed.notify_one();
+        let mut state = self.scheduler.state.lock();
+        if state.waiting.remove(&self.ticket).is_some() {
+            state.schedule.withdraw(self.ticket);
+            self.scheduler.changed.notify_one();
         }
     }
 }
@@ -119,7 +122,7 @@ impl StripeReader<'_> {
                 state.schedule.start_over(&stripe);
             }
             let holders = if may_search { self.likely_holders(header) } else { self.known_holders(&stripe) };
-            // A long read should be spread over all holders, but the schedule prefers the connected ones.
+            // The schedule prefers connected holders. Connect to the others too, so that a long read uses them all.
             if is_long {
                 self.dial_holders(&holders);
             }
@@ -128,9 +131,10 @@ impl StripeReader<'_> {
             state.schedule.add_damaged_holders(&stripe, self.keep_worth_asking(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             // The first waiting read starts the driver.
-            !std::mem::replace(&mut state.has_driver, true)
+            let had_driver = std::mem::replace(&mut state.has_driver, true);
+            !had_driver
         };
-        let _withdraw = WithdrawOnDrop(&self.cluster.scheduler, ticket);
+        let _withdraw = WithdrawOnDrop { scheduler: &self.cluster.scheduler, ticket };
         if needs_driver {
             let driver = ReadDriver {
                 cluster: self.cluster.clone(),
@@ -185,7 +189,9 @@ impl ReadDriver {
             while let Some(ended) = self.tasks.try_join_next() {
                 match ended {
                     Ok(call) => _ = self.calls.remove(&call),
+                    // Dropping the driver fails the waiting reads.
                     Err(error) if error.is_panic() => return,
+                    // The call was cancelled.
                     Err(_) => {}
                 }
             }

@@ -4,7 +4,10 @@
 //! reply lists its damaged blocks by their row numbers.
 //!
 //! A read begins with `likely_holders`, or with `known_holders` if it may not search. A search adds more holders
-//! through `search_holders`. The parent module `cluster` defines when a node is up, is down, or seems unreachable.
+//! through `search_holders`, and `fetch_shard` fetches from one.
+//!
+//! Three separate tests say whether a node can be reached. It is *up* if gossip lists it and no call to it has just
+//! failed, *down* if the other nodes report it gone, and *seems unreachable* if it acknowledges no packets.
 
 use std::time::Duration;
 

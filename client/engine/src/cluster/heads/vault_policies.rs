@@ -31,8 +31,8 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) enum PolicyVote {
     /// A quorum agrees.
     Accepted,
-    /// Too many replicas have promised a rank to another device, or have another policy. The value is the highest such
-    /// promise.
+    /// Too many replicas have promised a rank to another device, or have another policy. The value is the highest rank
+    /// that one of those replicas has promised.
     Outbid(u64),
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum PolicyRound<'a> {
 struct ReplicaRanks {
     /// The rank of the policy that the replica has.
     policy: u64,
-    /// The rank that the replica has promised, or 0.
+    /// The rank that the replica had promised to any device, or 0.
     promised: u64,
 }
 
@@ -103,8 +103,10 @@ impl VoteTally {
         self.refused_count + self.down_count > self.replica_count - self.quorum
     }
 
-    /// Returns the result of a round that was not accepted. A single replica may lie, so `Outbid` needs replies from a
-    /// quorum. Otherwise the round fails like a read that too few replicas have answered, with refusals as non-answers.
+    /// Returns the result of a round that was not accepted:
+    ///
+    /// - `Outbid`, if a quorum has replied to `Reserve` or `Publish`. Fewer replies prove nothing, as one may lie.
+    /// - `TooFew` otherwise. Only the replicas that agreed count as `answered`.
     fn failure(&self, round: PolicyRound<'_>) -> Result<PolicyVote, StaleReason> {
         if self.has_quorum_of_replies() && !matches!(round, PolicyRound::Share) {
             return Ok(PolicyVote::Outbid(self.highest_promised_rank));
@@ -169,8 +171,8 @@ impl HeadClient<'_> {
         let our_policy_rank = self.vault_policy_rank(vault);
         let request = round_request(vault, round, our_policy_rank);
         let ask = async |node| {
-            // The exchange delivers this client's policy.
-            if !matches!(round, PolicyRound::Reserve { .. }) {
+            // In these rounds, an exchange of member tables first delivers this client's policy.
+            if matches!(round, PolicyRound::Share | PolicyRound::Publish(_)) {
                 self.cluster.exchange_members(node).await?;
             }
             self.cluster.calls.call(node, request.clone(), Bytes::new(), REPLICA_TIMEOUT).await

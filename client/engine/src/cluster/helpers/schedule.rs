@@ -25,16 +25,18 @@ use tokio::time::Instant;
 /// Most stripes that are at helpers at once. A writer keeps two more in flight, so the uplink never waits for a helper.
 const MAX_STRIPES_AT_HELPERS: usize = 4;
 
-/// A helper may take this many times as long as sending directly. It helps even then, because the uplink is free for
-/// the next stripes meanwhile, but slower helpers would block the faster ones' slots. The factor bounds both the
-/// handover and the forwarding, and `helper_deadline` and `time_limit` are derived from it.
+/// The handover to a helper, and its forwarding, may each take this many times as long as sending the stripe directly.
+///
+/// A slow helper is still useful, because the uplink sends the next stripes while it forwards. The limit keeps very
+/// slow helpers from occupying the `MAX_STRIPES_AT_HELPERS` slots.
 const MAX_HELPER_SLOWDOWN: u32 = 3;
 
 /// A helper is skipped for a while if handing a stripe over to it has taken this many times as long as sending
 /// directly, and a later stripe has meanwhile left the uplink. That shows that the helper's downlink is the slow link.
 const MAX_SLOWDOWN_IF_OVERTAKEN: f64 = 1.5;
 
-/// The next stripe starts after this fraction of the previous one's time, which hides the round trips between them.
+/// The next stripe starts once the previous one has had this fraction of its expected upload time. The overlap hides
+/// the round trips between them.
 const OVERLAP: f64 = 0.9;
 
 /// A helper must save this many round trips, to pay for the calls to it.
@@ -209,7 +211,7 @@ pub(super) struct WriteSchedule {
     stripes: BTreeMap<UploadTicket, ScheduledStripe>,
     /// The last ticket that was issued.
     last_ticket: UploadTicket,
-    /// The newest stripe that has finished using the uplink.
+    /// The highest ticket whose stripe has finished using the uplink.
     newest_uploaded: UploadTicket,
     /// Has at most one entry for each member.
     helpers: BTreeMap<NodeId, HelperStats>,
@@ -257,7 +259,8 @@ impl WriteSchedule {
         self.uplink.time_for(bytes).is_some_and(|time| self.uplink_unchanged_for(now) >= time.mul_f64(OVERLAP))
     }
 
-    /// Starts a stripe, and returns its helper if it gets one. Call it again if that helper declines.
+    /// Starts a stripe's upload, and returns its helper, or `None` if it goes directly to its holders. If the helper
+    /// declines, call `on_declined` and then this function again.
     pub(super) fn start(&mut self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<NodeId> {
         self.set_stage(ticket, UploadStage::Uploading(None), now);
         let (busy_until, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
@@ -287,9 +290,8 @@ impl WriteSchedule {
         self.set_stage(ticket, helper.map_or(UploadStage::Done, UploadStage::AtHelper), now);
         self.newest_uploaded = self.newest_uploaded.max(ticket);
 
-        // A slow handover may mean that the helper's downlink is slow, or only that this uplink is busy or
-        // overestimated. If a later stripe has overtaken this one, the uplink is not the cause, so less slowdown is
-        // tolerated.
+        // Skip a helper for a while if the handover was too slow. The cause could also be this uplink, so the limit is
+        // generous. The limit is stricter if a later stripe has overtaken this one, which rules the uplink out.
         let was_overtaken = ticket < self.newest_uploaded;
         let max_slowdown = if was_overtaken { MAX_SLOWDOWN_IF_OVERTAKEN } else { MAX_HELPER_SLOWDOWN.into() };
         let direct_time = self.uplink.time_for(load.direct_bytes());
@@ -307,8 +309,8 @@ impl WriteSchedule {
         HELPER_SLACK + slowest_acceptable * 3 / 2
     }
 
-    /// Returns whether the caller should stop waiting for a stripe's helper, because the uplink is idle and would
-    /// finish sooner. Unless the helper is overdue, this also moves the stripe to the stage `RecalledEarly`.
+    /// Recalls a stripe if the uplink is idle and would send it sooner than its helper will finish. Returns whether the
+    /// stripe is recalled, in which case the caller stops waiting for the helper.
     pub(super) fn recall_if_faster(&mut self, ticket: UploadTicket, now: Instant) -> bool {
         let Some(&ScheduledStripe { load, stage: UploadStage::AtHelper(assignment), .. }) = self.stripes.get(&ticket)
         else {
@@ -316,11 +318,12 @@ impl WriteSchedule {
         };
         let busy_until = self.helpers.get(&assignment.node).and_then(|helper| helper.busy_until).unwrap_or(now);
         let is_late = now >= busy_until;
-        // A helper that is 5 s overdue is assumed to need another 5 s.
+        // A helper that is 5 s late is assumed to need another 5 s.
         let remaining_time = if is_late { now - busy_until } else { busy_until - now };
         let direct_time = self.uplink.time_for(load.direct_bytes());
         let is_recalled = self.is_idle(now) && direct_time.is_some_and(|direct_time| remaining_time > direct_time);
-        // A late helper stays in the stage `AtHelper`, so that its missing shards count as a failure.
+        // `RecalledEarly` tells `on_helper_finished` not to blame the helper for missing shards. A late helper is to
+        // blame, so its stripe stays in `AtHelper`.
         if is_recalled && !is_late {
             self.set_stage(ticket, UploadStage::RecalledEarly(assignment), now);
         }
@@ -338,6 +341,8 @@ impl WriteSchedule {
         };
         let next_stage = if missing_count > 0 { UploadStage::Resending } else { UploadStage::Done };
         self.set_stage(ticket, next_stage, now);
+
+        // A helper without other stripes is free from now on.
         let has_other_stripes = self.stripe_count_of(assignment.node) > 0;
         let helper = self.helpers.entry(assignment.node).or_default();
         if !has_other_stripes || helper.busy_until.is_none() {
@@ -348,6 +353,7 @@ impl WriteSchedule {
             return;
         }
 
+        // Shards are missing. Skip the helper for a while, unless there is another explanation.
         helper.meter.discard_sample();
         let was_recalled_early = matches!(stage, UploadStage::RecalledEarly(_));
         // If only one of several shards is missing, its holder is more likely at fault than the helper.
@@ -362,7 +368,8 @@ impl WriteSchedule {
         self.stripes.remove(&ticket);
     }
 
-    /// Returns the offer that would finish first and its finishing time, if it makes the whole job faster.
+    /// Returns the earliest time at which a helper would have forwarded the stripe, and that helper's offer. Returns
+    /// `None` if the stripe should go directly, as it does before the uplink's rate has been measured.
     fn best_offer(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<(Instant, HelperOffer)> {
         let ScheduledStripe { load, was_uplink_idle, .. } = self.stripes.get(&ticket)?;
         let stripes_at_helpers = self.stripes.values().filter(|stripe| stripe.stage.helper().is_some()).count();
@@ -388,11 +395,12 @@ impl WriteSchedule {
         now: Instant,
     ) -> Option<Instant> {
         let deadline = handed_over_at + self.uplink.time_for(load.direct_bytes())? * MAX_HELPER_SLOWDOWN;
-        // If the job's last stripe is queued, a helper must also finish no later than the uplink alone would. So add up
-        // the bytes of this stripe and of the waiting ones, as far as that last stripe.
+        // A helper must not delay the end of the whole upload. So if the writer's last stripe is in the queue, the
+        // deadline is at most the time that the uplink alone would need for this stripe and the waiting ones.
         let mut queued_bytes = 0;
         for (queued_ticket, stripe) in self.stripes.range(ticket..) {
-            if *queued_ticket != ticket && stripe.stage != UploadStage::Waiting {
+            let is_unsent = *queued_ticket == ticket || stripe.stage == UploadStage::Waiting;
+            if !is_unsent {
                 continue;
             }
             queued_bytes += stripe.load.direct_bytes();
@@ -425,19 +433,20 @@ impl WriteSchedule {
         Some(free_at.max(handed_over_at) + forwarding_time)
     }
 
-    /// Whether a helper could save time on such a stripe, once it is free. On a fast uplink, no helper can.
+    /// Whether a helper, once it is free, could save time on a stripe of this size. On a fast uplink, no helper can. A
+    /// test that needs a rate which has not been measured yet counts as passed.
     fn is_useful(&self, offer: &HelperOffer, load: &StripeLoad, now: Instant) -> bool {
         let backoff_until = self.helpers.get(&offer.node).and_then(|helper| helper.backoff_until);
         let is_backing_off = backoff_until.is_some_and(|until| now < until);
         let saved_time = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data_bytes));
         let forwarding_time = self.measured_time(offer.node, offer.shards * load.shard_bytes, now);
-        let pays_for_detour = saved_time
+        let saving_exceeds_overhead = saved_time
             .is_none_or(|saved_time| saved_time >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
         let direct_time = self.uplink.time_for(load.direct_bytes());
         let is_fast_enough = forwarding_time
             .zip(direct_time)
             .is_none_or(|(forwarding_time, direct_time)| forwarding_time <= direct_time * MAX_HELPER_SLOWDOWN);
-        !is_backing_off && pays_for_detour && is_fast_enough
+        !is_backing_off && saving_exceeds_overhead && is_fast_enough
     }
 
     /// Estimates how long a helper needs to forward `bytes`. Returns `None` without a recent measurement.

@@ -3,6 +3,9 @@
 //! In an *exchange*, the client and a node send each other the records that the other lacks, and the node reports which
 //! members it can reach. A session does this when it opens, and whenever its view may be outdated.
 //!
+//! `Cluster::connect` asks three members at first, and ever more while none answers. After the first answer it waits
+//! briefly for the others.
+//!
 //! A node that was *voted lost* has been removed from the ring by the other nodes, after a long absence. An *extra
 //! address* is one that does not come from the member table, for example because the user has named it.
 
@@ -133,8 +136,8 @@ impl ConnectAttempt {
         self.reports.is_empty() && !self.is_revoked && self.tried_count >= self.member_count
     }
 
-    /// Whether there is no reason to wait for more answers. Pending nodes that are reported down are not awaited, but
-    /// only if a reporter reaches a majority and so is not cut off itself.
+    /// Whether `NODES_ASKED` nodes have answered, or all pending nodes are reported down. The second case needs a
+    /// reporter that reaches a majority, since a reporter that is cut off would see all others as down.
     fn has_enough_reports(&self) -> bool {
         let has_majority_report = self.reports.iter().any(|report| 2 * report.up.len() > self.member_count);
         let is_reported_up =
@@ -142,8 +145,8 @@ impl ConnectAttempt {
         self.reports.len() >= NODES_ASKED || (has_majority_report && !self.pending.iter().any(is_reported_up))
     }
 
-    /// Records a failed exchange. A revocation stays the error, even if other nodes fail later for other reasons. If no
-    /// node has answered, `members` learns of it at once.
+    /// Records a failed exchange. Later errors do not replace a revocation. If no node has answered yet, a revocation
+    /// is also stored in `members` at once.
     fn record_error(&mut self, error: &CallError, members: &Members) {
         if self.is_revoked {
             return;
@@ -218,13 +221,15 @@ impl Cluster {
             }
             let wake_at = attempt.finish_at.unwrap_or(attempt.next_doubling_at);
             let Ok(ended_exchange) = timeout_at(wake_at, exchanges.next()).await else {
-                if attempt.finish_at.is_some() {
+                let has_any_answer = attempt.finish_at.is_some();
+                if has_any_answer {
                     break;
                 }
                 let more_nodes = attempt.on_silence(exchanges.len());
                 exchanges.extend(more_nodes.into_iter().map(exchange));
                 continue;
             };
+            // `None` means that no exchange is left running.
             let Some((node, result)) = ended_exchange else { break };
 
             attempt.pending.remove(&node);

@@ -12,8 +12,8 @@
 //! - No settled quorum of any list lacks an acknowledged head, unless it reports that it is behind.
 //! - No replica is behind if nodes only leave in an orderly way.
 //!
-//! The checker picks an `Action`, which changes the `ModelState`. That applies a `Transition` to each replica involved,
-//! and `MemoizedReplicas` computes its result with the real `Replica`.
+//! At each step the checker (the crate `stateright`) picks an `Action`, which changes the `ModelState`. The replicas'
+//! part of that change is computed by the real code, whose results `MemoizedReplicas` caches.
 
 mod replicas;
 mod scenario;
@@ -41,11 +41,11 @@ enum Action {
     LearnList(NodeIndex),
     /// A replica settles atomically with all reachable nodes.
     Settle(NodeIndex),
-    /// A replica begins to settle step by step.
+    /// A replica begins to settle step by step, so that other events can come in between. Only one does at a time.
     BeginSlowSettle(NodeIndex),
-    /// That replica exchanges heads with this node.
+    /// The replica that settles step by step exchanges heads with the given node.
     AskPeer(NodeIndex, AnswerFate),
-    /// That replica decides whether it has enough answers.
+    /// The replica that settles step by step decides whether it has enough answers.
     FinishSlowSettle,
     /// A client starts a write under a list.
     BeginWrite(ListIndex),
@@ -96,7 +96,11 @@ impl ReplicationModel {
         next_list < scenario.lists.len() && (scenario.departure == Departure::Orderly || !removes_running_node())
     }
 
-    /// Whether a running node may stop now. Permanent departures do not use the budget.
+    /// Whether a running node may stop now:
+    ///
+    /// - A node that stays in the list may, while the budget of failures lasts.
+    /// - A node that departs suddenly may at any time.
+    /// - A node that departs in an orderly way may, once a list without it has a settled quorum.
     fn may_fail(&self, memo: &MemoizedReplicas, state: &ModelState, node: NodeIndex) -> bool {
         let scenario = &self.scenario;
         if !scenario.departs(node) {
@@ -126,6 +130,7 @@ impl ReplicationModel {
             actions.push(Action::RollBack(node));
         }
 
+        // A node that is still a replica, and has not caught up with its list, may settle.
         let Node { replica, known_list, .. } = state.nodes[node];
         if !self.scenario.is_removed_in(known_list, node) && !memo.facts(replica).has_settled(known_list) {
             actions.push(Action::Settle(node));
@@ -134,6 +139,7 @@ impl ReplicationModel {
             }
         }
 
+        // The settling replica and the client may each send a message to a node that has not answered them yet.
         let fates: &[AnswerFate] = if state.budget.lost_answers > 0 {
             &[AnswerFate::Delivered, AnswerFate::Lost]
         } else {
@@ -191,6 +197,7 @@ impl Model for ReplicationModel {
             state.follow(&mut memo, founder);
             state.apply(&mut memo, founder, Transition::Settle { list: 0, is_behind: false });
         }
+        // All founders are alike at this point, so any of them can stand for the backup.
         memo.backed_up_replica = state.nodes[0].replica;
         if self.starts_acknowledged {
             for founder in 0..memo.lists[0].quorum() {
@@ -268,6 +275,7 @@ impl Model for ReplicationModel {
                 let is_any_behind = state.nodes.iter().any(|node| memo.facts(node.replica).is_behind);
                 model.scenario.departure == Departure::Sudden || !is_any_behind
             }),
+            // The invariants must not hold merely because the model makes no progress.
             Property::sometimes(
                 "the head is acknowledged and the last list has settled",
                 |model: &Self, state: &ModelState| {

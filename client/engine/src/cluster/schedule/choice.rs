@@ -104,7 +104,8 @@ impl RowNeed {
         let decodes = if direct.len() < wanted_count {
             // A wanted shard has no known holder, so it must be decoded unless the search finds one.
             let costs_extra_bytes = for_decoding.len() > wanted_count;
-            !(is_holder_search_running && costs_extra_bytes)
+            let waits_for_search = is_holder_search_running && costs_extra_bytes;
+            !waits_for_search
         } else {
             is_decoding_better(&direct, for_decoding, &offers)
         };
@@ -115,8 +116,8 @@ impl RowNeed {
 /// Whether to accept the offers `for_decoding` although the `direct` ones would do: because they are fewer, cost no
 /// more internet traffic, or arrive much sooner.
 fn is_decoding_better(direct: &[ShardOffer], for_decoding: &[ShardOffer], all_offers: &[ShardOffer]) -> bool {
-    // Bytes from the LAN count as free. An unconnected node may be on the LAN too, unless the cluster is known to
-    // extend beyond it.
+    // Only shards from outside the LAN cost traffic. Unconnected nodes count as remote if any offer is known to be
+    // remote, and as on the LAN otherwise.
     let has_remote_nodes =
         all_offers.iter().any(|offer| matches!(offer.distance, Distance::Internet | Distance::Relayed));
     let remote_count = |offers: &[ShardOffer]| {

@@ -11,10 +11,12 @@
 //!   row 2    [block]   [block]   [block]
 //! ```
 //!
-//! The plan covers all waiting reads in their order, but only its first requests on each link are sent. If a slow link
-//! needs 5 s for a band, it gets one that the faster links would take longer than that to reach. Near the end there is
-//! no such band, so it gets none. A second holder is asked only for a request that is late: it takes far longer than
-//! predicted.
+//! `ReadSchedule::plan` goes through all waiting reads in their order, and assigns each band to the links on which it
+//! would arrive first, counting what they have been assigned already. Only the first requests on each link are sent.
+//! The rest is planned again next time. So a slow link that needs 5 s for a band gets a band that the fast links would
+//! not deliver within 5 s, and it gets nothing near the end of a download.
+//!
+//! A request is *late* if it takes far longer than predicted. Only then is a second holder asked for the same rows.
 //!
 //! If too few holders are known, a *search* asks nodes which shards they have. It widens step by step, from the nodes
 //! that the ring prefers for the stripe, to all that are up, and then to all members.
@@ -60,8 +62,8 @@ const LATE_FACTOR: u32 = 3;
 /// No request is late while it averages this many bytes per second. A busy CPU must not look like a failing node.
 const NEVER_LATE_RATE: f64 = 4e6;
 
-/// Added to a node's delay, so that it is asked only if the others are too few. A damaged shard may lack the wanted
-/// blocks, and a relay uses a third member's bandwidth.
+/// These penalties are added to a node's predicted delay, so that it is asked only if the others are too few. A damaged
+/// shard may lack the wanted blocks, a relay uses a third member's bandwidth, and a stalled link may never deliver.
 const DAMAGED_PENALTY: Duration = Duration::from_secs(300);
 const RELAYED_PENALTY: Duration = Duration::from_secs(600);
 const STALLED_PENALTY: Duration = Duration::from_secs(1200);
@@ -73,6 +75,7 @@ const BYTES_PER_OVERHEAD_BYTE: u64 = 25;
 struct PlannedLink {
     connection: ConnectionInfo,
     estimate: LinkEstimate,
+    /// The number of requests in flight.
     requests: usize,
     /// The node leaves packets unanswered, or one of its requests is late.
     is_stalled: bool,
@@ -123,11 +126,12 @@ struct Planner<'a> {
     schedule: &'a mut ReadSchedule,
     connection_of: &'a dyn Fn(&NodeId) -> ConnectionInfo,
     now: Duration,
-    /// A row whose `planned_in` has this number has been dealt with.
+    /// Identifies this plan. It is stored in each row's `planned_in`, so that a row is planned only once.
     plan_number: u64,
     links: BTreeMap<NodeId, PlannedLink>,
+    /// The requests that are late, but still running.
     late: Vec<ShardRequest>,
-    /// The bytes that this plan has covered so far.
+    /// The bytes of the rows that this plan has dealt with so far, for `MAX_PLANNED_BYTES`.
     planned_bytes: u64,
 }
 
@@ -244,13 +248,14 @@ impl Planner<'_> {
         let stripe = read.stripe;
         let shard_ranges = read.parts.clone();
         if self.schedule.stripes[&stripe].holders.are_outdated() {
-            // The holders that are left may still be enough.
+            // A node lacked its expected shard, so shards may have moved. Search now, although the other known holders
+            // may still be enough.
             self.widen_search(ticket, stripe, Prospect::MaySucceed);
         }
         let mut rows_per_request = None;
         for (shard_index, shard_range) in shard_ranges {
             let mut rows = rows_of(&shard_range);
-            while let Some(first_row) = self.skip_covered_rows(stripe, rows.clone()) {
+            while let Some(first_row) = self.mark_covered_and_find_next_row(stripe, rows.clone()) {
                 let rows_per_request = *rows_per_request.get_or_insert_with(|| self.prepare_stripe(stripe));
                 let band = self.band_from(stripe, first_row, rows_per_request);
                 rows.start = band.rows.end.min(rows.end);
@@ -260,9 +265,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the first of these rows that needs more requests and is not in this plan yet. The rows before it have
-    /// enough blocks covered, and are added to the plan as they are.
-    fn skip_covered_rows(&mut self, stripe: StripeId, rows: Range<u64>) -> Option<u64> {
+    /// Returns the first of these rows that needs more requests and is not in this plan yet. The rows before it need no
+    /// request, and are marked as planned.
+    fn mark_covered_and_find_next_row(&mut self, stripe: StripeId, rows: Range<u64>) -> Option<u64> {
         let stripe = self.schedule.stripes.get_mut(&stripe)?;
         let k = stripe.layout.scheme.k();
         for (row_number, row) in stripe.rows.range_mut(rows) {
@@ -309,12 +314,12 @@ impl Planner<'_> {
         let kth_fastest_rate = rates.get(rates.len().saturating_sub(k)).copied().unwrap_or(0);
         let rate = kth_fastest_rate.min(self.schedule.download_limit.unwrap_or(u64::MAX));
         let rows = (rate as f64 * REQUEST_TIME.as_secs_f64()) as u64 / ROW_LEN;
-        // Powers of two keep the bands' edges in place while the rates change.
+        // Round down to a power of two, which keeps the bands' edges in place while the rates change.
         1 << rows.clamp(MIN_REQUEST_ROWS, MAX_REQUEST_ROWS).ilog2()
     }
 
-    /// Returns the band from `first_row` up to the next multiple of `rows_per_request`, or to the first row that
-    /// differs.
+    /// Returns the band that begins at `first_row`. It ends at the next multiple of `rows_per_request`, or earlier at a
+    /// row that no read wants, that is planned already, or that has other needs or damage.
     fn band_from(&self, id: StripeId, first_row: u64, rows_per_request: u64) -> Band {
         let stripe = &self.schedule.stripes[&id];
         let k = stripe.layout.scheme.k();
@@ -371,12 +376,15 @@ impl Planner<'_> {
         let initial_prospect = if has_candidates { Prospect::MaySucceed } else { Prospect::NeedsMoreHolders };
         let Some(prospect) = self.mark_rows(band, sent_shards, initial_prospect) else { return Ok(()) };
 
-        // A stalled node is a last resort, so other holders are looked for meanwhile.
+        // The band is done if the chosen holders suffice, unless one of them is stalled and so may never deliver.
         if band.need.is_met_by(&chosen_offers) && !chosen_offers.iter().any(has_stalled_penalty) {
             return Ok(());
         }
+
+        // Look for more holders. The read fails only if no request or search is left that could bring its block.
         let is_searching = self.widen_search(ticket, band.stripe, prospect);
-        if prospect == Prospect::MaySucceed || is_searching || has_shard(band.need.covered, wanted_index) {
+        let is_own_block_covered = has_shard(band.need.covered, wanted_index);
+        if prospect == Prospect::MaySucceed || is_searching || is_own_block_covered {
             return Ok(());
         }
         Err(TooFewShards { reachable: shard_count(band.need.covered) as usize })
@@ -395,8 +403,8 @@ impl Planner<'_> {
         sent_shards
     }
 
-    /// Marks a band's rows as planned, with `sent_shards` in flight. Returns the `prospect`, which improves if a block
-    /// is in flight, or `None` if the stripe is no longer being read.
+    /// Marks a band's rows as planned, with `sent_shards` in flight. Returns `MaySucceed` if any of their blocks is in
+    /// flight, and otherwise the given `prospect`. Returns `None` if the stripe is no longer being read.
     fn mark_rows(&mut self, band: &Band, sent_shards: ShardSet, mut prospect: Prospect) -> Option<Prospect> {
         let stripe = self.schedule.stripes.get_mut(&band.stripe)?;
         for (_, row) in stripe.rows.range_mut(band.rows.clone()) {

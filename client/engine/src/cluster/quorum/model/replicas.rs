@@ -1,6 +1,10 @@
-//! Connects the model to the real decision code: `Replica` for the nodes, and `QuorumTally` for the client.
+//! Test code for the model check of head replication, which tries every order in which replicas join, catch up and
+//! fail while one head is written. This file runs the real decision code for it, `Replica` for the nodes and
+//! `QuorumTally` for the client, and caches the results.
 //!
-//! What the model calls *behind* is `Replica::has_lost_heads` there.
+//! A *list* is the set of nodes that keep the vault's heads, and the *founders* are the nodes of the first list. After
+//! a change of the list, a replica *settles*: it catches up by asking the nodes of the earlier lists. If too many of
+//! those are lost, it settles as *behind*, which warns that heads may be gone.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
@@ -19,6 +23,7 @@ pub(super) type ReplicaId = u16;
 /// A position in `MemoizedReplicas::answers`.
 pub(super) type AnswerId = u16;
 
+/// The one head that is written.
 static HEAD: LazyLock<SignedHead> = LazyLock::new(|| head(1));
 
 /// The answer that was received from each node, if any.
@@ -108,9 +113,10 @@ pub(super) enum SettleOutcome {
 /// answer once, so that a model state holds only their ids and takes a few bytes.
 #[derive(Debug, Default)]
 pub(super) struct MemoizedReplicas {
+    /// The scenario's successive lists.
     pub(super) lists: Vec<ReplicaList>,
-    /// Lists that the founders see after the first one. They pass too fast for any replica to settle. Only the test
-    /// with more list changes than a replica keeps has any.
+    /// Extra lists that the founders pass through between the first list and the second, without settling. Empty,
+    /// except in the test that overflows a replica's memory of earlier lists.
     pub(super) transient_lists: Vec<ReplicaList>,
     /// A founder's replica before the head was written. A rollback restores it.
     pub(super) backed_up_replica: ReplicaId,
@@ -178,7 +184,8 @@ impl MemoizedReplicas {
 
     /// Switches the replica of `node` to a list. A founder passes through the transient lists on the way.
     fn switch_list(&self, replica: &mut Replica, node: NodeIndex, list_index: ListIndex) {
-        if list_index > 0 && *replica.list() == self.lists[0] {
+        let leaves_first_list = list_index > 0 && *replica.list() == self.lists[0];
+        if leaves_first_list {
             for transient_list in &self.transient_lists {
                 replica.switch_list(transient_list, None);
             }
@@ -186,7 +193,8 @@ impl MemoizedReplicas {
         // A new replica must catch up with the list as it was without its own node.
         let list = &self.lists[list_index];
         let list_without_node = ReplicaList::new(list.members().filter(|member| *member != node_id(node)));
-        let earlier_list = replica.list().is_empty().then_some(&list_without_node);
+        let is_new_replica = replica.list().is_empty();
+        let earlier_list = is_new_replica.then_some(&list_without_node);
         replica.switch_list(list, earlier_list);
     }
 

@@ -1,4 +1,12 @@
-//! One state of the model, and the steps of the protocol that change it: following a list, settling and writing.
+//! Test code for the model check of head replication, which tries every order in which replicas join, catch up and
+//! fail while one head is written. This file has one state of that search, and the protocol steps that change it:
+//!
+//! - A node *follows* a new *list*, the set of nodes that keep the vault's heads, by switching its replica to it.
+//! - The replica then *settles*: it catches up by exchanging heads with the other nodes. If too many of those are lost,
+//!   it settles as *behind*, which warns that heads may be gone.
+//! - A client sends the head to the replicas, until it counts the write as acknowledged.
+//!
+//! A state has only the ids of its replicas. `memo` maps those to real `Replica` values, and runs their code.
 
 use super::replicas::{
     MemoizedReplicas, ReplicaFacts, ReplicaId, SettleAttempt, SettleOutcome, Transition, Writer, node_index,
@@ -16,8 +24,9 @@ pub(super) struct Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ModelState {
     pub(super) nodes: [Node; NODES],
-    /// An attempt that proceeds step by step, interleaved with other events. All other attempts are atomic.
+    /// The one attempt to settle that proceeds step by step, between other events. All other attempts are atomic.
     pub(super) slow_settle: Option<SettleAttempt>,
+    /// The client, once it has begun to write the head.
     pub(super) writer: Option<Writer>,
     pub(super) is_acknowledged: bool,
     pub(super) budget: FaultBudget,
@@ -31,7 +40,7 @@ pub(super) struct FaultBudget {
     /// A replica settles step by step.
     pub(super) slow_settles: u8,
     pub(super) lost_answers: u8,
-    /// A founder's data is restored from a backup that is older than the head.
+    /// A node of the first list is restored from a backup that is older than the head.
     pub(super) rollbacks: u8,
 }
 
@@ -85,6 +94,7 @@ impl ModelState {
         let known_nodes = scenario.nodes().filter(|node| scenario.has_joined_by(attempt.list, *node));
         let unanswered_nodes = known_nodes
             .filter(|node| *node != attempt.node && self.nodes[*node].is_up && attempt.answers[*node].is_none());
+        // A node is lost for good once it is down and has been removed from the list.
         let is_lost = std::array::from_fn(|node| !self.nodes[node].is_up && scenario.is_removed_in(attempt.list, node));
         let outcome = memo.settle_outcome(attempt, unanswered_nodes.count(), is_lost);
         if outcome != SettleOutcome::TooFewAnswers {
@@ -104,7 +114,9 @@ impl ModelState {
         let Some(mut writer) = self.writer else { return };
         self.follow(memo, node);
         let receiver = memo.facts(self.nodes[node].replica);
-        if receiver.list != Some(writer.list) || !receiver.members[node] {
+        let has_clients_list = receiver.list == Some(writer.list);
+        let is_current_or_past_replica = receiver.members[node];
+        if !has_clients_list || !is_current_or_past_replica {
             return;
         }
         self.apply(memo, node, Transition::WriteHead);
