@@ -62,7 +62,7 @@ pub struct AccessKey {
 
 impl AccessKey {
     /// Returns the path of the key's folder in the vault.
-    pub(crate) fn root_path_key(&self) -> Bytes {
+    pub(crate) fn root_path(&self) -> Bytes {
         self.folder.clone().into()
     }
 }

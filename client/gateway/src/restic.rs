@@ -1,8 +1,8 @@
 //! Serves restic's REST protocol. A repository is stored in the same layout as on a disk, so restic can also read it
 //! from a mount.
 //!
-//! A `key` here is a path in the vault's tree, and a `view` reads one committed state of that tree. The `Caller` limits
-//! all access to the client's folder and rights.
+//! `answer` is the entry point. A `vault_path` is a full path in the vault's tree, and a `view` reads one committed
+//! state of that tree. The `Caller` limits all access to the client's folder and rights.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use axum::body::Body;
@@ -23,6 +23,8 @@ use crate::error::{GatewayError, GatewayResult};
 
 /// A repository's subfolders, one for each kind of file.
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
+
+/// The media types of a listing in the two versions of the protocol.
 const V1: &str = "application/vnd.x.restic.rest.v1";
 const V2: &str = "application/vnd.x.restic.rest.v2";
 
@@ -89,24 +91,28 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Re
     let (repository, target) =
         parsed.ok_or_else(|| GatewayError::bad_request("this is no path of a restic repository"))?;
     let resolve = |rest: &str| caller.resolve_path(format!("{repository}{rest}").as_bytes());
-    let key = match target {
+    let vault_path = match target {
+        // A repository may be the caller's folder itself, so it is resolved as the parent of its `config`.
         ResticTarget::Repository | ResticTarget::Config => resolve("config")?,
         ResticTarget::List(kind) => path::dir_of(&resolve(kind)?),
+        // As on a disk, data files lie in subfolders that are named after their first two digits.
         ResticTarget::Blob("data", name) => resolve(&format!("data/{}/{name}", &name[..2]))?,
         ResticTarget::Blob(kind, name) => resolve(&format!("{kind}/{name}"))?,
     };
 
     match (head.method, target) {
-        (Method::POST, ResticTarget::Repository) => create(&caller, path::parent(&key)).await?,
-        (Method::GET, ResticTarget::List(_)) => return list(caller.objects().view().await?, key, &head.headers).await,
+        (Method::POST, ResticTarget::Repository) => create(&caller, path::parent(&vault_path)).await?,
+        (Method::GET, ResticTarget::List(_)) => {
+            return list(caller.objects().view().await?, vault_path, &head.headers).await;
+        }
         (_, ResticTarget::Repository | ResticTarget::List(_)) => {
             return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
         }
-        (method @ (Method::GET | Method::HEAD), _) => return load(&caller, &key, &method, &head.headers).await,
-        (Method::POST, _) => save(&caller, key, target, &head.headers, body).await?,
+        (method @ (Method::GET | Method::HEAD), _) => return load(&caller, &vault_path, &method, &head.headers).await,
+        (Method::POST, _) => save(&caller, vault_path, target, &head.headers, body).await?,
         (Method::DELETE, _) => {
             let mut transaction = caller.begin_transaction().await?;
-            let removed = caller.remove(&mut transaction, key);
+            let removed = caller.remove(&mut transaction, vault_path);
             transaction.end(removed).await?;
         }
         _ => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
@@ -125,9 +131,15 @@ async fn create(caller: &Caller, repository: &[u8]) -> GatewayResult {
 
 /// Stores an uploaded file. It refuses a file whose name is not the hash of its bytes, and a `config` that would
 /// replace a different one.
-async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &HeaderMap, body: Body) -> GatewayResult {
-    let size = body::header_text(headers, "content-length").and_then(|size| size.parse().ok());
-    let mut file = caller.begin_upload(&key, size).await?;
+async fn save(
+    caller: &Caller,
+    vault_path: Bytes,
+    target: ResticTarget<'_>,
+    headers: &HeaderMap,
+    body: Body,
+) -> GatewayResult {
+    let declared_size = body::header_text(headers, "content-length").and_then(|size| size.parse().ok());
+    let mut file = caller.begin_upload(&vault_path, declared_size).await?;
     let mut buffers = body.into_data_stream();
     let mut hash = Context::new(&SHA256);
     let mut size = 0;
@@ -146,22 +158,25 @@ async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &H
 
     let mut transaction = caller.begin_transaction().await?;
     let saved = async {
-        let entry = caller.store.with_fresh_metadata(caller.store_upload(&mut transaction, &key, file).await?);
+        let entry = caller.store.with_fresh_metadata(caller.store_upload(&mut transaction, &vault_path, file).await?);
         let differs = |old_entry| !caller.has_same_content(&old_entry, &entry);
-        if target == ResticTarget::Config && transaction.get(&key).await?.is_some_and(differs) {
+        if target == ResticTarget::Config && transaction.get(&vault_path).await?.is_some_and(differs) {
             return Err(GatewayError::denied("there is a repository here already"));
         }
-        caller.put(&mut transaction, key, entry).await
+        caller.put(&mut transaction, vault_path, entry).await
     }
     .await;
     transaction.end(saved).await
 }
 
 /// Answers a GET or HEAD request for a file, or for a range of it.
-async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
+async fn load(caller: &Caller, vault_path: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
     let view = caller.objects().view().await?;
-    let entry =
-        view.get(key).await?.filter(|entry| entry.kind == EntryKind::File).ok_or_else(GatewayError::not_found)?;
+    let entry = view
+        .get(vault_path)
+        .await?
+        .filter(|entry| entry.kind == EntryKind::File)
+        .ok_or_else(GatewayError::not_found)?;
     let part = body::range(headers, entry.size)?;
     let mut response = Response::builder();
     if let Some(part) = &part {
@@ -180,7 +195,7 @@ async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap)
 /// How far a streamed listing has got.
 enum ListCursor {
     Start,
-    /// The next buffer begins with this key.
+    /// The next buffer begins with the file at this path.
     At(Bytes),
     Done,
 }
@@ -189,28 +204,32 @@ enum ListCursor {
 async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult<Response> {
     let has_sizes = body::header_text(headers, "accept").is_some_and(|types| types.contains(V2));
     // A name has 64 digits. Below `data`, it is preceded by a subfolder of two digits and a slash.
-    let path_len = if path::name(&folder) == b"data" { 67 } else { 64 };
+    let relative_path_len = if path::name(&folder) == b"data" { 67 } else { 64 };
     let buffers = stream::try_unfold(ListCursor::Start, move |cursor| {
         let view = view.clone();
         let folder = folder.clone();
         async move {
             let (mut text, from) = match cursor {
                 ListCursor::Start => (String::from("["), Bytes::new()),
-                ListCursor::At(key) => (String::new(), key),
+                ListCursor::At(vault_path) => (String::new(), vault_path),
                 ListCursor::Done => return Ok(None),
             };
             let mut scan = view.scan(folder.clone());
             scan.seek(from);
-            while let Some((key, entry)) = scan.next().await? {
+            while let Some((vault_path, entry)) = scan.next().await? {
                 // Skip the files of another repository that lies below this one.
-                let name = path::name(&key);
-                if entry.kind != EntryKind::File || !is_hash(name) || key.len() - folder.len() != path_len {
+                let name = path::name(&vault_path);
+                if entry.kind != EntryKind::File
+                    || !is_hash(name)
+                    || vault_path.len() - folder.len() != relative_path_len
+                {
                     continue;
                 }
                 if text.len() >= LISTING_PAGE_LEN {
-                    return Ok(Some((text.into(), ListCursor::At(key))));
+                    return Ok(Some((text.into(), ListCursor::At(vault_path))));
                 }
-                let comma = if text == "[" { "" } else { "," };
+                let is_first_item = text == "[";
+                let comma = if is_first_item { "" } else { "," };
                 let name = String::from_utf8_lossy(name);
                 text += &if has_sizes {
                     format!(r#"{comma}{{"name":"{name}","size":{}}}"#, entry.size)

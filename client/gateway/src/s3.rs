@@ -66,19 +66,19 @@ impl Service {
             return refuse(error);
         }
 
-        // Work around three limits of `s3s`. It drops CDATA in XML, so a POST's body is made to fail at CDATA, and
-        // `body_error` receives the reason. It refuses uploads without a length, so such a body bypasses it. It buffers
-        // whole chunks, so the chunks of any other body are kept short.
         let body_error = Arc::new(OnceLock::new());
         head.extensions.insert(admit);
         let body = match head.method {
+            // `s3s` silently drops CDATA in XML. So reading such a body fails, and `body_error` receives the reason.
             Method::POST if !body.is_end_stream() => {
                 s3s::Body::http_body_unsync(validation::without_cdata(body, body_error.clone()))
             }
+            // `s3s` refuses an upload without a length. So the body travels past it, in an extension of the request.
             Method::PUT if UnsizedBody::is_needed_for(&head) => {
                 head.extensions.insert(UnsizedBody::new(body));
                 s3s::Body::empty()
             }
+            // `s3s` holds each chunk of an `aws-chunked` body in memory. So the chunks are kept short.
             _ => s3s::Body::http_body_unsync(aws_chunked::bounded(&head.headers, body)),
         };
 

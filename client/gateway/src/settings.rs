@@ -121,6 +121,7 @@ impl GatewaySettings {
                     .into(),
             ));
         }
+        // Keep the earlier protocols that these settings do not mention, if they would be served as before.
         let mut retained = earlier.listen.clone();
         retained.retain(|(earlier_protocol, _)| self.listen.iter().all(|(protocol, _)| protocol != earlier_protocol));
         let security_settings = |settings: &Self, address| {

@@ -1,10 +1,13 @@
 //! Serves WebDAV, through the crate `dav-server`.
 //!
-//! That crate skips what it cannot read, changes folders file by file, and writes before it checks a length. To make
-//! requests atomic, each one gets its own file system (`filesystem`), which records the first error and only *plans*
-//! changes. The plan is committed at the end, if the whole request has succeeded.
+//! On its own, that crate could leave a failed request half done: it skips files that it cannot read, changes folders
+//! file by file, and writes an upload before it checks the length. So `answer` makes each request atomic:
 //!
-//! A `path_key` is a path in the vault's tree. The virtual, read-only folder `.snapshots` shows the backups.
+//! 1. It checks the access key's rights, and finds the tree that the path lies in.
+//! 2. It runs `dav-server` on a file system of its own, which records the first error and only *plans* changes.
+//! 3. It commits the plan in one transaction, if the whole request has succeeded.
+//!
+//! A `vault_path` is a path in the vault's tree. The virtual, read-only folder `.snapshots` shows the backups.
 
 mod checksums;
 mod filesystem;
@@ -27,7 +30,7 @@ use futures_util::StreamExt;
 use potluck_engine::{Entry, Reader};
 use potluck_proto::sync::Mutex;
 
-use self::filesystem::{QuotaCache, RequestFileSystem, RequestPurpose, etag, path_key_of};
+use self::filesystem::{QuotaCache, RequestFileSystem, RequestPurpose, etag, vault_path_of};
 use self::locks::{LockTable, RequestLocks};
 use self::overwrites::{OverwriteGuard, OverwriteTracker};
 use self::plan::{ChangePlan, PlanStep, Precondition};
@@ -70,16 +73,17 @@ pub(crate) struct WebdavState {
 }
 
 impl WebdavState {
-    /// Returns a view of the live files for a request about `path_key` that needs `rights`. The view is up to date,
+    /// Returns a view of the live files for a request about `vault_path` that needs `rights`. The view is up to date,
     /// except for reads of missing `._` files.
-    async fn live_files(&self, caller: &Caller, path_key: &[u8], rights: AccessRights) -> GatewayResult<Reader> {
+    async fn live_files(&self, caller: &Caller, vault_path: &[u8], rights: AccessRights) -> GatewayResult<Reader> {
         let ViewCache { view, changed_at } = self.view_cache.lock().clone();
         let is_finder_probe =
-            rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(path_key).starts_with(b"._");
+            rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(vault_path).starts_with(b"._");
         if is_finder_probe && let Some((requested_at, files)) = view {
-            let is_fresh = requested_at.elapsed() < MAX_CACHED_MISS_AGE && Some(requested_at) > changed_at;
+            let is_fresh = requested_at.elapsed() < MAX_CACHED_MISS_AGE
+                && changed_at.is_none_or(|changed_at| requested_at > changed_at);
             // A miss in a view that is recent, and newer than the last WebDAV change, needs no call to the nodes.
-            if is_fresh && matches!(files.lookup(path_key).await, Ok(None)) {
+            if is_fresh && matches!(files.lookup(vault_path).await, Ok(None)) {
                 return Ok(files);
             }
         }
@@ -95,21 +99,19 @@ pub(crate) async fn answer(state: Arc<WebdavState>, caller: Caller, request: Req
     let method = request.method().clone();
     let rights = rights_for(&request)?;
     caller.require(rights)?;
-    let path_key = path_key_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad_request)?)?;
-    if rights > AccessRights::ReadOnly && snapshots::is_snapshot_path(&caller, &path_key) {
+    let vault_path = vault_path_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad_request)?)?;
+    if rights > AccessRights::ReadOnly && snapshots::is_snapshot_path(&caller, &vault_path) {
         return Err(GatewayError::denied("backups cannot be changed"));
     }
     if method == "DELETE" {
-        caller.require_may_remove(&path_key)?;
-        state.overwrites.check_deletion(&caller.access_key.id, &path_key)?;
+        caller.require_may_remove(&vault_path)?;
+        state.overwrites.check_deletion(&caller.access_key.id, &vault_path)?;
     }
 
     // After a failed PUT, rclone deletes the file, because it expects a partial one. That would lose the intact old
-    // version. So this guard blocks the deletion while the PUT runs, and for a minute after the guard is dropped.
-    // Releasing it instead lifts the block: `execute` does so if there is nothing to lose, and this function after a
-    // success or a clean refusal.
-    let mut overwrite_guard = (method == "PUT").then(|| state.overwrites.begin(&caller.access_key.id, &path_key));
-    let operation = Operation { state: &state, caller, method, path_key, rights };
+    // version. So this guard blocks deletions while the PUT runs, and for a minute longer unless `release` is called.
+    let mut overwrite_guard = (method == "PUT").then(|| state.overwrites.begin(&caller.access_key.id, &vault_path));
+    let operation = Operation { state: &state, caller, method, vault_path, rights };
     let mut response = operation.execute(request, &mut overwrite_guard).await.into_response();
 
     // A client that uses conditions or locks knows that the old file is intact after such a refusal.
@@ -145,7 +147,7 @@ struct Operation<'a> {
     state: &'a WebdavState,
     caller: Caller,
     method: Method,
-    path_key: Bytes,
+    vault_path: Bytes,
     /// The rights that the method needs.
     rights: AccessRights,
 }
@@ -154,7 +156,7 @@ struct Operation<'a> {
 struct RequestTree {
     files: Reader,
     /// The request's path within `files`.
-    key_in_tree: Bytes,
+    path_in_tree: Bytes,
     /// All snapshots, if the path is in `.snapshots`.
     snapshots: Option<Arc<SnapshotFolders>>,
 }
@@ -170,11 +172,11 @@ impl Operation<'_> {
         let (mut head, body) = request.into_parts();
         let PreparedBody { body, mtime_ns } = request::prepare_body(&head, body).await?;
         let tree = self.find_tree().await?;
-        let old_entry = tree.files.get(&tree.key_in_tree).await?;
+        // This finds only a file, since the path of a folder's entry ends in a slash.
+        let old_entry = tree.files.get(&tree.path_in_tree).await?;
         let file_size = old_entry.as_ref().map(|entry| entry.size);
-        if matches!(file_size, None | Some(0))
-            && let Some(guard) = overwrite_guard.take()
-        {
+        let has_nothing_to_lose = matches!(file_size, None | Some(0));
+        if has_nothing_to_lose && let Some(guard) = overwrite_guard.take() {
             guard.release();
         }
         if self.method == "HEAD" && old_entry.is_none() && self.is_folder(&tree).await? {
@@ -204,40 +206,42 @@ impl Operation<'_> {
     }
 
     async fn find_tree(&self) -> GatewayResult<RequestTree> {
-        let Self { state, caller, path_key, .. } = self;
-        if !snapshots::is_snapshot_path(caller, path_key) {
-            let files = state.live_files(caller, path_key, self.rights).await?;
-            return Ok(RequestTree { files, key_in_tree: path_key.clone(), snapshots: None });
+        let Self { state, caller, vault_path, .. } = self;
+        if !snapshots::is_snapshot_path(caller, vault_path) {
+            let files = state.live_files(caller, vault_path, self.rights).await?;
+            return Ok(RequestTree { files, path_in_tree: vault_path.clone(), snapshots: None });
         }
         let snapshots = state.snapshot_cache.get(caller.objects().session()).await?;
         // A path such as `.snapshots` itself lies in no snapshot. The live files then serve as a placeholder.
-        let (files, key_in_tree) = snapshots.locate(path_key).unwrap_or_else(|| (snapshots.live_files(), Bytes::new()));
-        Ok(RequestTree { files, key_in_tree, snapshots: Some(snapshots) })
+        let (files, path_in_tree) =
+            snapshots.locate(vault_path).unwrap_or_else(|| (snapshots.live_files(), Bytes::new()));
+        Ok(RequestTree { files, path_in_tree, snapshots: Some(snapshots) })
     }
 
     /// Returns whether the request's path, at which there is no file, is a folder.
     async fn is_folder(&self, tree: &RequestTree) -> GatewayResult<bool> {
-        let is_root = self.path_key == self.caller.access_key.root_path_key();
+        let is_root = self.vault_path == self.caller.access_key.root_path();
         let is_virtual =
-            tree.snapshots.as_ref().is_some_and(|snapshots| snapshots.virtual_folder(&self.path_key).is_some());
+            tree.snapshots.as_ref().is_some_and(|snapshots| snapshots.virtual_folder(&self.vault_path).is_some());
         if is_root || is_virtual {
             return Ok(true);
         }
-        Ok(!tree.key_in_tree.is_empty() && tree.files.lookup(&tree.key_in_tree).await?.is_some())
+        Ok(!tree.path_in_tree.is_empty() && tree.files.lookup(&tree.path_in_tree).await?.is_some())
     }
 
     /// Starts a plan that has no steps yet. The plan of a conditional request can be committed only while the file is
     /// still `old_entry`.
     fn empty_plan(&self, headers: &HeaderMap, old_entry: Option<Entry>, mtime_ns: Option<i64>) -> ChangePlan {
         let is_conditional = CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(*name));
-        let precondition = is_conditional.then(|| Precondition { path_key: self.path_key.clone(), entry: old_entry });
+        let precondition =
+            is_conditional.then(|| Precondition { vault_path: self.vault_path.clone(), entry: old_entry });
         ChangePlan { steps: Vec::new(), precondition, mtime_ns }
     }
 
     fn purpose(&self, range_end: Option<u64>) -> RequestPurpose {
         match self.rights {
             AccessRights::ReadOnly => RequestPurpose::Read { range_end },
-            _ if self.method == "COPY" => RequestPurpose::Copy { source: self.path_key.clone() },
+            _ if self.method == "COPY" => RequestPurpose::Copy { source: self.vault_path.clone() },
             _ => RequestPurpose::Change,
         }
     }
@@ -286,7 +290,7 @@ impl Operation<'_> {
         let sets_mtime = plan.mtime_ns.is_some();
         // `dav-server` drops the modification time that Explorer sets. An empty change of properties applies it.
         if self.method == "PROPPATCH" && sets_mtime && self.caller.require(AccessRights::ReadWrite).is_ok() {
-            plan.steps.push(PlanStep::SetProperties { path_key: self.path_key.clone(), edits: Vec::new() });
+            plan.steps.push(PlanStep::SetProperties { vault_path: self.vault_path.clone(), edits: Vec::new() });
         }
         if plan.steps.is_empty() {
             return Ok(());
@@ -305,8 +309,8 @@ impl Operation<'_> {
     }
 }
 
-/// Returns the rights that a request's method needs at least. Overwriting and removing are checked again later.
-/// DELETE is open to an append-only access key, because such a key may remove restic's locks, though nothing else.
+/// Returns the least rights that a request's method needs. `Caller` checks each overwrite and removal again, by its
+/// path. So DELETE passes here for an append-only access key, which may remove restic's locks but nothing else.
 fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => AccessRights::ReadOnly,

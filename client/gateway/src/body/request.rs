@@ -87,7 +87,8 @@ struct BodyReader {
     queue: VecDeque<QueuedBuffer>,
     last_read: Instant,
     minimum_rate: MinimumRate,
-    /// False only while the client waits for `100 Continue` before it sends a large body.
+    /// Whether the rest of the body has to be read even if the request is refused at once. It is false only while the
+    /// client waits for `100 Continue` before it sends a large body. hyper sends that at the first read.
     must_drain: bool,
     /// The metric that counts the received bytes.
     counter: IntCounter,
@@ -107,7 +108,8 @@ impl BodyReader {
         Ok(buffer)
     }
 
-    /// Reads one step ahead, if the limits allow it. Nothing is read after an error.
+    /// Queues one more step of the body, unless this request's limit or the gateway's budget is used up. Nothing is
+    /// read once an error is queued.
     async fn read_ahead(&mut self, budget: &ReadAheadBudget) {
         let mut queued_len = 0;
         for queued in &self.queue {
@@ -131,6 +133,7 @@ impl BodyReader {
                 }
             }
         }
+        // Hold the permit until the handler has taken the step. If no buffer was added, it is released here.
         if let Some(last_buffer) = self.queue.back_mut()
             && last_buffer.permit.is_none()
         {
@@ -165,25 +168,27 @@ impl RequestBody {
         }
     }
 
-    /// Keeps the client of a stalled request from timing out: periodically calls `send_continue` and reads ahead, once
-    /// `is_admitted` says that the client is authenticated. Never returns.
+    /// Keeps the client of a stalled request from timing out: periodically calls `send_continue` and reads ahead. A
+    /// request is stalled if the handler has read nothing for half an interval. Only authenticated clients are kept
+    /// alive. Never returns.
     pub(crate) async fn keep_alive(
         &self,
         budget: &ReadAheadBudget,
         mut send_continue: impl FnMut(),
-        is_admitted: impl Fn() -> bool,
+        is_authenticated: impl Fn() -> bool,
     ) -> Infallible {
         loop {
             sleep(READ_AHEAD_INTERVAL).await;
             // If the lock is held, the handler is waiting for the client, so the request is not stalled.
             let Ok(mut reader) = self.0.try_lock() else { continue };
-            if is_admitted() && reader.last_read.elapsed() >= READ_AHEAD_INTERVAL / 2 {
+            if is_authenticated() && reader.last_read.elapsed() >= READ_AHEAD_INTERVAL / 2 {
                 send_continue();
                 reader.read_ahead(budget).await;
             }
         }
     }
 
+    /// Returns the stream for the protocol handler: first the buffers that were read ahead, then the rest.
     pub(crate) fn body(&self) -> Body {
         Body::from_stream(stream::try_unfold(self.clone(), |this| async {
             io::Result::Ok(this.next().await?.map(|buffer| (buffer, this)))

@@ -40,7 +40,8 @@ impl Rechunker {
         Self { is_signed, state: ParserState::Line(Vec::new()) }
     }
 
-    /// Parses the next bytes of the body, and returns the bytes to pass on to `s3s`.
+    /// Parses the next bytes of the body, and returns the bytes to pass on to `s3s`. A signed body is passed on
+    /// unchanged. Of an unsigned body, each run of data within `buffer` becomes a chunk of its own.
     fn feed(&mut self, buffer: Bytes) -> GatewayResult<Bytes> {
         let mut rest = &buffer[..];
         let mut output = Vec::new();
@@ -75,11 +76,12 @@ impl Rechunker {
                     }
                 }
                 ParserState::Break(expected) => {
-                    self.state =
-                        match expected.strip_prefix(&[byte]).ok_or_else(|| incomplete_body("a chunk is too long"))? {
-                            [] => ParserState::Line(Vec::new()),
-                            expected => ParserState::Break(expected),
-                        }
+                    let still_expected =
+                        expected.strip_prefix(&[byte]).ok_or_else(|| incomplete_body("a chunk is too long"))?;
+                    self.state = match still_expected {
+                        [] => ParserState::Line(Vec::new()),
+                        _ => ParserState::Break(still_expected),
+                    };
                 }
                 ParserState::Trailers => output.push(byte),
             }
@@ -98,10 +100,14 @@ impl Rechunker {
 
 /// Parses a chunk's length from its header line: hexadecimal digits, perhaps followed by `;` and a signature.
 fn parse_chunk_len(line: &[u8]) -> Option<u64> {
-    let mut parts = str::from_utf8(line).ok()?.strip_suffix('\r')?.split(';');
-    let digits = parts.next().filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
-    // s3s reads only eight digits of a signed chunk's length.
-    u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() <= 8 || parts.next().is_none())
+    let mut fields = str::from_utf8(line).ok()?.strip_suffix('\r')?.split(';');
+    let digits = fields.next().filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+    let has_signature = fields.next().is_some();
+    // `s3s` reads only eight digits of a signed chunk's length, and would misread a longer one.
+    if has_signature && digits.len() > 8 {
+        return None;
+    }
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Wraps an `aws-chunked` body so that its chunks are short. Other bodies are returned unchanged.
@@ -111,7 +117,9 @@ pub(super) fn bounded(headers: &HeaderMap, body: Body) -> Body {
         return body;
     };
     let mut rechunker = Rechunker::new(!kind.starts_with("UNSIGNED"));
-    Body::from_stream(body.into_data_stream().map(Some).chain(stream::iter([None])).map(move |buffer| match buffer {
+    // A final `None` marks the end of the body, so that a truncated one is detected.
+    let buffers = body.into_data_stream().map(Some).chain(stream::iter([None]));
+    Body::from_stream(buffers.map(move |buffer| match buffer {
         Some(buffer) => rechunker.feed(buffer.map_err(incomplete_body)?),
         None => rechunker.end(),
     }))

@@ -68,13 +68,16 @@ impl ListQuery {
         self.encode_key(self.delimiter.as_ref()?)
     }
 
-    /// Returns the common prefix into which a key is rolled up, if the delimiter occurs after the query's prefix.
+    /// Returns the common prefix into which a key is rolled up, if the delimiter occurs after the query's prefix. With
+    /// the prefix `a/` and the delimiter `/`, the key `a/b/c` is rolled up into `a/b/`.
     pub(super) fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let delimiter = self.delimiter.as_ref()?;
-        Some(&key[..self.prefix.len() + key.strip_prefix(&self.prefix)?.find(delimiter)? + delimiter.len()])
+        let delimiter_start = self.prefix.len() + key.strip_prefix(&self.prefix)?.find(delimiter)?;
+        Some(&key[..delimiter_start + delimiter.len()])
     }
 
-    /// Returns the lowest key that may follow this key or common prefix.
+    /// Returns the lowest key that may be listed after the item `last`. After a common prefix, that is the first key
+    /// that does not begin with it. After a key, it is the key with a NUL byte appended.
     fn successor(&self, last: &str) -> Vec<u8> {
         let after_common_prefix =
             self.common_prefix(last).and_then(|common_prefix| after_prefix(common_prefix.as_bytes()));
@@ -85,75 +88,100 @@ impl ListQuery {
     /// or the common prefix of that key. After a common prefix, all other keys that begin with it are skipped.
     pub(super) async fn page(&self, bucket: &Bucket, marker: Option<&str>) -> GatewayResult<ListPage> {
         let view = bucket.view().await?;
-        let mut cursors = [false, true].map(|is_escaped| ObjectCursor {
-            scan: view.scan(ObjectCursor::location(bucket, is_escaped, self.prefix.as_bytes())),
-            is_escaped,
-            first: None,
+        let mut cursors = [PathForm::Plain, PathForm::Escaped].map(|form| ObjectCursor {
+            scan: view.scan(form.path_prefix(bucket, self.prefix.as_bytes())),
+            form,
+            peeked: None,
             is_exhausted: false,
         });
         let mut page = ListPage::default();
-        let mut last = marker.filter(|marker| !marker.is_empty()).map(String::from);
+        let mut last_item = marker.filter(|marker| !marker.is_empty()).map(String::from);
         if self.page_len == 0 {
             return Ok(page);
         }
         // One item more than the page holds is fetched, to learn whether the listing is truncated.
-        for count in 0..=self.page_len {
-            let from = last.as_ref().map(|last| self.successor(last)).unwrap_or_default();
+        for listed_count in 0..=self.page_len {
+            let from = last_item.as_ref().map(|last| self.successor(last)).unwrap_or_default();
             for cursor in &mut cursors {
                 cursor.advance(bucket, &from).await?;
             }
             let lowest_cursor = cursors
                 .iter_mut()
-                .filter(|cursor| cursor.first.is_some())
-                .min_by(|a, b| a.first_key().cmp(&b.first_key()));
-            let Some((key, object)) = lowest_cursor.and_then(|cursor| cursor.first.take()) else { break };
+                .filter(|cursor| cursor.peeked.is_some())
+                .min_by(|a, b| a.peeked_key().cmp(&b.peeked_key()));
+            let Some((key, object)) = lowest_cursor.and_then(|cursor| cursor.peeked.take()) else { break };
+            if listed_count == self.page_len {
+                page.next = last_item;
+                break;
+            }
             match self.common_prefix(&key) {
-                _ if count == self.page_len => page.next = last,
                 Some(common_prefix) => page.prefixes.push(CommonPrefix { prefix: self.encode_key(common_prefix) }),
                 None => page.objects.push((self.encode_key(&key), object)),
             }
-            last = Some(self.common_prefix(&key).unwrap_or(&key).into());
+            last_item = Some(self.common_prefix(&key).unwrap_or(&key).into());
         }
         Ok(page)
+    }
+}
+
+/// How an object's S3 key is turned into its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathForm {
+    Plain,
+    Escaped,
+}
+
+impl PathForm {
+    /// Returns the common prefix of the vault paths of all keys that begin with `key_prefix`.
+    fn path_prefix(self, bucket: &Bucket, key_prefix: &[u8]) -> bytes::Bytes {
+        match self {
+            Self::Plain => bucket.path_of(key_prefix),
+            Self::Escaped => bucket.path_of(names::escaped_prefix(key_prefix)),
+        }
+    }
+
+    /// Returns the S3 key of a path within the bucket; `None` if the path does not have this form.
+    fn key_of(self, path: &[u8]) -> Option<String> {
+        match self {
+            Self::Plain => str::from_utf8(path).ok().filter(|key| names::is_valid_path(key)).map(String::from),
+            Self::Escaped => names::unescape(path),
+        }
     }
 }
 
 /// A cursor over either the plain or the escaped objects of a bucket.
 struct ObjectCursor<'a> {
     scan: EntryScan<'a>,
-    is_escaped: bool,
+    form: PathForm,
     /// The next object, with its S3 key.
-    first: Option<(String, Object)>,
+    peeked: Option<(String, Object)>,
     is_exhausted: bool,
 }
 
 impl ObjectCursor<'_> {
-    /// Returns the path in the vault at which the plain or the escaped keys that begin with `start` lie.
-    fn location(bucket: &Bucket, is_escaped: bool, start: &[u8]) -> bytes::Bytes {
-        if is_escaped { bucket.path_of(names::escaped_prefix(start)) } else { bucket.path_of(start) }
+    fn peeked_key(&self) -> Option<&str> {
+        self.peeked.as_ref().map(|(key, _)| key.as_str())
     }
 
-    fn first_key(&self) -> Option<&str> {
-        self.first.as_ref().map(|(key, _)| key.as_str())
-    }
-
-    /// Makes `first` the first object whose key is at least `from`. It stays `None` at the end of the scan.
+    /// Makes `peeked` the first object whose key is at least `from`. It stays `None` at the end of the scan.
     async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> GatewayResult {
-        self.first.take_if(|(key, _)| key.as_bytes() < from);
-        while self.first.is_none() && !self.is_exhausted {
-            self.scan.seek(Self::location(bucket, self.is_escaped, from));
-            let Some((location, entry)) = Box::pin(self.scan.next()).await? else {
+        self.peeked.take_if(|(key, _)| key.as_bytes() < from);
+        while self.peeked.is_none() && !self.is_exhausted {
+            // A scan never moves backwards, so this has no effect once it is past `from`.
+            self.scan.seek(self.form.path_prefix(bucket, from));
+            let Some((vault_path, entry)) = Box::pin(self.scan.next()).await? else {
                 self.is_exhausted = true;
                 break;
             };
-            let location = &location[bucket.folder.len()..];
-            let plain_key = || str::from_utf8(location).ok().filter(|key| names::is_valid_path(key)).map(String::from);
-            let key = if self.is_escaped { names::unescape(location) } else { plain_key() };
+            let path = &vault_path[bucket.folder.len()..];
+            let key = self.form.key_of(path);
             // The plain scan skips the folder of escaped objects in one step.
-            if key.is_none() && !self.is_escaped && location.starts_with(names::escaped_prefix(b"").as_bytes()) {
-                self.scan.seek(after_prefix(&Self::location(bucket, true, b"")).unwrap_or_default());
+            if key.is_none() && self.form == PathForm::Plain && path.starts_with(names::escaped_prefix(b"").as_bytes())
+            {
+                let escaped_folder = PathForm::Escaped.path_prefix(bucket, b"");
+                self.scan.seek(after_prefix(&escaped_folder).unwrap_or_default());
             }
-            self.first = key.zip(bucket.object_from_entry(entry));
+            self.peeked = key.zip(bucket.object_from_entry(entry));
         }
         Ok(())
     }

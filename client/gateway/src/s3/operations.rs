@@ -31,7 +31,7 @@ const OWNER: &str = "potluck";
 
 type OperationResult<T> = S3Result<S3Response<T>>;
 
-/// An output with these fields, and with an object's ETag and checksums.
+/// Builds the `dto` struct `$output` from the given fields, and fills in the ETag and the checksums of `$object`.
 macro_rules! with_checksums {
     ($object:ident, $output:ident { $($field:ident: $value:expr),* }) => {{
         let sum = |name| $object.note(&format!("{CHECKSUM_PREFIX}{name}")).map(String::from);
@@ -255,6 +255,8 @@ impl S3 for Operations {
         let result = async {
             for dto::ObjectIdentifier { key, version_id, e_tag, size, last_modified_time: time } in input.delete.objects
             {
+                // The client may ask to delete an object only if it has a certain ETag, size or time. Buckets have no
+                // versioning, so the only valid version id is `null`.
                 let precondition = |old: &Object| {
                     let is_same = e_tag.is_none_or(|tag| object::etag_matches(old, tag.value()))
                         && (size.is_none() || size == old.size())
@@ -262,9 +264,12 @@ impl S3 for Operations {
                     let is_null_version = version_id.as_deref().is_none_or(|id| matches!(id, "" | "null"));
                     if is_same && is_null_version { Ok(()) } else { Err(GatewayError::precondition_failed()) }
                 };
-                match (bucket.delete(&mut transaction, &key, precondition).await, Some(key)) {
-                    (Ok(()), key) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
-                    (Err(error), key) if error.code == S3ErrorCode::PreconditionFailed => {
+                let outcome = bucket.delete(&mut transaction, &key, precondition).await;
+                let key = Some(key);
+                match outcome {
+                    Ok(()) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
+                    // A failed precondition is reported for its key. Any other error fails the whole request.
+                    Err(error) if error.code == S3ErrorCode::PreconditionFailed => {
                         errors.push(dto::Error {
                             code: Some(error.code.as_str().into()),
                             message: Some(error.to_string()),
@@ -272,7 +277,7 @@ impl S3 for Operations {
                             version_id,
                         });
                     }
-                    (Err(error), _) => return Err(error),
+                    Err(error) => return Err(error),
                 }
             }
             Ok(())
@@ -452,13 +457,13 @@ async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
     caller.require(AccessRights::ReadWrite)?;
     let mut transaction = caller.begin_transaction().await?;
     let result = async {
-        let (location, mut object) =
+        let (vault_path, mut object) =
             bucket.find(FileSource::Pending(&transaction), key).await?.ok_or_else(GatewayError::not_found)?;
         object.notes.remove(TAGS_HEADER);
         if has_tags {
             object.notes.insert(TAGS_HEADER.into(), tags);
         }
-        caller.put(&mut transaction, location, caller.objects().with_notes(object.entry, &object.notes)).await
+        caller.put(&mut transaction, vault_path, caller.objects().with_notes(object.entry, &object.notes)).await
     }
     .await;
     transaction.end(result).await

@@ -53,6 +53,7 @@ pub(super) fn check(head: &Parts) -> GatewayResult {
     }
 }
 
+/// Refuses uploads from HTML forms, and a PUT or DELETE that `s3s` would mistake for one of the object itself.
 fn check_operation(head: &Parts, query: &QueryParameters<'_>) -> GatewayResult {
     let headers = &head.headers;
     let is_form =
@@ -62,8 +63,10 @@ fn check_operation(head: &Parts, query: &QueryParameters<'_>) -> GatewayResult {
     }
     let is_known = |name: &str| KNOWN_PARAMETERS.contains(&name) || name.to_ascii_lowercase().starts_with("x-amz-");
     let has_unknown_operation = query.0.iter().any(|(name, value)| value.is_empty() && !is_known(name));
-    let lacks_part = head.method == Method::PUT && query.values("uploadId").len() != query.values("partNumber").len();
-    if matches!(head.method, Method::PUT | Method::DELETE) && (lacks_part || has_unknown_operation) {
+    // The upload of a part needs both parameters.
+    let is_incomplete_part_upload =
+        head.method == Method::PUT && query.values("uploadId").len() != query.values("partNumber").len();
+    if matches!(head.method, Method::PUT | Method::DELETE) && (is_incomplete_part_upload || has_unknown_operation) {
         return Err(GatewayError::unsupported("such operation"));
     }
     Ok(())
@@ -75,54 +78,57 @@ fn signed_header_names<'a>(
     headers: &'a header::HeaderMap,
     query: &'a QueryParameters<'_>,
 ) -> GatewayResult<HashSet<&'a str>> {
-    let signed = match (
-        header_text(headers, "authorization"),
-        query.values("X-Amz-Signature").len(),
-        &query.values("X-Amz-SignedHeaders")[..],
-    ) {
-        _ if !query.values("Signature").is_empty() => None,
-        (Some(value), 0, _) => parse_signed_header_list(value),
-        (None, 1, [signed]) => {
-            if !matches!(query.values("X-Amz-Expires")[..], [lifetime_secs] if lifetime_secs.parse().is_ok_and(|lifetime_secs: u64| lifetime_secs <= MAX_PRESIGNED_SECS))
-            {
-                return Err(GatewayError::s3(
-                    S3ErrorCode::AuthorizationQueryParametersError,
-                    "a link lives for at most a week",
-                ));
-            }
-            Some(*signed)
+    let has_version_2_signature = !query.values("Signature").is_empty();
+    let query_signature_count = query.values("X-Amz-Signature").len();
+    let query_header_lists = query.values("X-Amz-SignedHeaders");
+    let header_list = match header_text(headers, "authorization") {
+        _ if has_version_2_signature => None,
+        Some(authorization) if query_signature_count == 0 => parse_signed_header_list(authorization),
+        // A presigned URL.
+        None if query_signature_count == 1 && query_header_lists.len() == 1 => {
+            check_presigned_lifetime(query)?;
+            Some(query_header_lists[0])
         }
         _ => None,
     };
-    let signed = signed.ok_or_else(|| {
+    let header_list = header_list.ok_or_else(|| {
         GatewayError::denied(
             "sign each request once, with a key from 'potluck serve key' and signature version 4 (s3v4)",
         )
     })?;
-    // s3s copies a header as often as the list names it.
+    // Refuse repeated names, because `s3s` copies a header into memory as often as the list names it.
     let mut names = HashSet::new();
-    if !signed.split(';').all(|name| names.insert(name)) {
+    if !header_list.split(';').all(|name| names.insert(name)) {
         return Err(GatewayError::denied("a header is signed twice"));
     }
     Ok(names)
 }
 
-/// Refuses dates with a character below `0`, at which `s3s` panics.
+/// Fails unless a presigned URL states one lifetime, of at most `MAX_PRESIGNED_SECS`.
+fn check_presigned_lifetime(query: &QueryParameters<'_>) -> GatewayResult {
+    match query.values("X-Amz-Expires")[..] {
+        [lifetime] if lifetime.parse::<u64>().is_ok_and(|secs| secs <= MAX_PRESIGNED_SECS) => Ok(()),
+        _ => Err(GatewayError::s3(S3ErrorCode::AuthorizationQueryParametersError, "a link lives for at most a week")),
+    }
+}
+
+/// Refuses dates with a character that sorts before the digit `0` in ASCII, at which `s3s` panics.
 fn check_dates(headers: &header::HeaderMap, query: &QueryParameters<'_>) -> GatewayResult {
-    let scopes = query.values("X-Amz-Credential").into_iter().chain(header_text(headers, "authorization"));
-    let dates = scopes.flat_map(|scope| scope.split('/').nth(1)).chain(query.values("X-Amz-Date"));
+    // A credential has the form `KEY_ID/DATE/REGION/…`.
+    let credentials = query.values("X-Amz-Credential").into_iter().chain(header_text(headers, "authorization"));
+    let dates = credentials.flat_map(|credential| credential.split('/').nth(1)).chain(query.values("X-Amz-Date"));
     if dates.chain(header_text(headers, "x-amz-date")).any(|date| date.bytes().any(|byte| byte < b'0')) {
         return Err(GatewayError::denied("write dates like 20270131T120000Z"));
     }
     Ok(())
 }
 
-/// Checks that `Host` and all `x-amz-` headers are among the signed `names`, well formed, and supported.
-fn check_headers(headers: &header::HeaderMap, names: &HashSet<&str>) -> GatewayResult {
+/// Checks that `Host` and all `x-amz-` headers are signed, well formed, and supported.
+fn check_headers(headers: &header::HeaderMap, signed_names: &HashSet<&str>) -> GatewayResult {
     for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-") || *name == header::HOST)
     {
         // The payload's hash is a part of the signature by itself.
-        let is_signed = name == "x-amz-content-sha256" || names.contains(name.as_str());
+        let is_signed = name == "x-amz-content-sha256" || signed_names.contains(name.as_str());
         if !is_signed || str::from_utf8(value.as_bytes()).is_err() {
             return Err(GatewayError::denied(format!("the header {name} is not signed")));
         }
@@ -138,9 +144,9 @@ fn check_headers(headers: &header::HeaderMap, names: &HashSet<&str>) -> GatewayR
             return Err(GatewayError::unsupported(what));
         }
     }
-    if header_text(headers, "x-amz-acl")
-        .is_some_and(|acl| !acl.is_empty() && acl != "private" && !acl.starts_with("bucket-owner-"))
-    {
+    let acl = header_text(headers, "x-amz-acl").unwrap_or_default();
+    let grants_only_to_owner = acl.is_empty() || acl == "private" || acl.starts_with("bucket-owner-");
+    if !grants_only_to_owner {
         return Err(GatewayError::unsupported("access without a key"));
     }
     Ok(())
@@ -149,12 +155,12 @@ fn check_headers(headers: &header::HeaderMap, names: &HashSet<&str>) -> GatewayR
 /// Wraps an XML body so that it fails at a CDATA section, and stores that error in `found`. `s3s` drops such sections,
 /// and so would delete a different key from the one that was named.
 pub(super) fn without_cdata(xml: Body, found: Arc<OnceLock<GatewayError>>) -> Body {
-    let mut last = [0; 3];
+    let mut last_bytes = [0; 3];
     Body::from_stream(xml.into_data_stream().map(move |buffer| {
         let buffer = buffer.map_err(incomplete_body)?;
         for byte in &buffer {
-            last = [last[1], last[2], *byte];
-            if last == *b"<![" {
+            last_bytes = [last_bytes[1], last_bytes[2], *byte];
+            if last_bytes == *b"<![" {
                 return Err(found.get_or_init(|| GatewayError::unsupported("CDATA sections")).clone());
             }
         }
@@ -169,8 +175,11 @@ pub(super) fn no_version() -> GatewayError {
 /// Extracts the `SignedHeaders` list from an `Authorization` header. A second list is refused, since `s3s` might read
 /// the other one.
 fn parse_signed_header_list(authorization: &str) -> Option<&str> {
-    let mut parts = authorization.strip_prefix("AWS4-HMAC-SHA256 ")?.split("SignedHeaders=").skip(1);
-    parts.next().filter(|_| parts.next().is_none())?.split(',').next()
+    let (_, rest) = authorization.strip_prefix("AWS4-HMAC-SHA256 ")?.split_once("SignedHeaders=")?;
+    if rest.contains("SignedHeaders=") {
+        return None;
+    }
+    rest.split(',').next()
 }
 
 /// For tests and fuzzing: checks a PUT request that is written as a URI followed by header lines.

@@ -2,8 +2,10 @@
 //! the gateway's names and to private addresses.
 //!
 //! A new CA must be installed on every client, so the existing one is reused for as long as it covers the requested
-//! names. Java ignores the name constraints of a trusted root. So only the key of a constrained intermediate is stored,
-//! and the root's key is discarded.
+//! names. `CertificateAuthority::issue` is the entry point.
+//!
+//! The CA consists of a root and an intermediate, because Java ignores the name constraints of a trusted root. The
+//! root's key is discarded once it has signed the intermediate, so only a constrained key is ever stored.
 //!
 //! | file | contents |
 //! |---|---|
@@ -297,8 +299,8 @@ fn ca_params(names: &Names, key: &KeyPair) -> CertificateParams {
             Ok(ip) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, if ip.is_ipv4() { 32 } else { 128 })),
             Err(_) => GeneralSubtree::DnsName(name.clone()),
         });
-        // A permitted name includes its subdomains. Exclude those of a bare host name, which may equal a top-level
-        // domain such as "dev".
+        // A permitted name includes its subdomains, so a machine called "dev" could sign for all of `*.dev`. Exclude
+        // the subdomains of a bare host name, unless another of the names is one.
         let subdomain_suffix = format!(".{}", name.to_lowercase());
         let is_bare_host_name = !name.contains(['.', ':']);
         let needs_subdomain = names.iter().any(|needed| needed.to_lowercase().ends_with(&subdomain_suffix));

@@ -16,7 +16,7 @@ pub(super) const PROPERTY: &str = "{http://owncloud.org/ns}checksums";
 pub(super) struct Checksums {
     sha1: Context,
     md5: Md5,
-    /// The header `OC-Checksum`.
+    /// The checksums that the client has sent in the header `OC-Checksum`, in the same form as the note.
     given: Option<String>,
 }
 
@@ -33,8 +33,11 @@ impl Checksums {
     /// Returns the note's value. Fails if the client has sent a checksum that differs.
     pub(super) fn finish(self) -> GatewayResult<String> {
         let sums = [("SHA1", hex(self.sha1.finish().as_ref())), ("MD5", hex(&self.md5.finalize()))];
-        for (kind, given) in self.given.iter().flat_map(|all| all.split(' ')).filter_map(|one| one.split_once(':')) {
-            if sums.iter().any(|(own, sum)| own.eq_ignore_ascii_case(kind) && !sum.eq_ignore_ascii_case(given)) {
+        let header = self.given.as_deref().unwrap_or_default();
+        for (given_kind, given_sum) in header.split(' ').filter_map(|item| item.split_once(':')) {
+            // Checksums of other kinds are ignored.
+            let computed = sums.iter().find(|(kind, _)| kind.eq_ignore_ascii_case(given_kind));
+            if computed.is_some_and(|(_, sum)| !sum.eq_ignore_ascii_case(given_sum)) {
                 return Err(GatewayError::bad_request("the bytes do not have this OC-Checksum. Nothing was stored"));
             }
         }

@@ -4,8 +4,8 @@
 //! nothing yet: each adds a *step* to a plan, which `webdav` commits afterwards in one transaction. The first error is
 //! recorded, because `dav-server` ignores some errors.
 //!
-//! A `path` is the client's, and is relative to the folder of its access key. A `path_key` is the corresponding path in
-//! the vault's tree. WebDAV properties are stored as *notes*, the string attributes of a file.
+//! A `path` is the client's, and is relative to the folder of its access key. A `vault_path` is the corresponding full
+//! path in the vault's tree. WebDAV properties are stored as *notes*, the string attributes of a file.
 
 mod open_file;
 
@@ -56,11 +56,11 @@ pub(super) struct CachedQuota {
     free_bytes: u64,
 }
 
-/// Resolves a client's path to a path key. If the access key's folder is `photos/`, then `/2024/` becomes
+/// Resolves a client's path to a vault path. If the access key's folder is `photos/`, then `/2024/` becomes
 /// `photos/2024`, without a trailing slash. The exception is `/`, which becomes `photos/`.
-pub(super) fn path_key_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
+pub(super) fn vault_path_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
     let relative_path = path.as_bytes().get(1..).unwrap_or_default();
-    if relative_path.is_empty() { Ok(caller.access_key.root_path_key()) } else { caller.resolve_path(relative_path) }
+    if relative_path.is_empty() { Ok(caller.access_key.root_path()) } else { caller.resolve_path(relative_path) }
 }
 
 /// Returns a file's ETag, which depends only on its contents.
@@ -72,7 +72,7 @@ pub(super) fn etag(caller: &Caller, entry: &Entry) -> String {
 pub(super) enum RequestPurpose {
     /// A read. `range_end` is the end of the requested byte range, if there is one.
     Read { range_end: Option<u64> },
-    /// A copy of the file or folder with the path key `source`.
+    /// A copy of the file or folder at the vault path `source`.
     Copy { source: Bytes },
     /// Any other change. Folders then appear empty, so that `dav-server` does not walk them: one step moves or removes
     /// a whole folder.
@@ -133,16 +133,16 @@ impl RequestFileSystem {
         })
     }
 
-    /// Returns the path key for a path that is to be changed. Fails for snapshots and for the root folder.
-    fn writable_key(&self, path: &DavPath) -> FsResult<Bytes> {
-        let path_key = self.record_error(path_key_of(&self.0.caller, path))?;
-        if snapshots::is_snapshot_path(&self.0.caller, &path_key) {
+    /// Returns the vault path for a path that is to be changed. Fails for snapshots and for the root folder.
+    fn writable_path(&self, path: &DavPath) -> FsResult<Bytes> {
+        let vault_path = self.record_error(vault_path_of(&self.0.caller, path))?;
+        if snapshots::is_snapshot_path(&self.0.caller, &vault_path) {
             return self.record_error(Err(GatewayError::denied("backups cannot be changed")));
         }
-        if path_key == self.0.caller.access_key.root_path_key() {
+        if vault_path == self.0.caller.access_key.root_path() {
             return self.record_error(Err(GatewayError::denied("the top folder stays")));
         }
-        Ok(path_key)
+        Ok(vault_path)
     }
 
     /// Validates a step, and adds it to the plan.
@@ -165,21 +165,22 @@ impl RequestFileSystem {
         Ok(())
     }
 
-    /// Returns the tree that contains `path_key`, and the key within that tree.
-    fn locate(&self, path_key: &Bytes) -> Option<(Reader, Bytes)> {
+    /// Returns the tree that contains `vault_path`, and the path within that tree.
+    fn locate(&self, vault_path: &Bytes) -> Option<(Reader, Bytes)> {
         match &self.0.snapshots {
-            Some(snapshots) => snapshots.locate(path_key),
-            None => Some((self.0.files.clone(), path_key.clone())),
+            Some(snapshots) => snapshots.locate(vault_path),
+            None => Some((self.0.files.clone(), vault_path.clone())),
         }
     }
 
-    /// Returns a synthetic entry if `path_key` is a virtual folder: `.snapshots`, or a folder in it down to a
+    /// Returns a synthetic entry if `vault_path` is a virtual folder: `.snapshots`, or a folder in it down to a
     /// snapshot's root.
-    fn virtual_entry(&self, path_key: &[u8]) -> Option<Entry> {
+    fn virtual_entry(&self, vault_path: &[u8]) -> Option<Entry> {
         let Some(snapshots) = &self.0.snapshots else {
-            return snapshots::is_snapshot_path(&self.0.caller, path_key).then(Entry::dir);
+            // The request is for a live path, so the snapshots were not loaded and their times are unknown.
+            return snapshots::is_snapshot_path(&self.0.caller, vault_path).then(Entry::dir);
         };
-        let time_ms = snapshots.virtual_folder(path_key)?.newest_time_ms;
+        let time_ms = snapshots.virtual_folder(vault_path)?.newest_time_ms;
         Some(Entry { mtime_ns: i64::try_from(time_ms).unwrap_or(0).saturating_mul(1_000_000), ..Entry::dir() })
     }
 
@@ -203,13 +204,14 @@ impl RequestFileSystem {
 
     /// Looks up a file or folder. Symbolic links and devices count as missing.
     async fn entry(&self, path: &DavPath) -> FsResult<Entry> {
-        let path_key = self.record_error(path_key_of(&self.0.caller, path))?;
-        if let Some(folder) = self.virtual_entry(&path_key) {
+        let vault_path = self.record_error(vault_path_of(&self.0.caller, path))?;
+        if let Some(folder) = self.virtual_entry(&vault_path) {
             return Ok(folder);
         }
-        let (files, key_in_tree) = self.locate(&path_key).ok_or(FsError::NotFound)?;
-        let found = self.record_error(Box::pin(files.lookup(&key_in_tree)).await)?.map(|(_, entry)| entry);
-        let found = found.or_else(|| (path_key == self.0.caller.access_key.root_path_key()).then(Entry::dir));
+        let (files, path_in_tree) = self.locate(&vault_path).ok_or(FsError::NotFound)?;
+        let found = self.record_error(Box::pin(files.lookup(&path_in_tree)).await)?.map(|(_, entry)| entry);
+        // The client's root folder exists even if the tree has nothing there.
+        let found = found.or_else(|| (vault_path == self.0.caller.access_key.root_path()).then(Entry::dir));
         found.filter(|entry| matches!(entry.kind, EntryKind::File | EntryKind::Dir)).ok_or(FsError::NotFound)
     }
 
@@ -226,7 +228,7 @@ impl RequestFileSystem {
 
     /// Returns the next page of a folder's children, and advances the cursor. The page is empty at the end.
     async fn next_page(&self, cursor: &mut ListCursor) -> GatewayResult<Vec<FileInfo>> {
-        let ListCursor { folder, last_key } = cursor;
+        let ListCursor { folder, last_path } = cursor;
         match self.0.purpose {
             RequestPurpose::Change => return Ok(Vec::new()),
             RequestPurpose::Copy { .. } if folder.split(|byte| *byte == b'/').count() > MAX_COPY_DEPTH => {
@@ -234,21 +236,21 @@ impl RequestFileSystem {
             }
             _ => {}
         }
-        let Some((files, key_in_tree)) = self.locate(folder) else { return Ok(Vec::new()) };
-        let mut listing = files.list(&key_in_tree)?;
-        if let Some(last_key) = &*last_key {
-            listing.resume_after(last_key);
+        let Some((files, path_in_tree)) = self.locate(folder) else { return Ok(Vec::new()) };
+        let mut listing = files.list(&path_in_tree)?;
+        if let Some(last_path) = &*last_path {
+            listing.resume_after(last_path);
         }
         let mut page = Vec::new();
         while page.len() < PAGE_LEN
             && let Some(child) = listing.next().await?
         {
             let entry = child.entry.unwrap_or_else(Entry::dir);
-            let child_key = last_key.insert(child.key);
-            let name = path::name(child_key);
-            let is_gateway_data = key_in_tree.is_empty() && name == RESERVED_FOLDER.as_bytes();
+            let child_path = last_path.insert(child.key);
+            let name = path::name(child_path);
+            let is_gateway_data = path_in_tree.is_empty() && name == RESERVED_FOLDER.as_bytes();
             // The virtual folder `.snapshots` hides a real one of that name.
-            let is_shadowed = folder.is_empty() && snapshots::is_snapshot_path(&self.0.caller, child_key);
+            let is_shadowed = folder.is_empty() && snapshots::is_snapshot_path(&self.0.caller, child_path);
             if matches!(entry.kind, EntryKind::File | EntryKind::Dir) && !is_gateway_data && !is_shadowed {
                 page.push(self.file_info(name, &entry));
             }
@@ -256,7 +258,8 @@ impl RequestFileSystem {
         Ok(page)
     }
 
-    /// Starts an upload to `path` or, if `options` do not truncate the file, only plans to create it if it is missing.
+    /// Starts an upload that replaces the file at `path`. If `options` do not ask to truncate the file, nothing can be
+    /// written, and the only planned step is to create the file if it is missing.
     async fn open_for_writing(&self, path: &DavPath, options: OpenOptions) -> FsResult<FileState> {
         match self.entry(path).await {
             Ok(old_entry) if old_entry.kind == EntryKind::Dir || options.create_new => return Err(FsError::Exists),
@@ -265,13 +268,13 @@ impl RequestFileSystem {
             Err(error) => return Err(error),
         }
         self.require_parent(path).await?;
-        let path_key = self.writable_key(path)?;
+        let vault_path = self.writable_path(path)?;
         if !options.truncate {
-            self.add_step(PlanStep::Touch(path_key))?;
+            self.add_step(PlanStep::Touch(vault_path))?;
             return Ok(FileState::Done);
         }
-        let file = self.record_error(self.0.caller.begin_upload(&path_key, options.size).await)?;
-        Ok(FileState::Writing(Box::new(Upload { path_key, file, checksums: Checksums::new(options.checksum) })))
+        let file = self.record_error(self.0.caller.begin_upload(&vault_path, options.size).await)?;
+        Ok(FileState::Writing(Box::new(Upload { vault_path, file, checksums: Checksums::new(options.checksum) })))
     }
 }
 
@@ -279,12 +282,12 @@ impl RequestFileSystem {
 struct ListCursor {
     folder: Bytes,
     /// The last child that was read; `None` at the start.
-    last_key: Option<Bytes>,
+    last_path: Option<Bytes>,
 }
 
-/// Returns whether two path keys are equal, or one lies below the other.
+/// Returns whether two vault paths are equal, or one lies below the other.
 fn are_nested(first: &[u8], second: &[u8]) -> bool {
-    // As folder keys they end in a slash, so that `a` does not contain `ab`.
+    // Append a slash to both, so that `a` does not contain `ab`.
     let first = path::dir(first).unwrap_or_default();
     let second = path::dir(second).unwrap_or_default();
     first.starts_with(&second) || second.starts_with(&first)
@@ -294,7 +297,7 @@ fn are_nested(first: &[u8], second: &[u8]) -> bool {
 /// the folder, but the folder's own step covers them.
 fn drop_removals_below(steps: &mut Vec<PlanStep>, folder: &[u8]) {
     let prefix = path::dir_of(folder);
-    while matches!(steps.last(), Some(PlanStep::Remove(path_key)) if path_key.starts_with(&prefix)) {
+    while matches!(steps.last(), Some(PlanStep::Remove(vault_path)) if vault_path.starts_with(&prefix)) {
         steps.pop();
     }
 }
@@ -324,9 +327,9 @@ impl DavFileSystem for RequestFileSystem {
     /// Lists the virtual folders in a folder, and then its real children, page by page.
     fn read_dir<'a>(&'a self, path: &'a DavPath, _: ReadDirMeta) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let folder = self.record_error(path_key_of(&self.0.caller, path))?;
+            let folder = self.record_error(vault_path_of(&self.0.caller, path))?;
             let virtual_children = entry_stream(self.virtual_children(&folder));
-            let cursor = ListCursor { folder, last_key: None };
+            let cursor = ListCursor { folder, last_path: None };
             let pages = stream::try_unfold((self.clone(), cursor), |(file_system, mut cursor)| async move {
                 let page = file_system.record_error(file_system.next_page(&mut cursor).await)?;
                 if page.is_empty() {
@@ -344,15 +347,16 @@ impl DavFileSystem for RequestFileSystem {
 
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(async {
-            // Check only the first step, because lookups do not see what earlier steps of a copy have removed and
-            // created.
-            if self.0.plan.lock().steps.is_empty() {
+            // Lookups do not see planned steps, such as a copy's removal of its destination. So these checks are valid
+            // only while the plan is empty.
+            let is_first_step = self.0.plan.lock().steps.is_empty();
+            if is_first_step {
                 if self.entry(path).await.is_ok() {
                     return Err(FsError::Exists);
                 }
                 self.require_parent(path).await?;
             }
-            self.add_step(PlanStep::MakeFolder(self.writable_key(path)?))
+            self.add_step(PlanStep::MakeFolder(self.writable_path(path)?))
         })
     }
 
@@ -361,15 +365,19 @@ impl DavFileSystem for RequestFileSystem {
     }
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.add_step(PlanStep::Remove(self.writable_key(path)?)) })
+        Box::pin(async { self.add_step(PlanStep::Remove(self.writable_path(path)?)) })
     }
 
     fn rename<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.add_step(PlanStep::Move { from: self.writable_key(from)?, to: self.writable_key(to)? }) })
+        Box::pin(async {
+            self.add_step(PlanStep::Move { from: self.writable_path(from)?, to: self.writable_path(to)? })
+        })
     }
 
     fn copy<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.add_step(PlanStep::Copy { from: self.writable_key(from)?, to: self.writable_key(to)? }) })
+        Box::pin(async {
+            self.add_step(PlanStep::Copy { from: self.writable_path(from)?, to: self.writable_path(to)? })
+        })
     }
 
     fn have_props<'a>(&'a self, _: &'a DavPath) -> BoxFuture<'a, bool> {
@@ -387,13 +395,14 @@ impl DavFileSystem for RequestFileSystem {
                 let xml = String::from_utf8_lossy(property.xml.as_deref().unwrap_or_default());
                 edits.push(NoteEdit { name: note_name(property), value: is_set.then(|| xml.into_owned()) });
             }
-            self.add_step(PlanStep::SetProperties { path_key: self.writable_key(path)?, edits })?;
+            self.add_step(PlanStep::SetProperties { vault_path: self.writable_path(path)?, edits })?;
             Ok(patch.into_iter().map(|(_, property)| (StatusCode::OK, DavProp { xml: None, ..property })).collect())
         })
     }
 
     fn get_props<'a>(&'a self, path: &'a DavPath, with_values: bool) -> FsFuture<'a, Vec<DavProp>> {
         Box::pin(async move {
+            // The inverse of `note_name`. Notes with other names are not WebDAV properties.
             let property = |(name, xml): (String, String)| {
                 let (namespace, name) = name.strip_prefix('{')?.rsplit_once('}')?;
                 let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());

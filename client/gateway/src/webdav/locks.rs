@@ -1,6 +1,9 @@
 //! WebDAV locks, kept in memory. This replaces the lock system of the library `dav-server`, whose locks are unlimited
 //! in number and never expire. A `principal` is the id of a client's access key, and a *deep* lock also covers
 //! everything below its folder.
+//!
+//! All requests share one `LockTable`. Each uses it through its own `RequestLocks`, which undoes the request's new lock
+//! if the request fails.
 
 use std::future::ready;
 use std::sync::{Arc, MutexGuard};
@@ -29,13 +32,19 @@ pub(super) struct HeldLock {
 }
 
 impl HeldLock {
-    /// Returns whether the lock applies to `vault_path`: it is on that path, or is a deep lock on a folder above it.
-    /// The parameter `deep` says that the request concerns a whole subtree, so that a lock below `vault_path` applies
-    /// too.
-    fn covers(&self, vault_path: &[u8], deep: bool) -> bool {
-        self.vault_path == vault_path
-            || (self.lock.deep && vault_path.starts_with(&self.vault_path))
-            || (deep && self.vault_path.starts_with(vault_path))
+    /// Returns whether the lock is on `vault_path`, or is a deep lock on a folder above it.
+    fn covers(&self, vault_path: &[u8]) -> bool {
+        self.vault_path == vault_path || (self.lock.deep && vault_path.starts_with(&self.vault_path))
+    }
+
+    /// Returns whether the lock covers `vault_path` or anything below it.
+    fn overlaps_subtree(&self, vault_path: &[u8]) -> bool {
+        self.covers(vault_path) || self.vault_path.starts_with(vault_path)
+    }
+
+    /// Returns whether the lock matters to a request for `vault_path`. A `deep` request concerns the whole subtree.
+    fn applies_to(&self, vault_path: &[u8], deep: bool) -> bool {
+        if deep { self.overlaps_subtree(vault_path) } else { self.covers(vault_path) }
     }
 
     /// Restarts the lock's timeout with the requested `timeout`, up to the limit, and returns the lock.
@@ -50,8 +59,8 @@ impl HeldLock {
 
 pub(super) type LockTable = Mutex<Vec<HeldLock>>;
 
-/// One request's transaction on the lock table. Unless it is confirmed, its new lock is released, and the locks of the
-/// files that it removed remain.
+/// One request's transaction on the lock table. A successful request calls `confirm`. Dropping the transaction without
+/// that rolls it back: its new lock is released, and the files that it meant to remove stay locked.
 #[derive(Debug, Clone)]
 pub(super) struct RequestLocks(Arc<LockTransaction>);
 
@@ -68,8 +77,8 @@ struct LockTransaction {
 
 impl Drop for LockTransaction {
     fn drop(&mut self) {
-        if self.removed.lock().is_some() {
-            // `removed` is still `Some` if the request was never confirmed. Its new lock is then released.
+        let is_confirmed = self.removed.lock().is_none();
+        if !is_confirmed {
             self.table.lock().retain(|held| held.lock.token != self.token);
         }
     }
@@ -117,12 +126,13 @@ impl DavLockSystem for RequestLocks {
         deep: bool,
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
         let (mut table, vault_path) = self.table_and_path(path);
-        let conflict = table.iter().find(|held| held.covers(&vault_path, deep) && !(shared && held.lock.shared));
+        let is_compatible = |held: &HeldLock| shared && held.lock.shared;
+        let conflict = table.iter().find(|held| held.applies_to(&vault_path, deep) && !is_compatible(held));
         // `dav-server` can only refuse a lock by naming a conflicting one. So an access key that is at its limit gets
         // one of its own locks as the conflict.
-        let over_limit =
+        let own_lock_at_limit =
             || table.iter().filter(|held| held.lock.principal.as_deref() == principal).nth(MAX_LOCKS_PER_KEY - 1);
-        if let Some(held) = conflict.or_else(over_limit) {
+        if let Some(held) = conflict.or_else(own_lock_at_limit) {
             return Box::pin(ready(Err(held.lock.clone())));
         }
         let token = self.0.token.clone();
@@ -146,16 +156,17 @@ impl DavLockSystem for RequestLocks {
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
         let (mut table, vault_path) = self.table_and_path(path);
-        let released = table.extract_if(.., |held| held.lock.token == token && held.covers(&vault_path, false)).next();
+        let released = table.extract_if(.., |held| held.lock.token == token && held.covers(&vault_path)).next();
         Box::pin(ready(released.map(drop).ok_or(())))
     }
 
     fn refresh(&self, path: &DavPath, token: &str, timeout: Option<Duration>) -> LsFuture<'_, Result<DavLock, ()>> {
         let (mut table, vault_path) = self.table_and_path(path);
-        let held = table.iter_mut().find(|held| held.lock.token == token && held.covers(&vault_path, false));
+        let held = table.iter_mut().find(|held| held.lock.token == token && held.covers(&vault_path));
         Box::pin(ready(held.map(|held| held.renew(timeout)).ok_or(())))
     }
 
+    /// Checks that a client that has submitted these lock `tokens` may change `path`. Fails with a conflicting lock.
     fn check(
         &self,
         path: &DavPath,
@@ -169,21 +180,21 @@ impl DavLockSystem for RequestLocks {
             tokens.contains(&held.lock.token) && (ignore_principal || held.lock.principal.as_deref() == principal)
         };
         let (client_locks, other_locks): (Vec<_>, Vec<_>) =
-            table.iter().filter(|held| held.covers(&vault_path, deep)).partition(is_held_by_client);
+            table.iter().filter(|held| held.applies_to(&vault_path, deep)).partition(is_held_by_client);
         // Another lock is a conflict, unless it is shared and the client holds a lock on an overlapping path.
-        let conflict = other_locks.iter().find(|held| {
-            !held.lock.shared || !client_locks.iter().any(|client_locks| client_locks.covers(&held.vault_path, true))
-        });
+        let is_shared_with_client = |other: &HeldLock| {
+            other.lock.shared && client_locks.iter().any(|own| own.overlaps_subtree(&other.vault_path))
+        };
+        let conflict = other_locks.iter().find(|other| !is_shared_with_client(other));
         Box::pin(ready(conflict.map(|held| held.lock.clone()).map_or(Ok(()), Err)))
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
         let (table, vault_path) = self.table_and_path(path);
-        Box::pin(ready(
-            table.iter().filter(|held| held.covers(&vault_path, false)).map(|held| held.lock.clone()).collect(),
-        ))
+        Box::pin(ready(table.iter().filter(|held| held.covers(&vault_path)).map(|held| held.lock.clone()).collect()))
     }
 
+    /// Records that the request removes `path`. The locks there are released only by `confirm`.
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
         let vault_path = self.table_and_path(path).1;
         self.0.removed.lock().get_or_insert_default().push(vault_path);

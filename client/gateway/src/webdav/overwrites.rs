@@ -40,10 +40,11 @@ impl OverwriteTracker {
     pub(super) fn begin(&self, access_key_id: &str, file: &Bytes) -> OverwriteGuard<'_> {
         let record_key = (access_key_id.to_owned(), file.clone());
         let mut records = self.0.lock();
+        // Drop the records of expired failures, and of all failures if there are too many records.
         let is_below_limit = records.len() < MAX_RECORDS;
         records.retain(|_, record| record.running > 0 || (is_below_limit && record.blocks_deletion()));
         records.entry(record_key.clone()).or_default().running += 1;
-        OverwriteGuard { tracker: self, record_key, is_harmless: false }
+        OverwriteGuard { tracker: self, record_key, is_released: false }
     }
 
     /// Fails if the access key is overwriting `file`, or has just failed to.
@@ -60,13 +61,13 @@ impl OverwriteTracker {
 pub(super) struct OverwriteGuard<'a> {
     tracker: &'a OverwriteTracker,
     record_key: (String, Bytes),
-    is_harmless: bool,
+    is_released: bool,
 }
 
 impl OverwriteGuard<'_> {
     /// Ends the overwrite without recording a failure: it has succeeded, or there is no old file to lose.
     pub(super) fn release(mut self) {
-        self.is_harmless = true;
+        self.is_released = true;
     }
 }
 
@@ -74,7 +75,7 @@ impl Drop for OverwriteGuard<'_> {
     fn drop(&mut self) {
         if let Some(record) = self.tracker.0.lock().get_mut(&self.record_key) {
             *record =
-                OverwriteRecord { running: record.running - 1, failed_at: (!self.is_harmless).then(Instant::now) };
+                OverwriteRecord { running: record.running - 1, failed_at: (!self.is_released).then(Instant::now) };
         }
     }
 }

@@ -1,8 +1,7 @@
 //! The changes that one WebDAV request has planned, and their atomic commit on the vault's latest files.
 //!
-//! A `path_key` is a path in the vault's tree. The key of a folder's entry ends in a slash, which `path::dir_of`
-//! appends to a step's path key. *Notes* are a file's string attributes, which hold its checksums and WebDAV
-//! properties.
+//! A `vault_path` is a full path in the vault's tree. The path of a folder's entry ends in a slash, which
+//! `path::dir_of` appends. *Notes* are a file's string attributes, which hold its checksums and WebDAV properties.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -15,11 +14,11 @@ use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
 
-/// One change. Its path keys never end in a slash, because a WebDAV path may name either a file or a folder.
+/// One change. Its paths never end in a slash, because a WebDAV path may name either a file or a folder.
 pub(super) enum PlanStep {
     /// Writes an uploaded file.
     Write {
-        path_key: Bytes,
+        vault_path: Bytes,
         file: Box<UploadedObject>,
         checksums: String,
     },
@@ -40,7 +39,7 @@ pub(super) enum PlanStep {
     },
     /// Sets or removes the notes of a file or folder.
     SetProperties {
-        path_key: Bytes,
+        vault_path: Bytes,
         edits: Vec<NoteEdit>,
     },
 }
@@ -53,7 +52,7 @@ pub(super) struct NoteEdit {
 
 /// The entry against which a conditional request was checked. The commit fails if that entry has changed since.
 pub(super) struct Precondition {
-    pub(super) path_key: Bytes,
+    pub(super) vault_path: Bytes,
     /// `None` if there was no file.
     pub(super) entry: Option<Entry>,
 }
@@ -78,7 +77,7 @@ impl ChangePlan {
 
     async fn apply(self, caller: &Caller, transaction: &mut ObjectTransaction) -> GatewayResult<Option<Entry>> {
         if let Some(expected) = &self.precondition {
-            let current_entry = transaction.get(&expected.path_key).await?;
+            let current_entry = transaction.get(&expected.vault_path).await?;
             if current_entry.as_ref().map(Entry::identity) != expected.entry.as_ref().map(Entry::identity) {
                 return Err(GatewayError::precondition_failed());
             }
@@ -86,14 +85,16 @@ impl ChangePlan {
         let mut written_entry = None;
         for step in self.steps {
             match step {
-                PlanStep::Write { path_key, file, checksums } => {
+                PlanStep::Write { vault_path, file, checksums } => {
                     written_entry =
-                        Some(write_file(caller, transaction, path_key, *file, checksums, self.mtime_ns).await?);
+                        Some(write_file(caller, transaction, vault_path, *file, checksums, self.mtime_ns).await?);
                 }
-                PlanStep::Touch(path_key) => touch(caller, transaction, path_key).await?,
-                PlanStep::MakeFolder(path_key) => caller.ensure_folder(transaction, &path::dir_of(&path_key)).await?,
-                PlanStep::Remove(path_key) => {
-                    remove(caller, transaction, &path_key).await?;
+                PlanStep::Touch(vault_path) => touch(caller, transaction, vault_path).await?,
+                PlanStep::MakeFolder(vault_path) => {
+                    caller.ensure_folder(transaction, &path::dir_of(&vault_path)).await?
+                }
+                PlanStep::Remove(vault_path) => {
+                    remove(caller, transaction, &vault_path).await?;
                 }
                 PlanStep::Copy { from, to } => {
                     let entries = entries_at(transaction, &from, ObjectTransaction::MAX_CHANGED_KEYS + 1).await?;
@@ -103,8 +104,8 @@ impl ChangePlan {
                     let entries = remove(caller, transaction, &from).await?;
                     write_entries(caller, transaction, entries, &from, &to).await?;
                 }
-                PlanStep::SetProperties { path_key, edits } => {
-                    set_properties(caller, transaction, path_key, edits, self.mtime_ns).await?;
+                PlanStep::SetProperties { vault_path, edits } => {
+                    set_properties(caller, transaction, vault_path, edits, self.mtime_ns).await?;
                 }
             }
         }
@@ -116,16 +117,16 @@ impl ChangePlan {
 async fn write_file(
     caller: &Caller,
     transaction: &mut ObjectTransaction,
-    path_key: Bytes,
+    vault_path: Bytes,
     file: UploadedObject,
     checksums: String,
     mtime_ns: Option<i64>,
 ) -> GatewayResult<Entry> {
-    let mut entry = caller.store.with_fresh_metadata(caller.store_upload(transaction, &path_key, file).await?);
+    let mut entry = caller.store.with_fresh_metadata(caller.store_upload(transaction, &vault_path, file).await?);
     entry.mtime_ns = mtime_ns.unwrap_or(entry.mtime_ns);
 
     let mut notes = ObjectNotes::new();
-    if let Some(old_entry) = transaction.get(&path_key).await?
+    if let Some(old_entry) = transaction.get(&vault_path).await?
         && old_entry.kind == EntryKind::File
     {
         entry.mode = old_entry.mode;
@@ -136,35 +137,35 @@ async fn write_file(
     notes.insert(checksums::NOTE.into(), checksums);
 
     let entry = caller.objects().with_notes(entry, &notes);
-    caller.put(transaction, path_key, entry.clone()).await?;
+    caller.put(transaction, vault_path, entry.clone()).await?;
     Ok(entry)
 }
 
 /// Makes an empty file, unless there is one.
-async fn touch(caller: &Caller, transaction: &mut ObjectTransaction, path_key: Bytes) -> GatewayResult {
-    if transaction.get(&path_key).await?.is_some() {
+async fn touch(caller: &Caller, transaction: &mut ObjectTransaction, vault_path: Bytes) -> GatewayResult {
+    if transaction.get(&vault_path).await?.is_some() {
         return Ok(());
     }
     let empty_file = caller.store.with_fresh_metadata(Entry::inline(EntryKind::File, ""));
-    caller.put(transaction, path_key, empty_file).await
+    caller.put(transaction, vault_path, empty_file).await
 }
 
 /// Edits the notes of a file or folder, and sets its modification time if one is given.
 async fn set_properties(
     caller: &Caller,
     transaction: &mut ObjectTransaction,
-    path_key: Bytes,
+    vault_path: Bytes,
     edits: Vec<NoteEdit>,
     mtime_ns: Option<i64>,
 ) -> GatewayResult {
     caller.require(AccessRights::ReadWrite)?;
-    let first_key = first_key_at(transaction, &path_key).await?.ok_or_else(GatewayError::not_found)?;
-    let is_file = first_key == path_key;
-    let entry_key = if is_file { path_key } else { path::dir_of(&path_key) };
+    let first_path = first_path_at(transaction, &vault_path).await?.ok_or_else(GatewayError::not_found)?;
+    let is_file = first_path == vault_path;
+    let entry_path = if is_file { vault_path } else { path::dir_of(&vault_path) };
 
     // A folder may exist only through its contents, without an entry of its own.
     let mut entry =
-        transaction.get(&entry_key).await?.unwrap_or_else(|| caller.store.with_fresh_metadata(Entry::dir()));
+        transaction.get(&entry_path).await?.unwrap_or_else(|| caller.store.with_fresh_metadata(Entry::dir()));
     let mut notes = caller.objects().notes(&entry);
     for NoteEdit { name, value } in edits {
         match value {
@@ -173,47 +174,46 @@ async fn set_properties(
         };
     }
     entry.mtime_ns = mtime_ns.unwrap_or(entry.mtime_ns);
-    caller.put(transaction, entry_key, caller.objects().with_notes(entry, &notes)).await
+    caller.put(transaction, entry_path, caller.objects().with_notes(entry, &notes)).await
 }
 
-/// Returns the file at `path_key` or else, up to `limit`, the entries of the folder there and of all that it contains.
+/// Returns the file at `vault_path`. If a folder is there, returns up to `limit` entries of it and its descendants.
 ///
 /// To get a whole folder, callers ask for one entry more than a transaction may change. A folder that is too large then
 /// fails the transaction, instead of being changed in part.
 async fn entries_at(
     transaction: &ObjectTransaction,
-    path_key: &Bytes,
+    vault_path: &Bytes,
     limit: usize,
 ) -> GatewayResult<Vec<(Bytes, Entry)>> {
-    Ok(match transaction.get(path_key).await? {
-        Some(entry) => vec![(path_key.clone(), entry)],
-        None => transaction.list(&path::dir_of(path_key), limit).await?,
+    Ok(match transaction.get(vault_path).await? {
+        Some(entry) => vec![(vault_path.clone(), entry)],
+        None => transaction.list(&path::dir_of(vault_path), limit).await?,
     })
 }
 
-/// Returns the key of the first entry at or below `path_key`; `None` if neither a file nor a folder is there.
-async fn first_key_at(transaction: &ObjectTransaction, path_key: &Bytes) -> GatewayResult<Option<Bytes>> {
-    Ok(entries_at(transaction, path_key, 1).await?.pop().map(|(first_key, _)| first_key))
+/// Returns the path of the first entry at or below `vault_path`; `None` if neither a file nor a folder is there.
+async fn first_path_at(transaction: &ObjectTransaction, vault_path: &Bytes) -> GatewayResult<Option<Bytes>> {
+    Ok(entries_at(transaction, vault_path, 1).await?.pop().map(|(first_path, _)| first_path))
 }
 
 /// Removes a file or a whole folder, and returns the removed entries. The parent folder stays even if it is empty now.
 async fn remove(
     caller: &Caller,
     transaction: &mut ObjectTransaction,
-    path_key: &Bytes,
+    vault_path: &Bytes,
 ) -> GatewayResult<Vec<(Bytes, Entry)>> {
-    let entries = entries_at(transaction, path_key, ObjectTransaction::MAX_CHANGED_KEYS + 1).await?;
-    for (entry_key, _) in &entries {
-        caller.remove(transaction, entry_key.clone())?;
+    let entries = entries_at(transaction, vault_path, ObjectTransaction::MAX_CHANGED_KEYS + 1).await?;
+    for (entry_path, _) in &entries {
+        caller.remove(transaction, entry_path.clone())?;
     }
     if !entries.is_empty() {
-        caller.ensure_folder(transaction, path::parent(path_key)).await?;
+        caller.ensure_folder(transaction, path::parent(vault_path)).await?;
     }
     Ok(entries)
 }
 
-/// Writes the `entries` that were below `from` to `to`. Anything to be overwritten was removed by an earlier step, so
-/// an entry at `to` is from a concurrent request.
+/// Writes the `entries` of a copy or move, with the prefix `from` of their paths replaced by `to`.
 async fn write_entries(
     caller: &Caller,
     transaction: &mut ObjectTransaction,
@@ -227,11 +227,12 @@ async fn write_entries(
             "the source is gone, or one path is in the other. Nothing was changed",
         ));
     }
-    if first_key_at(transaction, to).await?.is_some() {
+    // An earlier step has removed whatever the client meant to overwrite. So an entry here is a concurrent request's.
+    if first_path_at(transaction, to).await?.is_some() {
         return Err(GatewayError::precondition_failed());
     }
-    for (path_key, entry) in entries {
-        caller.put(transaction, [to, &path_key[from.len()..]].concat().into(), entry).await?;
+    for (vault_path, entry) in entries {
+        caller.put(transaction, [to, &vault_path[from.len()..]].concat().into(), entry).await?;
     }
     Ok(())
 }

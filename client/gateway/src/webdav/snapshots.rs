@@ -3,7 +3,7 @@
 //! As in the mount, a snapshot's files appear below its *root*, such as `.snapshots/HOST/DATE/`. The roots and the
 //! folders that lead to them, such as `.snapshots/HOST`, are *virtual folders*: no tree has an entry for them.
 //!
-//! A `path_key` is a path from the vault's top. The functions here take it without a trailing slash.
+//! A `vault_path` is a path from the vault's top. The functions here take it without a trailing slash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,13 +21,13 @@ pub(super) const FOLDER: &[u8] = b".snapshots/";
 /// How long the list of snapshots is cached. A file manager sends dozens of requests for one window.
 const CACHE_TIME: Duration = Duration::from_secs(5);
 
-/// Returns whether `path_key` is the folder `.snapshots` or lies in it, and the caller may see that folder.
-pub(super) fn is_snapshot_path(caller: &Caller, path_key: &[u8]) -> bool {
-    caller.access_key.snapshots && with_slash(path_key).starts_with(FOLDER)
+/// Returns whether `vault_path` is the folder `.snapshots` or lies in it, and the caller may see that folder.
+pub(super) fn is_snapshot_path(caller: &Caller, vault_path: &[u8]) -> bool {
+    caller.access_key.snapshots && with_slash(vault_path).starts_with(FOLDER)
 }
 
-fn with_slash(path_key: &[u8]) -> Bytes {
-    [path_key, b"/"].concat().into()
+fn with_slash(vault_path: &[u8]) -> Bytes {
+    [vault_path, b"/"].concat().into()
 }
 
 /// The vault's snapshots at one time.
@@ -70,30 +70,30 @@ impl SnapshotCache {
 }
 
 impl SnapshotFolders {
-    /// Returns the files of the snapshot that contains `path_key`, and the rest of the path within that snapshot.
-    pub(super) fn locate(&self, path_key: &Bytes) -> Option<(Reader, Bytes)> {
-        let folder_key = with_slash(path_key);
+    /// Returns the files of the snapshot that contains `vault_path`, and the rest of the path within that snapshot.
+    pub(super) fn locate(&self, vault_path: &Bytes) -> Option<(Reader, Bytes)> {
+        let folder_path = with_slash(vault_path);
         // A root sorts just before the paths that it contains. So only the last root up to this path can contain it.
-        let (root, snapshot) = self.by_root.range(..=folder_key.clone()).next_back()?;
-        if !folder_key.starts_with(root) {
+        let (root, snapshot) = self.by_root.range(..=folder_path.clone()).next_back()?;
+        if !folder_path.starts_with(root) {
             return None;
         }
-        let key_in_snapshot = if folder_key == *root { Bytes::new() } else { path_key.slice(root.len()..) };
-        Some((self.session.reader(&self.state.at(snapshot)), key_in_snapshot))
+        let path_in_snapshot = if folder_path == *root { Bytes::new() } else { vault_path.slice(root.len()..) };
+        Some((self.session.reader(&self.state.at(snapshot)), path_in_snapshot))
     }
 
-    /// Returns the virtual folder at `path_key`, if there is one.
-    pub(super) fn virtual_folder(&self, path_key: &[u8]) -> Option<VirtualFolder<'_>> {
-        let folder_key = with_slash(path_key);
+    /// Returns the virtual folder at `vault_path`, if there is one.
+    pub(super) fn virtual_folder(&self, vault_path: &[u8]) -> Option<VirtualFolder<'_>> {
+        let folder_path = with_slash(vault_path);
         let mut folder = VirtualFolder { child_names: BTreeSet::new(), newest_time_ms: 0 };
         for (root, snapshot) in &self.by_root {
-            let Some(relative_path) = root.strip_prefix(&folder_key[..]) else { continue };
+            let Some(relative_path) = root.strip_prefix(&folder_path[..]) else { continue };
             let first_component = relative_path.split(|byte| *byte == b'/').next().unwrap_or_default();
             folder.child_names.insert(first_component);
             folder.newest_time_ms = folder.newest_time_ms.max(snapshot.time_ms);
         }
         // `.snapshots` itself exists even if there is no snapshot.
-        let exists = !folder.child_names.is_empty() || folder_key == FOLDER;
+        let exists = !folder.child_names.is_empty() || folder_path == FOLDER;
         exists.then_some(folder)
     }
 

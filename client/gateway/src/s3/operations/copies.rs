@@ -28,7 +28,8 @@ pub(super) async fn copy_object(request: S3Request<dto::CopyObjectInput>) -> Ope
     // By default a copy keeps the source's metadata and tags. Each can be replaced by those of the request.
     let [replaces_metadata, replaces_tags] = ["metadata", "tagging"]
         .map(|directive| header_text(headers, &format!("x-amz-{directive}-directive")) == Some("REPLACE"));
-    if (&source_bucket.folder, source_key) == (&bucket.folder, &input.key) {
+    let is_copy_onto_itself = source_bucket.folder == bucket.folder && source_key == input.key;
+    if is_copy_onto_itself {
         bucket.caller.require(AccessRights::ReadWrite)?;
         if !replaces_metadata && !replaces_tags && input.storage_class.is_none() {
             return Err(GatewayError::bad_request("a copy onto itself must change the metadata").into());

@@ -46,7 +46,7 @@ impl Download {
 /// The progress of writing a file.
 pub(super) struct Upload {
     /// The file's path in the vault's tree.
-    pub(super) path_key: Bytes,
+    pub(super) vault_path: Bytes,
     pub(super) file: ObjectUpload,
     pub(super) checksums: Checksums,
 }
@@ -133,10 +133,10 @@ impl DavFile for OpenFile {
             let FileState::Writing(upload) = std::mem::replace(self.state.get_mut(), FileState::Done) else {
                 return Ok(());
             };
-            let Upload { path_key, file, checksums } = *upload;
+            let Upload { vault_path, file, checksums } = *upload;
             let checksums = self.file_system.record_error(checksums.finish())?;
             let file = Box::new(self.file_system.record_error(file.finish().await)?);
-            self.file_system.add_step(PlanStep::Write { path_key, file, checksums })
+            self.file_system.add_step(PlanStep::Write { vault_path, file, checksums })
         })
     }
 }
