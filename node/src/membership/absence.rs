@@ -79,6 +79,7 @@ impl Observation {
 /// What a witness remembers between checks: how long each node has been down, and how much of the daily limit is used.
 #[derive(Debug, Default)]
 struct WitnessState {
+    /// The absence of each node that is down, as of the last check that reached a majority.
     down: BTreeMap<NodeId, Absence>,
     /// How long ago each node was picked, or was first seen to be lost. The rules are:
     ///
@@ -87,7 +88,7 @@ struct WitnessState {
     /// - An entry is dropped once it is a day old and its node is neither down nor lost.
     pick_ages: BTreeMap<NodeId, Duration>,
     /// The date of the last check that reached a majority, in milliseconds since 1970.
-    checked_ms: Option<u64>,
+    last_majority_check_ms: Option<u64>,
     /// The previous check was made by this process, and reached a majority.
     had_majority_at_last_check: bool,
     /// This process has made at least one check.
@@ -96,8 +97,8 @@ struct WitnessState {
 
 impl WitnessState {
     /// Resumes from an earlier process's counts.
-    fn resume(down: BTreeMap<NodeId, Absence>, checked_ms: Option<u64>) -> Self {
-        Self { down, checked_ms, ..Self::default() }
+    fn resume(down: BTreeMap<NodeId, Absence>, last_majority_check_ms: Option<u64>) -> Self {
+        Self { down, last_majority_check_ms, ..Self::default() }
     }
 
     /// Adds the time since the last check that reached a majority to each absence.
@@ -107,7 +108,7 @@ impl WitnessState {
     fn advance_absences(&mut self, observation: &Observation, elapsed_uptime: Duration, lost_after: Duration) {
         let watched_time = if self.had_majority_at_last_check { elapsed_uptime } else { Duration::ZERO };
         let elapsed_wall_time =
-            Duration::from_millis(self.checked_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
+            Duration::from_millis(self.last_majority_check_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
         let gap = elapsed_wall_time.saturating_sub(watched_time).min(MAX_GAP);
         let has_gap = !self.had_majority_at_last_check || gap > INTERVAL;
         // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself. With
@@ -125,7 +126,7 @@ impl WitnessState {
         for (&node, &generation) in &observation.down {
             self.down.entry(node).or_insert(Absence { generation, time: Duration::ZERO });
         }
-        self.checked_ms = Some(observation.now_ms);
+        self.last_majority_check_ms = Some(observation.now_ms);
     }
 
     /// Applies a check that is made `elapsed_uptime` after the previous one. Returns the nodes to vote lost now.
@@ -145,8 +146,7 @@ impl WitnessState {
         self.nodes_to_vote_lost(observation, lost_after)
     }
 
-    /// Ages the entries of `pick_ages`, adds the nodes that were declared lost, and drops those that have
-    /// returned.
+    /// Ages the entries of `pick_ages`, adds the nodes that were declared lost, and drops the nodes that have returned.
     fn update_pick_ages(&mut self, observation: &Observation, elapsed_uptime: Duration) {
         for age in self.pick_ages.values_mut() {
             *age += elapsed_uptime;
@@ -182,9 +182,9 @@ impl WitnessState {
 
     /// Picks at most `count` nodes that have been down for `lost_after`.
     ///
-    /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and reserve a slot
-    /// for a node that is about to be due. For example, A and B fail together, and there is one slot. A witness that
-    /// has noticed B a minute earlier still waits for A, which has the lower id.
+    /// All witnesses must pick the same nodes, or their votes are split for a day. So each witness picks the lowest
+    /// ids, and reserves a slot for a node that is almost due. For example, A and B fail together, and there is one
+    /// slot. A witness that has noticed B a minute earlier still waits for A, which has the lower id.
     fn pick_due_nodes(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
         let almost_due_after = lost_after - SIMULTANEOUS_WINDOW.min(lost_after / 2);
         let candidates = self
@@ -231,7 +231,7 @@ pub(crate) async fn run(
 ) {
     repeat_earlier_votes(&ctx, &membership);
     let lost_after = ctx.config.lost_after;
-    let mut absences = WitnessState::resume(scores.absences(), scores.absences_checked_ms());
+    let mut witness = WitnessState::resume(scores.absences(), scores.absences_checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
     let mut uptime_at_last_check = ctx.uptime();
     loop {
@@ -243,7 +243,7 @@ pub(crate) async fn run(
         let view = membership.view();
         let elapsed_uptime = ctx.uptime().saturating_sub(uptime_at_last_check);
         uptime_at_last_check += elapsed_uptime;
-        for node in absences.check(&Observation::from_view(&view, ctx.now_ms()), elapsed_uptime, lost_after) {
+        for node in witness.check(&Observation::from_view(&view, ctx.now_ms()), elapsed_uptime, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
             let is_witness = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if is_witness && !view.table.has_vote(node, view.me) {
@@ -253,8 +253,8 @@ pub(crate) async fn run(
                 membership.add_vote(vote);
             }
         }
-        scores.set_absences(&absences.down);
-        scores.set_absences_checked_ms(absences.checked_ms);
+        scores.set_absences(&witness.down);
+        scores.set_absences_checked_ms(witness.last_majority_check_ms);
     }
 }
 
@@ -363,7 +363,7 @@ mod tests {
             assert!(ring.lost.is_empty(), "day {day}");
             ring.hours(&mut witness, 3);
             ring.now_ms += 21 * HOUR.as_millis() as u64;
-            witness = WitnessState::resume(witness.down, witness.checked_ms);
+            witness = WitnessState::resume(witness.down, witness.last_majority_check_ms);
         }
         assert_eq!(ring.lost, ring.dead);
     }

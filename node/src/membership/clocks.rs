@@ -94,6 +94,7 @@ impl ClockReports {
 }
 
 impl ClockReport {
+    /// Returns whether the report has not expired, and this node's wall clock has not jumped since it arrived.
     fn is_valid(&self, now: LocalTime) -> bool {
         let running = now.running.duration_since(self.at.running);
         let wall_elapsed_ms = i128::from(now.wall_ms) - i128::from(self.at.wall_ms);

@@ -105,16 +105,17 @@ pub(crate) fn answer(
         return Ok(wire::MembersReply { digest, ..Default::default() });
     }
     let tables_differ = call.digest != digest;
-    // A caller that `pulls` only fetches entries, and needs no hashes to find those that this node lacks.
+    // The hashes let the caller find the entries that this node lacks. A caller that `pulls` sends no entries.
     let sends_hashes = tables_differ && !call.pulls;
     let reply = wire::MembersReply {
         table: None,
         entry_hashes: if sends_hashes { view.entry_hashes().to_vec() } else { Vec::new() },
         digest,
         up: view.up_on_wire(),
+        // This tells the caller its public address.
         seen_from: caller_address.map(|address| address.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
-        // `seen_from` tells the caller its public address, and `more` says that further pages of entries follow.
+        // Whether further pages of entries follow.
         more: false,
     };
     if !tables_differ {
@@ -141,11 +142,11 @@ pub(crate) async fn exchange_with(
     let connected_peer =
         || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
     let Some(peer) = membership.view().peer(&node).or_else(connected_peer) else { return Ok(()) };
-    let mut sync = TableRequester::new(new_entries);
+    let mut requester = TableRequester::new(new_entries);
     let mut paging_guard = None;
     loop {
         let view = membership.view();
-        let call = request::Kind::Members(sync.next_request(view.digest, view.entry_hashes().to_vec()));
+        let call = request::Kind::Members(requester.next_request(view.digest, view.entry_hashes().to_vec()));
         let began = Instant::now();
         let (answer, _) = endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await?;
         let reply::Kind::Members(answer) = answer else {
@@ -153,7 +154,7 @@ pub(crate) async fn exchange_with(
         };
         apply_answer(membership, swim, node, &answer, began);
         let view = membership.view();
-        let is_finished = sync.finish_or_advance(&view.table, view.digest, &answer)?;
+        let is_finished = requester.finish_or_advance(&view.table, view.digest, &answer)?;
         if is_finished {
             return Ok(());
         }
@@ -240,7 +241,8 @@ pub(crate) async fn run(parts: ExchangeParts, mut stop: watch::Receiver<bool>) {
     let mut next_round_at = Instant::now();
     let mut schedule = ExchangeSchedule::new();
     loop {
-        // A change during the wait restarts the loop, and then this is true. Further changes are batched with it.
+        // The first change of the table restarts this loop, and shortens the wait to `BATCH_DELAY`. Further changes
+        // during that wait are sent in the same round.
         let has_unsent_changes = membership.view().digest != planner.last_sent.digest;
         let wake_at = if has_unsent_changes { Instant::now() + BATCH_DELAY } else { next_round_at };
         tokio::select! {
@@ -333,9 +335,10 @@ impl ExchangeRound {
                 membership.set_caught_up(self.began);
             }
         }
-        // With few partners, all of them suffice. If too few answer, the node stops waiting for them after a timeout.
         let has_enough_answers = success_count >= CATCH_UP_PEERS.min(self.partners.len());
-        if has_enough_answers || self.catching_up_since.is_none_or(|since| since.elapsed() >= CATCH_UP_TIMEOUT) {
+        // Without enough answers, a node that had caught up stays so, and any other node tries until the timeout.
+        let should_keep_trying = || self.catching_up_since.is_some_and(|since| since.elapsed() < CATCH_UP_TIMEOUT);
+        if has_enough_answers || !should_keep_trying() {
             membership.set_caught_up(self.began);
         }
     }
@@ -349,8 +352,8 @@ fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 
 /// Tries members that are down, one at a time, until `stop` is set.
 ///
-/// A returning node normally finds its peers by itself. It does not after a partition in which each side still has
-/// peers, or after it has lost its table.
+/// A returning node normally finds its peers by itself. This task covers the two exceptions: a partition in which each
+/// side still has peers, and a node that has lost its table.
 pub(crate) async fn retry_down_members(parts: ExchangeParts, mut stop: watch::Receiver<bool>) {
     let ExchangeParts { membership, swim, endpoint, mut rng } = parts;
     loop {

@@ -40,7 +40,7 @@ pub(crate) enum Renewal {
     Change,
     /// The node has started, has lost shards, or must supersede a record that this process did not sign.
     NewIncarnation,
-    /// The leaving node is empty, so the record says `left`. It does not if the departure was cancelled first.
+    /// The leaving node is empty, so the new record says `left`, unless the departure was cancelled first.
     Left,
     /// The operator cancels the departure. That is ignored if the record already says `left`.
     Stay,
@@ -158,8 +158,10 @@ impl OwnRecord {
         })
     }
 
-    /// Applies a `Renewal::Left` or `Renewal::Stay`, and returns whether the new record says that the node has left.
-    /// Renewals are serialized, so only the first of the two takes effect. `had_left` is from the old record.
+    /// Returns whether the new record says that the node has left. `had_left` is what the old record says.
+    ///
+    /// For `Renewal::Stay` it also clears `is_leaving`, unless the node has left. If `Left` and `Stay` race, the first
+    /// wins, because renewals are serialized.
     fn resolve_departure(&self, reason: Renewal, had_left: bool, on_departure_cancelled: impl FnOnce()) -> bool {
         let is_leaving_complete = reason == Renewal::Left && self.is_leaving();
         let is_departure_final = is_leaving_complete || had_left;
@@ -218,8 +220,8 @@ impl OwnRecord {
         let discovered_before =
             Vec::from_iter(published.iter().filter(|address| !configured.contains(address)).copied());
         let peer_count = view.ring.len().saturating_sub(1);
-        // The number of peers decides how many reports must agree on an address. The earlier addresses supply the
-        // router's address while no peer reports one.
+        // Peers report at which address they see this node, and `peer_count` decides how many of them must agree.
+        // While no peer reports the router's address, it is taken from `discovered_before`.
         let mut discovered = self.membership.public_addresses.addresses(
             self.ctx.endpoint.local_address(),
             peer_count,

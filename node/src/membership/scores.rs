@@ -97,8 +97,9 @@ struct PeerScore {
     /// The exponentially decayed sums of passed and failed audits.
     passed: f64,
     failed: f64,
-    /// The current window's number, its samples, and how many of them found the peer up.
+    /// The number of the current window: this node's running time divided by `WINDOW`.
     window: u64,
+    /// How often the peer was sampled in the current window, and how often it was up.
     samples: u32,
     up_count: u32,
     /// The finished windows, oldest first.
@@ -162,8 +163,8 @@ impl PeerScore {
 
     /// Returns the peer's uptime relative to the cluster's `mean_uptime`, at most 1.
     ///
-    /// Until a week is known, the result is a weighted mean with `NEWCOMER_SHARE_FRACTION`, the credit of 0.8 that an
-    /// unobserved node gets. For example, after two days those days weigh 2/7, and that credit 5/7.
+    /// Until a week is known, the missing days count as `NEWCOMER_SHARE_FRACTION`, 0.8. For example, a peer that was
+    /// always up for two days gets 2/7 × 1 + 5/7 × 0.8 = 0.86.
     fn uptime_credit(&self, mean_uptime: f64) -> f64 {
         let windows = self.window_counts();
         let credited_windows = (windows.up as f64 / mean_uptime).min(windows.total() as f64);

@@ -182,7 +182,7 @@ impl Swim {
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => break,
-            // Timers come first, so that a flood of input cannot starve them.
+                // Timers come first, so that a flood of input cannot starve them.
                 () = tokio::time::sleep_until(wake_at) => self.fire_timers(),
                 _ = changes.changed() => self.adopt_record_incarnation(),
                 input = self.input.recv() => match input {
@@ -201,7 +201,7 @@ impl Swim {
         self.input.close();
         let view = self.membership.view();
         let mut recipients: Vec<Peer> = view.others_up().filter_map(|node| view.peer(&node)).collect();
-        // Peers with an open connection, which have an MTU, come first.
+        // Connected peers come first. Only they have an MTU.
         recipients.sort_by_key(|peer| self.endpoint.mtu(peer.key).is_none());
         recipients.truncate(MAX_GOODBYE_RECIPIENTS);
         let Some(goodbye) = write_goodbye(*self.foca.identity()) else { return };
@@ -251,7 +251,7 @@ impl Swim {
             return;
         }
 
-        // Nodes without a record are accepted only up to a limit.
+        // Updates about nodes without a record are removed from the datagram, unless foca knows few such nodes.
         let data = if members.iter().all(is_recorded) {
             data
         } else {
@@ -284,9 +284,9 @@ impl Swim {
         if let Err(error) = self.foca.apply_many(members.into_iter(), should_broadcast, &mut self.effects) {
             tracing::debug!(%error, "an exchange was refused");
         }
-        // Also announce this node to them. The member record does not count a node's refutations, so its incarnation
-        // may be outdated here, and foca ignores messages to an old one. An announcement is the exception: the node
-        // answers it with its current incarnation.
+        // Also announce this node to those peers, to learn their current incarnations. The ones above come from their
+        // records, which do not count refutations, and so may be outdated. A peer ignores messages to an outdated
+        // incarnation, except for an announcement, which it answers with its current one.
         for identity in identities.into_iter().take(MAX_ANNOUNCEMENTS) {
             if let Err(error) = self.foca.announce(identity, &mut self.effects) {
                 tracing::debug!(%error, "no announcement");
@@ -322,7 +322,7 @@ impl Swim {
             .others_up()
             .filter(|node| last_evidence(node).is_some_and(|last_evidence| now - last_evidence > max_silence));
         for node in silent.collect::<Vec<_>>() {
-            self.confirm_down(node);
+            self.suspect_and_probe(node);
         }
     }
 
@@ -385,8 +385,8 @@ impl Swim {
         self.switch_identity(GossipIdentity { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
         tracing::info!("peers considered this node down: it announced that it is up");
-        // Refuting has not helped, so peers must know a far higher incarnation. Have the task in `network::rival` sign
-        // a record with a higher `start_count`.
+        // If several refutations have not helped, peers must know a far higher incarnation. Then have the task in
+        // `network::rival` sign a record with a higher `start_count`.
         if self.refutation_backoff.attempts() > MAX_REFUTATIONS {
             self.membership.set_superseded();
         }
@@ -418,7 +418,7 @@ impl Swim {
             self.mark_up(node);
         }
         for node in std::mem::take(&mut self.effects.down) {
-            self.confirm_down(node);
+            self.suspect_and_probe(node);
         }
         self.update_cluster_size(view.up.len() as u32);
     }
@@ -449,10 +449,12 @@ impl Swim {
     }
 
     /// Makes a node a suspect, and starts a `ProbeTask` for it unless one is running.
-    fn confirm_down(&mut self, node: NodeId) {
+    fn suspect_and_probe(&mut self, node: NodeId) {
         {
             let mut suspects = self.suspects.lock();
-            if !suspects.nodes.insert(node) || !suspects.being_probed.insert(node) {
+            let is_new_suspect = suspects.nodes.insert(node);
+            let needs_probe_task = is_new_suspect && suspects.being_probed.insert(node);
+            if !needs_probe_task {
                 return;
             }
         }

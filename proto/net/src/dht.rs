@@ -98,6 +98,7 @@ fn choose_hints(answers: Vec<Vec<SocketAddrV4>>, rng: &mut impl Rng) -> Vec<Sock
         *votes.entry(address).or_default() += 1;
     }
     let mut ranked = Vec::from_iter(votes);
+    // Shuffle first, so that the stable sort breaks ties at random.
     ranked.shuffle(rng);
     ranked.sort_by_key(|&(_, votes)| Reverse(votes));
     if let Some(others) = ranked.get_mut(MAX_HINTS / 2..) {
@@ -126,6 +127,7 @@ fn topic(id: &[u8; 32], day: u64) -> Id {
 /// Accepts only public unicast addresses: an untrusted hint must not direct packets into the LAN or at many machines at
 /// once.
 fn may_be_dialled(address: &SocketAddrV4) -> bool {
+    // "This network", multicast and above, IETF protocol assignments, and benchmarking (RFC 6890).
     let is_special = matches!(address.ip().octets(), [0 | 224.., ..] | [192, 0, 0, _] | [198, 18 | 19, ..]);
     is_global((*address.ip()).into()) && !is_special && address.port() != 0
 }

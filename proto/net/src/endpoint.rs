@@ -222,6 +222,7 @@ impl Endpoint {
             PoolDecision::Dial(_) => dial::start_in_background(context, peer.clone()),
         }
 
+        // A dial is running. Wait for it in a task, unless too many datagrams are waiting already.
         let Ok(permit) = context.waiting_datagram_permits.clone().try_acquire_owned() else { return dropped() };
         let endpoint = self.context.clone();
         let peer = peer.clone();

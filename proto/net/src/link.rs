@@ -91,9 +91,8 @@ impl Link {
         peer_limits: PeerLimits,
         permits: ConnectionPermits,
     ) -> Self {
-        // By default, a link slows down when it sees queueing delay, to leave the uplink to other traffic. On loopback
-        // there is no uplink to protect, and a busy processor would look like queueing delay. So a local link does not
-        // yield to other traffic.
+        // A link normally slows down when it sees queueing delay, to leave the uplink to other traffic. A *foreground*
+        // link does not. Loopback is foreground: it has no uplink, and a busy processor would look like queueing delay.
         let is_local = peer.address.ip().is_loopback() && !peer.is_relayed();
         if is_local {
             congestion::set_foreground(&connection);
@@ -181,7 +180,8 @@ impl Link {
         let age_at_last_attempt = *last_direct_attempt - self.established_at;
         let interval = age_at_last_attempt.clamp(MIN_DIRECT_RETRY_INTERVAL, MAX_DIRECT_RETRY_INTERVAL);
         // A link that was idle since the last attempt is left to expire.
-        let is_due = now >= *last_direct_attempt + interval && self.idle_time(now) <= now - *last_direct_attempt;
+        let was_used_since_last_attempt = || self.idle_time(now) <= now - *last_direct_attempt;
+        let is_due = now >= *last_direct_attempt + interval && was_used_since_last_attempt();
         if is_due {
             *last_direct_attempt = now;
         }
@@ -199,7 +199,8 @@ impl Link {
         let datagram_count = self.connection.stats().udp_rx.datagrams;
         let now = Instant::now();
         let mut liveness = self.liveness.lock();
-        if liveness.datagram_count != datagram_count {
+        let has_received_more = liveness.datagram_count != datagram_count;
+        if has_received_more {
             *liveness = Liveness { datagram_count, last_received: now, ping_sent_at: None };
         }
         if let Some(ping_sent_at) = liveness.ping_sent_at {

@@ -46,28 +46,34 @@ pub struct TargetFlags {
 impl TargetFlags {
     /// Returns `targets` with these flags applied. Fails if an address is malformed.
     pub fn apply_to(&self, mut targets: NotificationTargets) -> Result<NotificationTargets, NotifyError> {
-        let former = targets.smtp.parse().ok();
+        let former_server = targets.smtp.parse().ok();
         let NotificationTargets { mail, mail_from, smtp, ntfy, webhook, ping, .. } = &mut targets;
-        let given = [&self.mail, &self.mail_from, &self.smtp, &self.ntfy, &self.webhook, &self.ping];
-        for (field, given) in [mail, mail_from, smtp, ntfy, webhook, ping].into_iter().zip(given) {
-            if let Some(given) = given.as_deref().map(trimmed) {
-                *field = if given.eq_ignore_ascii_case("off") { String::new() } else { given.into() };
+        let flags = [&self.mail, &self.mail_from, &self.smtp, &self.ntfy, &self.webhook, &self.ping];
+        for (field, flag) in [mail, mail_from, smtp, ntfy, webhook, ping].into_iter().zip(flags) {
+            if let Some(value) = flag.as_deref().map(trimmed) {
+                *field = if value.eq_ignore_ascii_case("off") { String::new() } else { value.into() };
             }
         }
-        if !targets.smtp.is_empty() && (self.smtp.is_some() || self.smtp_password.is_some()) {
-            targets.smtp =
-                self.server(&targets, former).map_err(|why| NotifyError { channel: NotificationChannel::Mail, why })?;
+        // The login is saved as a part of the server's address.
+        let changes_server_or_login = self.smtp.is_some() || self.smtp_password.is_some();
+        if !targets.smtp.is_empty() && changes_server_or_login {
+            targets.smtp = self
+                .server_with_login(&targets, former_server)
+                .map_err(|why| NotifyError { channel: NotificationChannel::Mail, why })?;
         }
         crate::check(&targets).map(|()| targets)
     }
 
-    /// Returns the mail server's address, including the login. The `former` login is kept if the host is unchanged.
-    fn server(&self, targets: &NotificationTargets, former: Option<SmtpServer>) -> Result<String, String> {
+    /// Returns the mail server's address, including the login.
+    ///
+    /// The user and the password each come from the first of these that has them: their flag, the server's address, or
+    /// the `former` address if its host is the same. A password without a user goes with the sender's mail address.
+    fn server_with_login(&self, targets: &NotificationTargets, former: Option<SmtpServer>) -> Result<String, String> {
         let mut server: SmtpServer = targets.smtp.parse()?;
         server.login = server.login.or(former.filter(|it| it.host == server.host).and_then(|it| it.login));
         if let Some(password) = &self.smtp_password {
-            let known = self.smtp_user.as_deref().map(|user| trimmed(user).to_owned());
-            let user = match known.or(server.login.take().map(|(user, _)| user)) {
+            let user_from_flag = self.smtp_user.as_deref().map(|user| trimmed(user).to_owned());
+            let user = match user_from_flag.or(server.login.take().map(|(user, _)| user)) {
                 Some(user) => user,
                 None => crate::mail::sender(targets)?.email.to_string(),
             };

@@ -110,6 +110,7 @@ pub(crate) fn send(
 /// others' fields.
 fn as_json(Notification { cause, title, text, is_good }: &Notification, priority: u8) -> Value {
     let chat_text = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
+    // Discord reads its `content` as Markdown.
     let mut escaped = Vec::new();
     for character in chat_text.chars() {
         if "\\*_~`|[<#".contains(character) {

@@ -75,6 +75,7 @@ impl FromStr for SmtpServer {
         let after_scheme = strip_scheme("smtps://").or(strip_scheme("smtp://"));
         let (login, rest) = split_login(after_scheme.unwrap_or(text));
         let (authority, greeting) = rest.split_once('/').unwrap_or((rest, ""));
+        // In an IPv6 address without a port, such as `[::1]`, the last colon does not start a port.
         let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
             Some((host, port)) => (host, Some(port.parse().map_err(|_| SYNTAX_HINT)?)),
             None => (authority, None),
@@ -87,7 +88,8 @@ impl FromStr for SmtpServer {
         let is_other_scheme = login
             .as_ref()
             .is_some_and(|(user, password)| password.starts_with("//") && after_scheme.is_none() && is_name(user));
-        if host.is_empty() || !(ipv6.is_some() || is_name(host)) || !is_name(greeting) || is_other_scheme {
+        let is_valid_host = !host.is_empty() && (ipv6.is_some() || is_name(host));
+        if !is_valid_host || !is_name(greeting) || is_other_scheme {
             return Err(SYNTAX_HINT.into());
         }
         Ok(Self {

@@ -73,8 +73,8 @@ pub enum CommandEnd {
 
 /// Re-raises the signal that was caught, if any. This is the last call of `main`; if it returns, the exit code applies.
 ///
-/// For a service, Ctrl-C, SIGTERM and SIGHUP are the regular way to end, and its manager needs the exit code. But a
-/// script must not go on after Ctrl-C if the service has failed.
+/// A service is the exception. Ctrl-C, SIGTERM and SIGHUP are its regular way to end, and its manager needs the exit
+/// code, so these are not re-raised. Only a failed service re-raises Ctrl-C, so that a calling script stops.
 pub fn die_if_caught(end: CommandEnd) {
     let Some(signal) = StopSignal::caught() else { return };
     match (end, signal.0) {

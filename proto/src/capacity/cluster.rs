@@ -2,7 +2,8 @@
 //!
 //! Each node signs a vote on the scheme. The votes are ordered by parity shards and then by data shards, and the median
 //! is in force (`voting`). A node changes its vote only if everybody keeps enough space (`transitions`). `preview`
-//! applies the same rules to a hypothetical change, and `advice` finds the schemes that a person is offered.
+//! applies the same rules to a hypothetical change, and `advice` finds the schemes that a person is offered. The
+//! candidates come from `capacity::planner`, which judges a scheme by the disks alone.
 //!
 //! A *member* is a person. All of their nodes are in one zone, so the zone's name identifies them. Their *share* is how
 //! much they may store. It is a part of the space that their nodes provide, and they earn it by keeping those nodes
@@ -131,6 +132,7 @@ impl CapacityModel {
             (id, node)
         };
         let mut model = Self {
+            // A placeholder: counting the votes needs the rest of the model.
             decision: replication_scheme(1).into(),
             ring_hash: 0,
             previous_decision: None,
@@ -148,6 +150,7 @@ impl CapacityModel {
 
         model.members = shares::usage_by_account(table, &model.usable_space(), &[]);
         model.ring_hash = model.hash_of_ring();
+        // Replace the placeholder decision by the median vote. Without one, `adapt_scheme_to_ring` asks the planner.
         if let Some(vote) = model.median_vote(table) {
             model.decision = vote.current.decision;
             model.previous_decision = vote.previous;

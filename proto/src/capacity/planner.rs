@@ -1,8 +1,16 @@
-//! Proposes erasure schemes from the nodes' capacities, zones and uptime, and estimates what each scheme gives.
+//! `SchemePlanner` calculates what an erasure scheme would give on a set of disks: capacity, availability, durability.
 //!
-//! The planner looks at offered capacity, not at free space. A *zone* is a failure domain, such as one member's home.
-//! Normally the nodes vote on the scheme, and the module `cluster` decides. The planner's proposal is in force only if
-//! more than 32 nodes would vote, or too few have voted. client/manual/every-day/shares.md lists its results.
+//! It knows only each node's offered capacity, uptime and *zone* (a failure domain, such as one member's home). It
+//! knows nothing of the stored data or the current scheme, and decides nothing. `capacity::cluster` knows both, and
+//! decides the cluster's scheme. It uses the planner in one of two ways:
+//!
+//! - Up to 32 nodes vote on the scheme. The planner supplies the candidates (`ranking`, `spare`), and each node votes
+//!   for the best one that leaves every member enough space.
+//! - A larger cluster does not vote, and takes `best_scoring_scheme`, which this file computes. So does a cluster in
+//!   which too few nodes have voted yet. client/manual/every-day/shares.md lists the results.
+//!
+//! The free functions at the end need no planner. Devices use them to fit an upload to the nodes that are up, and to
+//! decide whether to recode stored data.
 
 mod durability;
 mod free_capacity;
@@ -39,10 +47,11 @@ const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
 /// capacity.
 const AVAILABILITY_WEIGHT: f64 = 0.2;
 
-/// The weight of capacity that is usable only if the loss of one zone may make some stripes unreadable.
+/// Capacity counts only this much if using it would put more than m shards of a stripe into one zone, whose loss would
+/// then make the stripe unreadable.
 const SINGLE_ZONE_WEIGHT: f64 = 0.5;
 
-/// Three nodes keep three copies, unless two copies give more than this many times the capacity.
+/// Three nodes keep three copies, unless two copies give at least this many times the capacity.
 const MAX_THIRD_COPY_COST: f64 = 3.0;
 
 /// A node is tiny if the second largest disk is this many times larger. Tiny nodes do not raise the required parity.
@@ -112,8 +121,8 @@ impl SchemePlanner {
     /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
     #[must_use]
     pub fn best_scoring_scheme(&self) -> Scheme {
-        // Cap the mean uptime at the assumed one. A higher uptime would favour schemes with less parity. But a good
-        // month says little about the years that data must last, and parity also protects against failed disks.
+        // Lower all uptimes until their mean is at most `ASSUMED_UPTIME`. A higher uptime would favour less parity. But
+        // a good month says little about the years that data must last, and parity also protects against failed disks.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
         let cautious_planner = Self::new(
             self.nodes.iter().map(|node| NodeProfile { uptime: node.uptime - excess_uptime, ..node.clone() }),
@@ -127,6 +136,7 @@ impl SchemePlanner {
                 best = Some((score, scheme));
             }
         }
+        // If no scheme tolerates two failures, keep two plain copies, or one on a single node.
         best.map_or_else(|| replication_scheme(self.nodes.len().clamp(1, 2)), |(_, scheme)| scheme)
     }
 
@@ -160,13 +170,13 @@ impl SchemePlanner {
         self.nodes.iter().filter(|node| node.capacity >= second_largest_capacity / TINY_RATIO).count()
     }
 
-    /// Returns a scheme's capacity, discounted if it can be used only by depending on a single zone.
+    /// Returns the capacity that survives the loss of any zone, or half of the whole capacity if that is more.
     fn zone_weighted_capacity(&self, scheme: Scheme) -> f64 {
         self.zone_tolerant_capacity(scheme).max(self.capacity(scheme) as f64 * SINGLE_ZONE_WEIGHT)
     }
 
-    /// Scores a scheme by capacity × availability² / unavailability^0.2. For example, raising the availability from 90
-    /// % to 99 % nearly doubles the score.
+    /// Scores a scheme by capacity × availability² / unavailability^0.2. For example, raising the availability from
+    /// 90 % to 99 % nearly doubles the score.
     fn score(&self, scheme: Scheme) -> f64 {
         let capacity = self.zone_weighted_capacity(scheme);
         let availability = self.estimate(scheme).availability.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
@@ -198,7 +208,8 @@ impl SchemePlanner {
         };
         let mut low = 0.0;
         let mut high = self.capacity(scheme) as f64;
-        if disks_by_zone.values().all(|disks| disks.len() <= scheme.m()) {
+        let no_zone_can_exceed_parity = disks_by_zone.values().all(|disks| disks.len() <= scheme.m());
+        if no_zone_can_exceed_parity {
             return high;
         }
         for _ in 0..24 {
@@ -219,9 +230,8 @@ pub(crate) fn replication_scheme(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
-/// Returns the scheme for an upload while only `up_count` nodes answer: the `planned` one if they suffice for it, or
-/// else the one with the most parity for which they do. For example, 4+4 becomes 4+2 if five nodes are up. It keeps at
-/// least two parity shards, if the planned scheme has that many.
+/// Returns the scheme for an upload while only `up_count` nodes answer. It is the `planned` scheme, with its parity cut
+/// until the upload can succeed on those nodes, but not below two. For example, 4+4 becomes 4+2 if five nodes are up.
 #[must_use]
 pub fn narrow_scheme(planned: Scheme, up_count: usize) -> Scheme {
     // An upload must store the k data shards and half of the parity shards. So k + m / 2 <= up_count, which means
@@ -244,8 +254,10 @@ pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
     (failures_tolerated(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
 }
 
-/// Whether data should be recoded automatically from the `old` scheme to the `new` one: it would tolerate 50 % more
-/// failures. While at least three nodes remain, it must also keep two parity shards, as the others may come back.
+/// Whether data should be recoded automatically from the `old` scheme to the `new` one, on a ring of `nodes`.
+///
+/// The data must then tolerate at least 50 % more failures, such as 3 instead of 2. With three or more nodes, recoding
+/// must also not cut the parity below two, since the missing nodes may come back.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
     let keeps_enough_parity = nodes < 3 || new.m() >= old.m().min(2);

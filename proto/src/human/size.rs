@@ -46,26 +46,18 @@ const MIN_UNITLESS_SPACE: u64 = 1_000_000;
 impl ByteSize {
     /// Reads a capacity or a quota. A number below a million needs a unit here.
     pub fn space(text: &str) -> Result<Self, ParseValueError> {
-        parse_unquoted(text, |text| size(text, MIN_UNITLESS_SPACE))
+        parse_unquoted(text, |text| parse_size(text, MIN_UNITLESS_SPACE))
     }
 
-    /// Parses bytes per second: `2MB`, `2MB/s`, or in bits, `16Mbit/s` and `16Mbps`.
+    /// Parses a speed, and returns it in bytes per second.
+    ///
+    /// | text | result |
+    /// |---|---|
+    /// | `2MB`, `2MB/s`, `2mb/s`, `2MBps` | 2,000,000: the unit is bytes |
+    /// | `16Mbit`, `16Mbit/s`, `16Mbps` | 2,000,000: the unit is bits |
+    /// | `2Mb/s` | refused: people write it for both |
     pub fn speed(text: &str) -> Result<Self, ParseValueError> {
-        parse_unquoted(text, |text| {
-            let each_second = strip_any_suffix(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
-            let amount = each_second.unwrap_or(text);
-            match strip_any_suffix(amount, &["bit", "bits", "bps"]) {
-                Some(number) => {
-                    let units_per_byte = if amount.ends_with("Bps") { 1 } else { 8 };
-                    Ok(Self(size(&format!("{number}B"), 0)?.0 / units_per_byte))
-                }
-                // `2Mb/s` usually means bits, but people also write it for bytes.
-                None if each_second.is_some() && amount.ends_with('b') && amount.contains(char::is_uppercase) => {
-                    Err(ParseFault::Bits)
-                }
-                None => size(amount, MIN_UNITLESS),
-            }
-        })
+        parse_unquoted(text, parse_speed)
     }
 }
 
@@ -73,18 +65,42 @@ impl FromStr for ByteSize {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        parse_unquoted(text, |text| size(text, MIN_UNITLESS))
+        parse_unquoted(text, |text| parse_size(text, MIN_UNITLESS))
     }
 }
 
+/// Does the work of `ByteSize::speed`.
+fn parse_speed(text: &str) -> Result<ByteSize, ParseFault> {
+    let without_per_second = strip_any_suffix(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
+    let has_per_second = without_per_second.is_some();
+    let amount = without_per_second.unwrap_or(text);
+
+    // Suffixes are stripped in any case, so this branch takes `MBps` (bytes) as well as `Mbps` (bits).
+    if let Some(number_and_prefix) = strip_any_suffix(amount, &["bit", "bits", "bps"]) {
+        // Let the parser of sizes apply the prefix: `16Mbit` is read as `16MB`, which gives 16,000,000 bits.
+        let ByteSize(bits_or_bytes) = parse_size(&format!("{number_and_prefix}B"), 0)?;
+        let is_in_bytes = amount.ends_with("Bps");
+        return Ok(ByteSize(if is_in_bytes { bits_or_bytes } else { bits_or_bytes / 8 }));
+    }
+
+    // In `2Mb/s` the small b may be deliberate, and mean bits. In `2mb/s` everything is lower case, so it means bytes.
+    let may_mean_bits = has_per_second && amount.ends_with('b') && amount.contains(char::is_uppercase);
+    if may_mean_bits {
+        return Err(ParseFault::Bits);
+    }
+    parse_size(amount, MIN_UNITLESS)
+}
+
 /// Parses a size. A number without a unit counts as bytes only if it is 0, or at least `min_unitless`.
-fn size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
+fn parse_size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
     let (number, unit) = Number::split(text)?;
     if unit.is_empty() && !number.has_fraction() {
         let bytes = number.times(1)?;
         return if (1..min_unitless).contains(&bytes) { Err(ParseFault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
     }
-    let factor = factor(unit).ok_or(if unit.ends_with("/s") { ParseFault::Speed } else { ParseFault::SizeUnit })?;
+    let unknown_unit = if unit.ends_with("/s") { ParseFault::Speed } else { ParseFault::SizeUnit };
+    let factor = bytes_per_unit(unit).ok_or(unknown_unit)?;
+    // `1.500GB` is 1.5 GB in some countries, and 1,500 GB in others.
     if number.may_be_thousands() && factor < TERA {
         return Err(ParseFault::Thousands);
     }
@@ -96,7 +112,7 @@ fn size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
 }
 
 /// Returns the bytes in a unit, such as `GB` or `gibibytes`.
-fn factor(unit: &str) -> Option<u64> {
+fn bytes_per_unit(unit: &str) -> Option<u64> {
     // Kubernetes writes `500Gi`.
     let prefix = strip_any_suffix(unit, &["b", "byte", "bytes"]).or(unit.ends_with('i').then_some(unit))?;
     let found =
@@ -114,8 +130,9 @@ fn strip_any_suffix<'a>(text: &'a str, endings: &[&str]) -> Option<&'a str> {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fits = |factor: u64| self.0 != 0 && self.0.is_multiple_of(factor);
-        let (name, factor) = SIZES.iter().find(|unit| fits(unit.2)).map_or(("", 1), |unit| (unit.1, unit.2));
+        let divides_size = |factor: u64| self.0 != 0 && self.0.is_multiple_of(factor);
+        let unit = SIZES.iter().find(|(.., factor)| divides_size(*factor));
+        let (name, factor) = unit.map_or(("", 1), |&(_, short, factor)| (short, factor));
         write!(f, "{}{name}B", self.0 / factor)
     }
 }

@@ -1,13 +1,19 @@
 //! Combines the head replicas' reports into *findings* on each vault's weakest data, from which the verdict on its
 //! safety is chosen.
 //!
-//! Each replica reports which nodes hold a vault's stripes; its message is called a `Count`. A stripe's *spare* shards
-//! are its reachable shards beyond k. A report is *complete* if it lists every committed stripe that the replica should
-//! know. Otherwise a *silent* node, one that has not answered, may hold stripes that no report lists. The findings then
-//! carry that uncertainty, so that the verdict never reports more redundancy than exists.
+//! `ClusterFacts::of` collects what applies to all vaults, and `findings_by_vault` then combines each vault's reports.
+//! A report, a `Count` message, lists a vault's stripes by the nodes that hold them. It yields each stripe's *spare*
+//! shards, which are its reachable shards beyond k. A report can fall short in two independent ways:
 //!
-//! For example, five nodes are all replicas, and each commit has reached three. So any three complete reports together
-//! list every stripe. With only two, a stripe may be unlisted, and that matters if enough nodes are silent to hold it.
+//! | field of `RatedReport` | if it is false | so the data may be |
+//! |---|---|---|
+//! | `has_all_stripes` | the replica may have missed a commit, or lacks a stripe | less safe than it shows |
+//! | `has_current_holders` | a node that answers may hold shards that are not listed | safer than it shows |
+//!
+//! The first case is the dangerous one, since the verdict must never report more redundancy than exists. For example,
+//! five nodes are all replicas, and each commit has reached three. Any three reports with `has_all_stripes` together
+//! list every stripe. With only two, a stripe may be unlisted. If enough nodes are unreachable to hold all of its
+//! shards, the findings name those nodes, and the verdict cannot say yes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +41,7 @@ pub(super) struct ClusterFacts<'a> {
     pub(crate) stripes: StripeTotals,
     /// Whether more than half of the ring has answered.
     pub(crate) has_majority: bool,
-    /// The members that have not answered.
+    /// The members that have not answered the status request, without those that were declared lost.
     pub(crate) away: Vec<NodeId>,
     /// The nodes whose shards repair is rebuilding.
     pub(crate) being_rebuilt: BTreeSet<NodeId>,
@@ -54,23 +60,30 @@ pub(super) struct ClusterFacts<'a> {
 /// One head replica's report on one vault.
 struct ReplicaReport<'a> {
     status: &'a StatusReply,
-    /// The report on all vaults that the replica tracks.
+    /// The replica's message, which covers all vaults that it tracks.
     count: &'a Count,
-    /// The part of it that is about this vault.
+    /// The part of `count` that is about this vault.
     vault_part: &'a VaultCount,
 }
 
 impl ReplicaReport<'_> {
-    /// Whether no holder knows of a committed stripe that the report lacks, and the replica has missed no commit.
-    fn is_complete(&self) -> bool {
-        self.count.is_whole && !self.count.lags
+    /// Whether the report lists every committed stripe, as far as the replica and the holders can tell.
+    fn has_all_stripes(&self) -> bool {
+        let no_holder_knows_more_stripes = self.count.is_whole;
+        no_holder_knows_more_stripes && !self.may_have_missed_commits()
+    }
+
+    /// Whether the replica is leaving, or has not yet compared its heads with half of the replicas.
+    fn may_have_missed_commits(&self) -> bool {
+        self.count.lags
     }
 }
 
-/// The evaluation of one replica's report, and whether that report is complete.
+/// What one replica's report shows, and how far it can be relied on. The table at the top explains the two flags.
 struct RatedReport {
-    evaluation: Evaluation,
-    is_complete: bool,
+    findings: Findings,
+    has_all_stripes: bool,
+    has_current_holders: bool,
 }
 
 impl<'a> ClusterFacts<'a> {
@@ -109,13 +122,13 @@ impl<'a> ClusterFacts<'a> {
         findings.spare.is_some_and(|spare| spare <= highest_risky_spare)
     }
 
-    /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
+    /// Returns the findings on each vault that is still in use. Passing the `ring` saves building it.
     pub(super) fn findings_by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Include the nodes that the others have voted lost, because nobody has checked what they held.
         let known_node = |id: NodeId| (id_prefix(&id.0), KnownNode { id, status: self.replies.get(&id).copied() });
         let nodes = self.table.members_including_voted_lost().map(known_node).collect();
 
-        // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
+        // Keyed by the prefix of the vault's id, then by replica, so that a replica that repeats a vault counts once.
         let mut reports: BTreeMap<u64, BTreeMap<NodeId, ReplicaReport<'_>>> = BTreeMap::new();
         for (node, status) in &self.replies {
             let Some(count) = &status.count else { continue };
@@ -143,86 +156,96 @@ impl<'a> ClusterFacts<'a> {
     fn combine_reports(&self, vault: VaultId, reports: Vec<ReplicaReport<'_>>, nodes: &Nodes<'_>) -> Findings {
         let replica_count = head_replicas(self.table.members().filter(|record| !record.leaving).count());
         let half_of_replicas = replica_count.div_ceil(2).max(1);
-        let is_coverage_proven = self.is_coverage_proven(&reports, half_of_replicas);
-        // A replica that `lags` may have missed commits.
-        let may_have_missed_commits = !self.has_majority && reports.iter().all(|report| report.count.lags);
+        let is_every_stripe_listed = self.is_every_stripe_listed(&reports, half_of_replicas);
+        let all_may_have_missed_commits =
+            !self.has_majority && reports.iter().all(|report| report.may_have_missed_commits());
 
-        let rate = |report: &ReplicaReport<'_>| RatedReport {
-            evaluation: spare::evaluate(self.table, nodes, report.status, report.count, vault, report.vault_part),
-            is_complete: report.is_complete(),
+        // Find the weakest data among the stripes that the reports list.
+        let rate = |report: &ReplicaReport<'_>| {
+            let Evaluation { findings, has_current_holders } =
+                spare::evaluate(self.table, nodes, report.status, report.count, vault, report.vault_part);
+            RatedReport { findings, has_all_stripes: report.has_all_stripes(), has_current_holders }
         };
         let rated_reports = Vec::from_iter(reports.iter().map(rate));
-        // A report is exact if it is up to date on all nodes that answer.
-        let is_any_exact = rated_reports.iter().any(|report| report.evaluation.is_exact);
-        let mut findings = Findings::worst_of_same_data(select_relevant(rated_reports, half_of_replicas));
-        if is_coverage_proven {
+        let any_has_current_holders = rated_reports.iter().any(|report| report.has_current_holders);
+        let mut findings = Findings::worst_of_same_data(drop_outvoted_reports(rated_reports, half_of_replicas));
+        if is_every_stripe_listed {
             return findings;
         }
 
-        // The reports may omit stripes, whose only holders may be the silent nodes. That is possible if the answering
-        // nodes hold no shards at all, if enough nodes are silent to hold a whole stripe, or if commits were missed.
-        let silent_nodes = self.silent_possible_holders(nodes);
-        let may_hide_stripes =
-            self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || may_have_missed_commits;
-        if !silent_nodes.is_empty() && may_hide_stripes {
-            findings.possible_sole_holders = silent_nodes;
+        // A stripe may be unlisted. Could all of its shards be on unreachable nodes?
+        let unreachable_nodes = self.unreachable_nodes(nodes);
+        let answering_nodes_are_empty = self.stripes.shards == 0;
+        let are_enough_for_a_stripe = unreachable_nodes.len() >= self.min_stripe_width;
+        let may_hide_stripes = answering_nodes_are_empty || are_enough_for_a_stripe || all_may_have_missed_commits;
+        if !unreachable_nodes.is_empty() && may_hide_stripes {
+            findings.possible_sole_holders = unreachable_nodes;
             findings.may_understate_amounts = true;
-        } else {
-            // Unless some report is up to date on all nodes that answer, those may hold unlisted shards too. If a whole
-            // stripe could be unlisted, the verdict waits for the reports to catch up.
-            let unlisted_node_count = silent_nodes.len() + if is_any_exact { 0 } else { self.replies.len() };
-            findings.is_count_pending |= unlisted_node_count >= self.min_stripe_width.min(nodes.len());
+            return findings;
         }
+
+        // The unreachable nodes alone hide no stripe. But if no report has current holders, the answering nodes may
+        // hold unlisted shards too. If all these nodes are enough for a stripe, the verdict waits for newer reports.
+        let unchecked_answering_count = if any_has_current_holders { 0 } else { self.replies.len() };
+        let unchecked_node_count = unreachable_nodes.len() + unchecked_answering_count;
+        findings.is_count_pending |= unchecked_node_count >= self.min_stripe_width.min(nodes.len());
         findings
     }
 
-    /// Whether the `reports` together certainly list every stripe of their vault.
-    fn is_coverage_proven(&self, reports: &[ReplicaReport<'_>], half_of_replicas: usize) -> bool {
-        let complete_count = reports.iter().filter(|report| report.is_complete()).count();
-        let answering_count = reports.iter().filter(|report| !report.status.leaving).count();
-        let lacks_quorum = answering_count < half_of_replicas || !self.has_majority;
-        // Every commit has reached a majority of the replicas, so any half of them list every stripe. While no quorum
-        // answers, nothing new can be committed through these nodes, so one complete report is enough.
-        complete_count >= half_of_replicas || (complete_count > 0 && lacks_quorum)
+    /// Whether the `reports` together count as listing every stripe of their vault.
+    ///
+    /// Normally half of the replicas must have all stripes. Every commit has reached a majority, so it has reached at
+    /// least one replica of any half.
+    ///
+    /// While too few nodes answer for a quorum, one such replica is enough, because the nodes that answer cannot have
+    /// accepted a commit by themselves. This is a known limit (README.md in this folder): in a partition, the other
+    /// side may have committed newer stripes. The missing quorum keeps the verdict at "careful" or worse anyway.
+    fn is_every_stripe_listed(&self, reports: &[ReplicaReport<'_>], half_of_replicas: usize) -> bool {
+        let with_all_stripes = reports.iter().filter(|report| report.has_all_stripes()).count();
+        let answering_replicas = reports.iter().filter(|report| !report.status.leaving).count();
+        let lacks_quorum = answering_replicas < half_of_replicas || !self.has_majority;
+        with_all_stripes >= half_of_replicas || (with_all_stripes > 0 && lacks_quorum)
     }
 
-    /// Returns the nodes that have not answered, and may hold stripes. If the answering nodes hold nothing at all, even
-    /// lost and evicted nodes may have held everything.
-    fn silent_possible_holders(&self, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
-        let mut silent_nodes =
+    /// Returns the nodes that may hold stripes but have not answered: those that are `away` or were voted lost.
+    ///
+    /// If the answering nodes hold nothing at all, every lost or evicted node is added, as it may have held the data.
+    fn unreachable_nodes(&self, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
+        let mut unreachable_nodes =
             BTreeSet::from_iter(nodes.values().filter(|node| node.status.is_none()).map(|node| node.id));
         if self.stripes.shards == 0 {
             let was_removed =
                 |node: &NodeId| matches!(self.table.status(node), Some(MemberStatus::Lost | MemberStatus::Evicted));
-            silent_nodes.extend(self.table.records().map(|record| record.node()).filter(was_removed));
+            unreachable_nodes.extend(self.table.records().map(|record| record.node()).filter(was_removed));
         }
-        silent_nodes
+        unreachable_nodes
     }
 }
 
-/// Returns the findings of the reports that should decide the verdict.
+/// Returns the findings of all reports that are not outvoted.
 ///
-/// A report that is not up to date may show fewer spare shards than there are. It is left out if half of the replicas
-/// have better reports that are complete. For example, if three of five replicas show 2 spare shards, an outdated
-/// report of 0 raises no alarm.
-fn select_relevant(mut reports: Vec<RatedReport>, half_of_replicas: usize) -> Vec<Findings> {
+/// A report without current holders may show fewer spare shards than there are. It is outvoted if half of the replicas
+/// have all stripes and show a better result. For example, if three of five replicas show 2 spare shards, an outdated
+/// report of 0 raises no alarm. A report that proves some data unreadable is never outvoted.
+fn drop_outvoted_reports(mut reports: Vec<RatedReport>, half_of_replicas: usize) -> Vec<Findings> {
     // Go from the best report to the worst.
     reports.sort_by_key(|report| {
-        let findings = &report.evaluation.findings;
+        let findings = &report.findings;
         (findings.is_count_pending, Reverse(findings.spare.unwrap_or(i64::MAX)))
     });
-    let mut better_complete_count = 0;
-    let mut relevant = Vec::new();
-    for RatedReport { evaluation, is_complete } in reports {
-        let is_certain = evaluation.is_exact || evaluation.findings.unreadable.is_some();
-        if is_certain || better_complete_count < half_of_replicas {
-            relevant.push(evaluation.findings);
+    let mut better_votes = 0;
+    let mut kept = Vec::new();
+    for RatedReport { findings, has_all_stripes, has_current_holders } in reports {
+        let may_be_too_pessimistic = !has_current_holders && findings.unreadable.is_none();
+        let is_outvoted = may_be_too_pessimistic && better_votes >= half_of_replicas;
+        if !is_outvoted {
+            kept.push(findings);
         }
-        if is_complete {
-            better_complete_count += 1;
+        if has_all_stripes {
+            better_votes += 1;
         }
     }
-    relevant
+    kept
 }
 
 /// Returns the fewest shards of any stripe that the nodes or the caller know, or else those of the default scheme.

@@ -36,7 +36,7 @@ pub(super) struct Evaluation {
     /// The vault's weakest and unreadable data, with the nodes that it depends on.
     pub(crate) findings: Findings,
     /// Whether the report includes all shards on the nodes that answer. Otherwise there may be more spare shards.
-    pub(crate) is_exact: bool,
+    pub(crate) has_current_holders: bool,
 }
 
 /// Whether a node that answers still has the shards of `vault` that it last listed to the reporting replica.
@@ -179,5 +179,5 @@ pub(super) fn evaluate(
     findings
         .critical_zones
         .extend(vital_nodes.filter_map(|node| Some(table.record(&node.id)?.cert.zone().to_string())));
-    Evaluation { findings, is_exact: sources.uncertain.is_empty() }
+    Evaluation { findings, has_current_holders: sources.uncertain.is_empty() }
 }

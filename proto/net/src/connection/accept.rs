@@ -139,9 +139,9 @@ async fn accept(
 ) {
     let address = incoming.remote_address();
     match timeout(context.limits.hello_timeout, handshake(&context, incoming)).await {
-        Ok(Ok(greeted)) => {
+        Ok(Ok(admitted)) => {
             context.stats.lock().accepted += 1;
-            context.admit(greeted, Direction::Incoming, Box::new((connection_permit, ip_permit)));
+            context.admit(admitted, Direction::Incoming, Box::new((connection_permit, ip_permit)));
         }
         failed => {
             context.stats.lock().rejected += 1;

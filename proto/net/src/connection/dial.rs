@@ -188,7 +188,8 @@ async fn race_addresses(
     }
     attempts.extend(traversal::through_rendezvous_nodes(context, peer.key, hints, relaying));
 
-    // Neighbours are the other nodes to which this endpoint has links. They cannot help with a peer on this machine.
+    // Also try through the *neighbours*, the nodes to which this endpoint has links already. They cannot help with a
+    // peer on this machine.
     let is_remote = peer.key != context.key && hints.addresses.iter().any(|address| !address.ip().is_loopback());
     let neighbour_attempt = traversal::through_neighbours(context, peer.key, hints, relaying);
     let mut best_error = None;
@@ -206,7 +207,8 @@ async fn race_addresses(
         Ok(Some(connection)) => Ok(connection),
         Ok(None) => Err(best_error.unwrap_or_else(|| unreachable("it has no address".into()))),
         Err(_timed_out) => Err(match best_error {
-            // An actual answer says more than the timeout. Behind NAT any error does, as the addresses always time out.
+            // An error from a peer that answered says more than the timeout. For a peer behind NAT, any error says
+            // more, because its direct addresses always time out.
             Some(error) if informativeness(&error) > 0 || hints.is_behind_nat => error,
             _ => unreachable(format!("no answer from {addresses:?} within {dial_timeout:?}")),
         }),

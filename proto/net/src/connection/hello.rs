@@ -31,7 +31,12 @@ const MAX_SOFTWARE_CHARS: usize = 64;
 const OUTDATED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Combines a connection with what the peer's Hello has established.
-fn greeted(connection: &Connection, key: PublicKey, role: PeerRole, hello: &wire::Hello) -> AdmittedConnection {
+fn admitted_connection(
+    connection: &Connection,
+    key: PublicKey,
+    role: PeerRole,
+    hello: &wire::Hello,
+) -> AdmittedConnection {
     let peer = Caller { key, role, address: address_of(connection) };
     AdmittedConnection { connection: connection.clone(), peer, peer_reads_timestamps: hello.reads_stamps }
 }
@@ -116,7 +121,7 @@ pub(super) async fn send_hello(
         refuse(connection, &error);
         CallError::Unaccepted(error)
     })?;
-    Ok(greeted(connection, key, role, &hello))
+    Ok(admitted_connection(connection, key, role, &hello))
 }
 
 /// Runs the accepting side of the exchange. A peer that is refused gets the reason, and the connection is closed.
@@ -127,7 +132,7 @@ pub(super) async fn receive_hello(
 ) -> Result<AdmittedConnection, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let outcome = match read_hello(&mut recv).await {
-        Ok(hello) => check_peer(gate, key, &hello).map(|role| greeted(connection, key, role, &hello)),
+        Ok(hello) => check_peer(gate, key, &hello).map(|role| admitted_connection(connection, key, role, &hello)),
         Err(FrameError::Bad(reason)) => Err(wire::Error::new(wire::Code::BadRequest, reason)),
         Err(FrameError::Gone(reason)) => return Err(reason),
     };
@@ -138,7 +143,7 @@ pub(super) async fn receive_hello(
     let (_, frame) = frame::encode(&wire::Reply { kind: Some(kind) }, Vec::new())?;
     frame::write(&mut send, frame).await.map_err(|error| error.to_string())?;
     match outcome {
-        Ok(greeted) => Ok(greeted),
+        Ok(admitted) => Ok(admitted),
         Err(error) => {
             // Closing discards undelivered data, so wait until the peer has received the error.
             let _ = timeout(CLOSE_TIMEOUT, send.stopped()).await;

@@ -49,7 +49,7 @@ struct Dial {
     started_at: Instant,
     /// The peer is online but behind NAT, so the dial goes through a rendezvous node and takes longer.
     needs_rendezvous: bool,
-    /// The addresses that it tries; `None` once `take_address_change` has reported others.
+    /// The addresses that it tries. `take_address_change` clears them, so that it allows only one extra dial.
     addresses: Option<Vec<SocketAddr>>,
     /// Delivers the result to all waiting callers.
     result_sender: watch::Sender<DialResult>,
@@ -120,9 +120,8 @@ impl Pool {
         PoolDecision::Dial(receiver)
     }
 
-    /// Returns whether `peer` has an address that the running dial does not try. The caller then tries that address in
-    /// an extra dial, which the pool does not track. To allow only one such dial, this returns true at most once per
-    /// dial.
+    /// Returns whether `peer` has an address that the running dial does not try. The caller then starts an extra dial,
+    /// which the pool does not track. This returns true at most once for each running dial.
     pub(crate) fn take_address_change(&mut self, peer: &Peer) -> bool {
         let dial = self.peers.get_mut(&peer.key).and_then(|entry| entry.dial.as_mut());
         let lacks_an_address =
@@ -161,9 +160,11 @@ impl Pool {
         active_links.filter(|link| link.claim_direct_attempt_if_due(now)).map(|link| link.peer.key).collect()
     }
 
-    /// How long `key` has left a dial or call unanswered, beyond normal round trips. It also pings a connected peer
-    /// that has been quiet. The result is zero while no peer is connected: the fault may be local, and there is no
-    /// round-trip time to compare with.
+    /// Returns how long the peer `key` has left a ping or a dial unanswered, beyond the time that those normally take.
+    /// Pings a connected peer that has been quiet.
+    ///
+    /// A dial is judged by the round-trip times of the other links. Without any link the result is zero, since the
+    /// fault may then be local.
     pub(crate) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
         if let Some(link) = self.active_link(key) {
             return link.ping_and_measure_silence();
@@ -245,7 +246,7 @@ impl Pool {
         self.peers.values().flat_map(|entry| &entry.links).filter(|link| link.is_open())
     }
 
-    /// Closes idle and spare connections that this side dialled, and drops peers with no state left.
+    /// Closes idle and spare links that this side dialled, and drops peers with no state left.
     pub(crate) fn remove_expired(&mut self, limits: &EndpointLimits, now: Instant) {
         let own_key = self.own_key;
         self.peers.retain(|_, entry| {
@@ -268,7 +269,7 @@ impl Pool {
         });
     }
 
-    /// Closes the outgoing connection that has been idle longest, to make room for another.
+    /// Closes the outgoing link that has been idle longest, to make room for another.
     pub(crate) fn close_unused(&mut self, now: Instant) {
         let links = self.peers.values().flat_map(|entry| &entry.links);
         let unused = links.filter(|link| link.is_outgoing && link.is_open()).max_by_key(|link| link.idle_time(now));
@@ -278,8 +279,10 @@ impl Pool {
     }
 }
 
-/// The open link to use: the newest. Between two made at about the same time, a direct one wins, then the one that the
-/// lower key dialled. Both sides therefore agree after a simultaneous dial.
+/// Returns the open link that calls use, which is normally the newest. `links` has the oldest first.
+///
+/// If both sides have dialled at about the same time, they must agree on one link. Then a direct link wins over a
+/// relayed one, and otherwise the link that the lower key has dialled.
 fn preferred_link(own_key: PublicKey, links: &[Arc<Link>]) -> Option<&Arc<Link>> {
     links.iter().filter(|link| link.is_open()).reduce(|old, new| {
         let simultaneous = new.established_at.saturating_duration_since(old.established_at) < SIMULTANEOUS_DIAL_WINDOW;

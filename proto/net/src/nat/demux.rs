@@ -24,9 +24,11 @@ use tokio::time::{Instant, sleep_until};
 use super::relay::Relay;
 use super::routes::{Hop, Routes, canonical, is_virtual};
 
-/// The tags: a packet to a relay, a packet from a relay, and a knock.
+/// The tag of a packet on its way to a relay.
 const FORWARD: u8 = 1;
+/// The tag to which the relay changes `FORWARD` when it passes the packet on.
 const DELIVER: u8 = 2;
+/// The tag of a knock.
 const KNOCK: u8 = 3;
 
 /// Length of the header, in bytes.
@@ -159,8 +161,8 @@ struct DemuxSocket {
 }
 
 impl DemuxSocket {
-    /// Handles the tagged packets of a batch, and moves QUIC's own to the front of `buffer`. Returns their total
-    /// length.
+    /// Handles the tagged packets of a batch, and moves QUIC's own packets to the front of `buffer`. Returns the total
+    /// length of QUIC's packets.
     fn demultiplex(&self, buffer: &mut [u8], from: SocketAddr, stride: usize) -> usize {
         let mut at = 0;
         let mut quic_len = 0;
@@ -170,6 +172,7 @@ impl DemuxSocket {
             let header = packets().next().and_then(read_header);
             let len: usize = packets().take_while(|packet| read_header(packet) == header).map(<[u8]>::len).sum();
             match header {
+                // Packets without a header are QUIC's own. They must move only if a tagged packet has left a gap.
                 None if quic_len == at => quic_len += len,
                 None => {
                     buffer.copy_within(at..at + len, quic_len);
@@ -220,6 +223,7 @@ impl AsyncUdpSocket for DemuxSocket {
         let Some((relay, circuit)) = self.demux.routes.lock().route_of(canonical(transmit.destination)) else {
             return Ok(());
         };
+        // Put a header before each packet, and send the batch to the circuit's relay.
         let stride = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         let mut tagged = Vec::with_capacity(transmit.contents.len() + MAX_SEGMENTS * HEADER_LEN);
         for packet in transmit.contents.chunks(stride) {
@@ -235,6 +239,7 @@ impl AsyncUdpSocket for DemuxSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        // First hand over the relayed packets that an earlier call has set aside.
         if let Some((meta, stripped)) = self.delivered.lock().pop_front() {
             // They fit, because they arrived in a buffer of this size.
             buffers[0][..meta.len].copy_from_slice(&stripped);
@@ -244,7 +249,7 @@ impl AsyncUdpSocket for DemuxSocket {
         let count = ready!(self.socket.poll_recv(cx, buffers, metas))?;
         for (buffer, meta) in buffers.iter_mut().zip(metas).take(count) {
             let from = canonical(meta.addr);
-            // Drop real packets that claim to come from a virtual address.
+            // Leave only QUIC's own packets in the buffer. Drop all if they claim to come from a virtual address.
             meta.len =
                 if is_virtual(from) { 0 } else { self.demultiplex(&mut buffer[..meta.len], from, meta.stride.max(1)) };
         }

@@ -1,9 +1,12 @@
 //! The relay's scheduler: decides which packets this node forwards for peers that cannot connect directly, and when. It
 //! does no I/O, and cannot decrypt the packets.
 //!
-//! A *circuit* joins two peers, and each of its two directions is a *lane*. Within the relay's bandwidth budget,
-//! packets pass at once. Beyond it they wait in short per-lane queues that are served round robin, so a sender sees a
-//! slow link rather than a lossy one. A low rate on each lane, enough for gossip and heads, is exempt from the budget.
+//! A *circuit* joins two peers, and each of its two directions is a *lane*. An arriving packet goes one of three ways:
+//!
+//! 1. It passes at once if the relay is within its bandwidth budget.
+//! 2. It also passes at once if its lane is nearly idle. That low rate, enough for gossip and heads, is *exempt*.
+//! 3. Otherwise it waits in its lane's short queue, and is dropped only if that is full. The queues are served round
+//!    robin, so a sender sees a slow link rather than a lossy one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -31,8 +34,9 @@ const LANE_EXEMPTION: BucketSize = BucketSize { per_second: 2000, burst: 16_000 
 /// The exempt bytes of all lanes together.
 const TOTAL_EXEMPTION: BucketSize = BucketSize { per_second: 64_000, burst: 512_000 };
 
-/// Waiting lanes share this much queueing time, but each may queue at least a few packets.
+/// The queues together hold what the budget sends in this time. The lanes with queued packets get equal parts.
 const QUEUE_TIME: Duration = Duration::from_millis(200);
+/// The bytes that each lane may queue in any case.
 const MIN_LANE_QUEUE: usize = 4 * LARGEST_PACKET as usize;
 
 /// Most bytes that wait in all lanes together.
@@ -49,11 +53,14 @@ pub(crate) fn billed_party(caller: &Caller) -> [u8; 32] {
 /// The direction towards one end of a circuit.
 #[derive(Debug)]
 struct Lane {
+    /// The peer that receives this lane's packets.
     end: Caller,
     /// The address of that end, and the local IP address from which to send to it.
     hop: Hop,
+    /// Enforces `LANE_EXEMPTION`.
     exemption: TokenBucket,
     queue: VecDeque<Vec<u8>>,
+    /// The bytes in `queue`.
     queued: usize,
     /// The deficit counter: bytes that the lane may still send in this round.
     deficit: usize,
@@ -71,7 +78,9 @@ struct Circuit {
 /// The circuits that this process relays, with their queues.
 #[derive(Debug)]
 pub(crate) struct Relay {
+    /// The bandwidth budget; `None` if this node relays for nobody.
     budget: Option<RateLimiter>,
+    /// Enforces `TOTAL_EXEMPTION`.
     exemption: TokenBucket,
     circuits: BTreeMap<u64, Circuit>,
     /// The lanes with queued packets in round-robin order, each as its circuit's number and its index there.
@@ -110,13 +119,13 @@ impl Relay {
             known.last_used = now;
             return Ok(*number);
         }
-        let of_party = self
+        let openers_circuit_count = self
             .circuits
             .values()
             .filter(|circuit| billed_party(&circuit.lanes[0].end) == billed_party(&ends[0].0))
             .count();
         if self.circuits.len() >= MAX_CIRCUITS
-            || of_party >= MAX_CIRCUITS_PER_PARTY
+            || openers_circuit_count >= MAX_CIRCUITS_PER_PARTY
             || self.circuits.contains_key(&new_number)
         {
             return Err(wire::Error::new(Code::Overloaded, "this node relays too many connections"));
@@ -151,6 +160,7 @@ impl Relay {
         circuit.last_used = now;
         circuit.has_carried_traffic = true;
 
+        // Pass the packets at once if possible. They must not overtake queued ones.
         let is_in_budget = self.active_lanes.is_empty() && budget.busy_until(now).is_none();
         if is_in_budget {
             budget.reserve(packets.len(), now);
@@ -163,6 +173,8 @@ impl Relay {
             self.bytes += packets.len() as u64;
             return Some(lane.hop);
         }
+
+        // Queue them, and drop those that do not fit.
         let queue_limit = (budget.bytes_in(QUEUE_TIME) as usize / self.active_lanes.len().max(1)).max(MIN_LANE_QUEUE);
         for packet in packets.chunks(stride) {
             if lane.queued + packet.len() > queue_limit || self.total_queued + packet.len() > MAX_QUEUED_BYTES {
@@ -187,7 +199,11 @@ impl Relay {
         Some(self.budget.as_ref()?.busy_until(now).unwrap_or(now))
     }
 
-    /// Dequeues the next packet that is due, by deficit round robin (Shreedhar and Varghese, 1996).
+    /// Dequeues the next packet, or returns `None` if the queues are empty or the budget is used up for now.
+    ///
+    /// The lanes take turns by deficit round robin (Shreedhar and Varghese, 1996). The first lane sends for as long as
+    /// its `deficit` covers its next packet. Then it gets 1,200 more bytes, and goes to the back. So all lanes send
+    /// equally many bytes, whatever the size of their packets.
     pub(crate) fn next(&mut self, now: Instant) -> Option<(Hop, Vec<u8>)> {
         let budget = self.budget.as_ref().filter(|budget| budget.busy_until(now).is_none())?;
         loop {

@@ -37,7 +37,7 @@ pub(crate) fn parse_address(reported: &str) -> Option<SocketAddr> {
 /// Returns whether a peer at `reporter` may direct packets to `target`. A peer on the Internet must not point into the
 /// LAN, and only a peer on loopback may point to loopback.
 pub(crate) fn may_redirect(reporter: SocketAddr, target: SocketAddr) -> bool {
-    // These pairs sort as Internet, then LAN, then loopback.
+    // The pairs sort as Internet (false, false), LAN (true, false), loopback (true, true).
     let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
     nearness(target) <= nearness(reporter)
 }

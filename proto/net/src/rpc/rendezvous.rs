@@ -98,13 +98,15 @@ pub(crate) async fn introduce(
         .filter(|target| matches!(target.peer.role, PeerRole::Node(_)));
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
-    // A hop has an end's address, and the local IP address from which the relay must send to it.
+    // Open a circuit between the dialler and the target. A `Hop` says how the relay's packets reach one of them.
     let ends = [link, &target].map(|end| (end.current_peer(), end.hop()));
     let new_circuit = context.random_token();
     let [dialler_address, target_address] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
     let opened = context.demux.relay.lock().open(ends, new_circuit, Instant::now());
     // Circuit 0 means that no relay is offered.
     let circuit = opened.clone().unwrap_or(0);
+
+    // Have the target knock at the dialler's address, and tell the dialler the target's address.
     let summon = request::Kind::Summon(wire::Summon { address: dialler_address, token: request.token, circuit });
     match exchange::call_over_link(context, target, summon, CALL_TIMEOUT).await {
         Ok(_) => {
@@ -125,7 +127,8 @@ pub(crate) fn summon(
     let address =
         parse_address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
     let relay = link.hop();
-    if summon.circuit != 0 && context.demux.routes.lock().add(relay, summon.circuit, Instant::now()).is_none() {
+    let is_relay_offered = summon.circuit != 0;
+    if is_relay_offered && context.demux.routes.lock().add(relay, summon.circuit, Instant::now()).is_none() {
         return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
     }
     let demux = context.demux.clone();

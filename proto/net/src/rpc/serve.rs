@@ -3,6 +3,9 @@
 //!
 //! Each request needs a *slot*, which limits their number, and large requests and responses also take from a *budget*
 //! of bytes. Before each request, the `Gate` checks that the caller has not been revoked.
+//!
+//! The calls nest in this order: `accept_requests` spawns `serve_stream` for each request. That gets the response from
+//! `read_and_dispatch`, and sends it.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -30,11 +33,12 @@ use crate::{PeerRole, ServiceResponse};
 
 /// Spawns the tasks that serve `link` until it closes.
 pub(crate) fn start(context: &Arc<EndpointContext>, link: &Arc<Link>) {
-    tokio::spawn(requests(context.clone(), link.clone()));
-    tokio::spawn(datagrams(context.clone(), link.clone()));
+    tokio::spawn(accept_requests(context.clone(), link.clone()));
+    tokio::spawn(receive_datagrams(context.clone(), link.clone()));
 }
 
-async fn requests(context: Arc<EndpointContext>, link: Arc<Link>) {
+/// Spawns a task for each request until the link closes, and then removes the link from the pool.
+async fn accept_requests(context: Arc<EndpointContext>, link: Arc<Link>) {
     let reason = loop {
         let (send, recv) = match link.connection.accept_bi().await {
             Ok(stream) => stream,
@@ -42,16 +46,18 @@ async fn requests(context: Arc<EndpointContext>, link: Arc<Link>) {
         };
         // Accept no further stream while this one waits for a slot. QUIC's limits then hold the peer back.
         let slot = context.acquire_request_slot(&link).await;
-        tokio::spawn(answer(context.clone(), link.clone(), send, recv, slot, context.count_as_running()));
+        tokio::spawn(serve_stream(context.clone(), link.clone(), send, recv, slot, context.count_as_running()));
     };
     tracing::debug!(peer = ?link.peer.key, %reason, "connection ended");
     context.pool().remove(&link);
+    // A peer that is stopping will no longer relay for this endpoint either.
     if matches!(reason, quinn::ConnectionError::ApplicationClosed(close) if close.error_code == close_code::STOPPING) {
         context.close_relayed_by(link.hop().address);
     }
 }
 
-async fn datagrams(context: Arc<EndpointContext>, link: Arc<Link>) {
+/// Passes timestamps to congestion control, and the other datagrams to the service, until the link closes.
+async fn receive_datagrams(context: Arc<EndpointContext>, link: Arc<Link>) {
     while let Ok(data) = link.connection.read_datagram().await {
         if let Some(stamp) = congestion::timestamps::decode(&data) {
             congestion::record_timestamp(&link.connection, Instant::now().into_std(), stamp);
@@ -99,7 +105,7 @@ impl From<FrameError> for ServeError {
 
 /// Serves the request on one stream, and sends the response or an error. `slot` is `None` if no request slot became
 /// free in time.
-async fn answer(
+async fn serve_stream(
     context: Arc<EndpointContext>,
     link: Arc<Link>,
     mut send: SendStream,
@@ -110,10 +116,10 @@ async fn answer(
     let _busy = link.mark_busy();
     context.stats.lock().requests += 1;
     let served = match &slot {
-        Some(_) => serve(&context, &link, &mut recv).await,
+        Some(_) => read_and_dispatch(&context, &link, &mut recv).await,
         None => Err(overloaded("requests").into()),
     };
-    let (answer, _budget) = match served {
+    let (answer, _response_permits) = match served {
         Ok(served) => served,
         Err(ServeError::Reject(error)) => {
             context.stats.lock().request_errors += 1;
@@ -171,7 +177,7 @@ fn overloaded(what: &str) -> wire::Error {
 
 /// Reads a request and dispatches it. Also returns the permits taken from the response budget, which the caller holds
 /// until the response is sent.
-async fn serve(
+async fn read_and_dispatch(
     context: &Arc<EndpointContext>,
     link: &Link,
     recv: &mut RecvStream,
@@ -184,9 +190,9 @@ async fn serve(
     let too_slow = || wire::Error::new(Code::BadRequest, "the request comes too slowly");
     let head = timeout(BASE_FRAME_TIMEOUT, frame::read_header(recv, limit)).await.map_err(|_| too_slow())??;
 
-    // Held until the service has answered.
-    let _budget = if head.message + head.payload > SMALL_REQUEST {
-        // Check before the request takes budget, and again once it has arrived, which may take minutes.
+    // Reserve memory for a large request before reading its body. The permits are held until the service has answered.
+    let _request_permits = if head.message + head.payload > SMALL_REQUEST {
+        // A revoked caller must not take budget. The check is repeated below, since the body may take minutes.
         context.gate.still_admitted(&link.peer)?;
         let bytes = head.payload.saturating_add(head.message.saturating_mul(DECODED_FACTOR));
         let taken = context.request_budget.take(&link.peer_limits.request_bytes, bytes).await;
@@ -221,11 +227,12 @@ async fn serve(
         None => return Err(wire::Error::new(Code::BadRequest, "a request of a kind that is not known here").into()),
     };
 
-    let budget = match service.answer_bytes(&request) {
+    // Reserve memory for the response's payload, and call the service.
+    let response_permits = match service.answer_bytes(&request) {
         0 => None,
         bytes => {
-            // A person is waiting for what a device reads, so it may compete with other traffic. That does not apply
-            // through a relay, whose owner's uplink would suffer.
+            // A person is waiting for what a device reads, so its link stops yielding to other traffic. A relayed link
+            // keeps yielding, to spare the uplink of the relay's owner.
             if matches!(link.peer.role, PeerRole::Device(_)) && !link.peer.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
@@ -233,7 +240,7 @@ async fn serve(
             Some(taken.ok_or_else(|| overloaded("bytes of answers"))?)
         }
     };
-    Ok((call_service(context, link, request, payload).await?, budget))
+    Ok((call_service(context, link, request, payload).await?, response_permits))
 }
 
 /// Calls the service, and turns a timeout or a panic into an error.

@@ -37,8 +37,8 @@ impl MemberLimits<'_> {
     }
 
     /// Returns the limits in the long run, under the scheme and the reserve of `decision`. A reserve lowers all shares.
-    /// For example, two nodes keep a third of their space free for a third copy, so earning 90 GB gives a share of 60
-    /// GB.
+    /// For example, two nodes keep a third of their space free for a third copy, so earning 90 GB gives a share of
+    /// 60 GB.
     pub(super) fn long_term(&self, decision: SchemeDecision) -> Vec<f64> {
         self.limits_at(Horizon::LongTerm, decision)
     }

@@ -99,9 +99,9 @@ impl CapacityModel {
     pub fn preview(&self, changes: &[ClusterChange]) -> ChangePreview {
         let mut after = self.clone();
         let moved_bytes = after.apply(changes);
-        let later_scheme = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
-        let fuller_scheme = scheme_with_more_data(self, changes);
-        let late_scheme = scheme_with_late_successor(self, changes).filter(|scheme| *scheme != after.scheme());
+        let scheme_if_improved = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
+        let scheme_if_grown = scheme_with_more_data(self, changes);
+        let scheme_if_late = scheme_with_late_successor(self, changes).filter(|scheme| *scheme != after.scheme());
         let stored_data_fits_on = |model: &Self| {
             shards_fit(
                 model.ring_nodes().map(|(disk, _)| disk.shard_capacity()),
@@ -111,9 +111,9 @@ impl CapacityModel {
         };
         ChangePreview {
             scheme: after.scheme().to_string(),
-            scheme_if_conditions_improve: later_scheme.map(|scheme| scheme.to_string()),
-            scheme_if_more_data: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
-            scheme_if_successor_is_late: late_scheme.map(|scheme| scheme.to_string()),
+            scheme_if_conditions_improve: scheme_if_improved.map(|scheme| scheme.to_string()),
+            scheme_if_more_data: (scheme_if_grown != after.scheme()).then(|| scheme_if_grown.to_string()),
+            scheme_if_successor_is_late: scheme_if_late.map(|scheme| scheme.to_string()),
             tolerated_failures: after.scheme().m(),
             tolerated_failures_before: self.scheme().m(),
             members: compare_capacities(self, &after),

@@ -22,8 +22,8 @@ pub fn awaits_successor(table: &MemberTable, now_ms: u64) -> bool {
     let nodes = table.records().map(SignedRecord::node);
     gone_nodes.extend(nodes.filter(|node| table.evicted_at_ms(node).is_some_and(is_recent)));
 
-    // A member's nodes share a zone, so any other node in that zone counts as a successor, unless it came earlier and
-    // is off the ring too.
+    // A member's nodes share a zone. So any other node in that zone counts as a successor if it is still a member, or
+    // if it joined later than the node that is gone.
     let has_successor = |gone: &SignedRecord| {
         let mut candidates = table.records().filter(|record| record.cert.zone() == gone.cert.zone());
         candidates.any(|record| {

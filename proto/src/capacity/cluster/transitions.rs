@@ -52,8 +52,10 @@ impl CapacityModel {
         }
     }
 
-    /// Returns the scheme of a cluster whose votes do not decide. A new cluster's first votes are for this scheme, and
-    /// later ones never give up parity, so it must leave a spare node already.
+    /// Returns the scheme of a cluster whose votes do not decide, which is normally the planner's best.
+    ///
+    /// In a new cluster the scheme must also leave a spare node. The first votes will be for this scheme, and later
+    /// votes never give up parity, so they could not make it narrower.
     fn scheme_without_votes(&self) -> Scheme {
         let planner = self.planner();
         let best = planner.best_scoring_scheme();
@@ -61,8 +63,8 @@ impl CapacityModel {
         if needs_spare_node { planner.founding_scheme() } else { best }
     }
 
-    /// Whether automatic changes must leave a spare node. They need not while any voter runs 0.6, so that all votes
-    /// agree.
+    /// Whether automatic changes must leave a spare node. Release 0.6 lacks that rule. While any voter runs it, all
+    /// nodes ignore the rule, so that their votes agree.
     fn follows_spare_rule(&self) -> bool {
         self.nodes.values().all(|node| node.is_excluded_from_vote || !node.ignores_spare_rule)
     }
@@ -70,8 +72,8 @@ impl CapacityModel {
     /// Makes the decision refer to the current ring, and remembers the old one as the previous decision. If the current
     /// ring is the previous one again, because a lost node has returned, the previous decision comes back instead.
     fn restore_decision_of_returning_ring(&mut self) {
-        // `adjusted_to_ring` has this rule for a vote, so wrap the model's decisions in a vote. It does not read the
-        // choice number. `ring_hash` is still that of the old ring, and `hash_of_ring` computes the current one.
+        // `SchemeVote::adjusted_to_ring` implements this rule, so wrap the decisions in a vote, whose `choice_number`
+        // is unused here. `self.ring_hash` is still the old ring's, and `hash_of_ring` computes the current ring's.
         let current = RingDecision { decision: self.decision, ring_hash: self.ring_hash };
         let old_vote = SchemeVote { current, previous: self.previous_decision, choice_number: 0 };
         let vote = old_vote.adjusted_to_ring(self.hash_of_ring(), self.voters().count());
@@ -104,7 +106,7 @@ impl CapacityModel {
             // A decision that is made from a scheme alone has no reserve.
             self.decision = scheme.into();
         }
-        // The reserve of two nodes is left only if no better scheme was adopted.
+        // Adopting a scheme has cleared the reserve. If it is still set, a third node has joined, but 1+1 stays.
         let stays_at_two_copies = self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThreeCopies;
         if self.is_usage_known && stays_at_two_copies {
             // Repair still adds a third copy to the older stripes. Keep space for it, unless a member would then be

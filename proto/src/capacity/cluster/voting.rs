@@ -22,8 +22,8 @@ use crate::stripe::Scheme;
 /// one node hardly changes the result.
 pub const VOTERS_LIMIT: usize = 32;
 
-/// A cluster's only node so far stops keeping space for three copies once this many sixteenths (19 %) of its disk are
-/// in use. Its member is then close to the share that this reserve leaves, which is a third of 80 %, or 27 %.
+/// The founder's node, while it is alone, keeps space for only two copies once this many sixteenths (19 %) of its disk
+/// are in use. The reserve for three copies would soon stop its backups: it leaves a share of 80 % / 3 = 27 %.
 const SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES: u8 = 3;
 
 /// Why a person may not choose a scheme for the cluster.
@@ -45,12 +45,11 @@ pub(crate) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 impl SchemeVote {
     /// Translates this vote to the ring with `ring_hash`, which has `vetted_count` vetted nodes.
     ///
-    /// If the vote remembers a decision for that ring, the first of these rules that applies decides:
+    /// Normally the current decision carries over to the new ring, and is remembered as the old ring's. If the vote
+    /// already remembers a decision for the new ring, there are two exceptions:
     ///
-    /// 1. If that decision tolerates as many failures on the vetted nodes as the current one, it comes back.
-    /// 2. If it has as much parity, it only needs more vetted nodes. It stays remembered, and the current one stays.
-    ///
-    /// Otherwise the current decision stays, and is also remembered for the old ring if the ring has changed.
+    /// 1. The remembered decision tolerates at least as many failures on the vetted nodes. It comes back.
+    /// 2. It has at least as much parity, but needs more vetted nodes. It stays remembered, to come back later.
     pub(crate) fn adjusted_to_ring(self, ring_hash: u64, vetted_count: usize) -> Self {
         let carried_over = RingDecision { ring_hash, ..self.current };
         let has_ring_changed = self.current.ring_hash != ring_hash;
@@ -167,16 +166,16 @@ impl CapacityModel {
         if is_too_large_to_vote {
             return None;
         }
-        let previous_vote = self.counted_vote(table, &node);
+        let last_vote = self.counted_vote(table, &node);
         let mut decision = self.decision;
         if self.has_only_had_one_node {
-            decision.reserve = founder_reserve(decision.reserve, previous_vote, record.used_sixteenths);
+            decision.reserve = founder_reserve(decision.reserve, last_vote, record.used_sixteenths);
         }
 
         // The decision for the previous ring comes from the node's own last vote. If it came from the median vote, one
         // stolen node could invent a history.
-        let mut previous = previous_vote.and_then(|vote| vote.previous);
-        let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
+        let mut previous = last_vote.and_then(|vote| vote.previous);
+        let has_scheme_changed = last_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
         if has_scheme_changed {
             // The new scheme supersedes a decision that was waiting to come back on this very ring.
             previous = previous.filter(|previous| previous.ring_hash != self.ring_hash);
@@ -189,16 +188,17 @@ impl CapacityModel {
     }
 }
 
-/// Returns the reserve that a cluster's only node so far votes for, if this many sixteenths of its disk are in use.
-/// `previous_vote` is that node's own last vote. A node that has no reserve, or that stored data before its first vote,
-/// keeps the whole disk.
+/// Returns the reserve that the founder's node votes for while it is alone. `last_vote` is its own last vote.
+///
+/// The node keeps no reserve if it stored data before its first vote, or if it has voted and no reserve is in force.
+/// Otherwise it keeps space for three copies, or for two once its disk is too full for three.
 fn founder_reserve(
     current_reserve: CapacityReserve,
-    previous_vote: Option<SchemeVote>,
+    last_vote: Option<SchemeVote>,
     used_sixteenths: u8,
 ) -> CapacityReserve {
     let keeps_whole_disk =
-        if previous_vote.is_some() { current_reserve == CapacityReserve::None } else { used_sixteenths > 0 };
+        if last_vote.is_some() { current_reserve == CapacityReserve::None } else { used_sixteenths > 0 };
     if keeps_whole_disk {
         CapacityReserve::None
     } else if used_sixteenths < SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES {

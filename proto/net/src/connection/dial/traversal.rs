@@ -121,8 +121,9 @@ async fn connect_via_rendezvous(
     let route = RendezvousRoute { context, peer_key, rendezvous_key: rendezvous.key };
     // The peer repeats this random number in its knock, which matches the knock to this dial.
     let token = context.random_token();
-    // Start the dial here, if one is needed, so that `connect` only joins it. A dial that `connect` starts could
-    // go through further rendezvous nodes, and so recurse forever.
+
+    // Connect to the rendezvous node. `connect` alone might dial it through further rendezvous nodes, and so recurse
+    // forever. So first start a dial that cannot recurse, which `connect` then joins.
     preconnect_rendezvous_node(context, rendezvous);
     let deadline = Instant::now() + context.limits.dial_timeout;
     let link = connect(context, rendezvous, deadline).await.map_err(|error| route.error(&error.to_string()))?.link;
@@ -132,13 +133,14 @@ async fn connect_via_rendezvous(
     let introduction = route.request_introduction(&link, token).await?;
     let reported_address = parse_address(&introduction.address).ok_or_else(|| route.error("it names no address"))?;
 
+    // Punch the hole: dial the reported address, unless a rendezvous node on the Internet points into this LAN.
     let mut punch_attempts = Vec::new();
-    // The hop is where the link's packets go. A rendezvous node on the Internet must not make this endpoint send
-    // packets into its LAN.
-    if may_redirect(link.hop().address, reported_address) {
+    let rendezvous_address = link.hop().address;
+    if may_redirect(rendezvous_address, reported_address) {
         punch_attempts.push(attempt(context, Some(peer_key), reported_address).boxed());
     }
-    // If the peer's router uses a different port for each destination, the knock reveals the right one.
+    // Also dial the address from which the knock comes. It differs if the peer's router uses a different port for each
+    // destination.
     punch_attempts.push(Box::pin(async {
         match knock.await.ok() {
             Some(knock_address) if knock_address != reported_address => {
@@ -148,6 +150,7 @@ async fn connect_via_rendezvous(
         }
     }));
 
+    // Race the punched connections against the relay, which starts later.
     tokio::select! {
         biased;
         Ok((connection, _unfinished)) = select_ok(punch_attempts) => Ok(connection),

@@ -4,9 +4,12 @@
 //! A *round* lasts about one RTT. Its lowest RTT, minus the path's minimum, is the queueing delay.
 //!
 //! Only a queue on the outgoing path counts, because sending less cannot shorten one on the return path. The peer's
-//! timestamps (see `timestamps`) give the return path's one-way delay. That delay includes the unknown offset between
-//! the clocks, so it is an `f64` and may be negative. The offset cancels when its minimum is subtracted, which leaves
-//! the queueing delay on the return path.
+//! timestamps (see `timestamps`) give the return path's one-way delay, plus the unknown offset between the clocks. So
+//! that figure is an `f64`, and may be negative. Subtracting its minimum cancels the offset, and leaves the queueing
+//! delay on the return path.
+//!
+//! For example, the minimum RTT is 20 ms, and a round measures 50 ms. If the return delay is 25 ms above its minimum,
+//! the outgoing path has a queueing delay of 50 - 20 - 25 = 5 ms.
 
 use std::time::{Duration, Instant};
 
@@ -79,7 +82,7 @@ pub(crate) struct PathEstimator {
     shrunk_at: Instant,
     /// Start of the current round. It ends when a packet sent in it is first acknowledged.
     round_start: Option<Instant>,
-    /// The lowest RTT in the current round, and the number of samples.
+    /// The lowest RTT in the current round, without the queue on the return path, and the number of samples.
     round_rtt: Duration,
     round_samples: u32,
     previous_round_rtt: Duration,
@@ -105,8 +108,7 @@ impl PathEstimator {
         }
     }
 
-    /// Records an acknowledgement, and returns whether it ends a round. `sent_at` is its `newest_sent_at`, which the
-    /// caller has found to be set.
+    /// Records an acknowledgement whose newest packet was sent at `sent_at`. Returns whether it ends a round.
     pub(crate) fn on_ack(&mut self, now: Instant, sent_at: Instant, ack: Ack) -> bool {
         let measured_rtt = now.saturating_duration_since(sent_at);
         self.update_minimums(now, measured_rtt, ack.return_delay.minimum);
@@ -210,8 +212,8 @@ impl PathEstimator {
         self.round_samples < JITTER_SAMPLES && (MIN_TARGET_DELAY..MAX_JITTER).contains(&delay)
     }
 
-    /// Returns the queueing delay on the outgoing path. The previous round's counts until the current one can be
-    /// trusted.
+    /// Returns the queueing delay on the outgoing path. It comes from the previous round until the current round has
+    /// enough samples.
     pub(crate) fn queue_delay(&self) -> Duration {
         let is_trusted = self.round_samples >= MIN_SAMPLES && !self.may_be_jitter();
         let rtt = if is_trusted { self.round_rtt } else { self.previous_round_rtt };

@@ -66,6 +66,8 @@ impl UplinkHandle {
     pub(crate) fn is_paused(&self, now: Instant, round_trip: Duration) -> bool {
         let age = self.age(now);
         let pause_start = Duration::from_secs(age.as_secs() / PAUSE_INTERVAL_SECS * PAUSE_INTERVAL_SECS);
-        !pause_start.is_zero() && age - pause_start < round_trip.saturating_mul(2).clamp(MIN_PAUSE, MAX_PAUSE)
+        let pause_length = round_trip.saturating_mul(2).clamp(MIN_PAUSE, MAX_PAUSE);
+        // The first pause comes after one whole interval, not at the start.
+        !pause_start.is_zero() && age - pause_start < pause_length
     }
 }
