@@ -1,6 +1,8 @@
 //! The command line of `potluck`. It parses the arguments, runs one command against the engine, prints the result and
 //! sets the exit code. All decisions about data are left to the engine.
 //!
+//! `parse_and_run` sets the process up as the table in `Command::properties` says, and `run` dispatches the command.
+//!
 //! To add a command, give it a variant in `Command`, a row in `Command::properties`, an arm in `run`, and a group in
 //! `help`.
 
@@ -192,8 +194,8 @@ struct CommandProperties {
     on_signal: SignalHandling,
     threads: ThreadProfile,
     logging: Logging,
-    /// Whether the command takes `--from`, which reads the vault from local folders. Commands that write do not,
-    /// because those folders would hide from them what the cluster has lost.
+    /// Whether the command takes `--from`, which reads the vault from local folders. Commands that write refuse the
+    /// flag: data that the cluster has lost would seem to be stored as long as such a folder has it.
     accepts_from: bool,
     /// Whether the command can take hours and then ends by itself. The computer is kept awake meanwhile.
     is_long_job: bool,
@@ -206,8 +208,8 @@ enum SignalHandling {
     Cancel(&'static str),
     /// The command handles the signal itself, or lets it end the process.
     Own,
-    /// Like `Own`, but a signal is the regular way to stop the command. The agent stops its workers in this way, and
-    /// reads their exit codes.
+    /// Like `Own`, but a signal is the regular way to stop the command, so the process ends with its own exit code and
+    /// does not re-raise the signal. The agent stops its workers in this way, and reads their exit codes.
     Service,
 }
 
@@ -401,9 +403,10 @@ fn parse_and_run() -> std::process::ExitCode {
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
     drop(awake);
-    // Re-raise a caught signal, unless it was the regular way to stop a service.
+    // Re-raise a caught signal (`CommandEnd::Job`), unless it was the regular way to stop a service.
+    let is_service = properties.on_signal == SignalHandling::Service;
     die_if_caught(match code {
-        _ if properties.on_signal != SignalHandling::Service => CommandEnd::Job,
+        _ if !is_service => CommandEnd::Job,
         ExitCode::Interrupted => CommandEnd::Job,
         ExitCode::Success => CommandEnd::ServiceStopped,
         _ => CommandEnd::ServiceFailed,
@@ -465,17 +468,17 @@ impl Arguments {
     }
 }
 
-/// Runs `command`. `root` holds the options that were given before its name.
-async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
+/// Runs `command`. `leading_options` are those that were given before its name.
+async fn run(command: Command, leading_options: CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
     let properties = command.properties();
-    let options = properties.options.with_defaults(&root);
+    let options = properties.options.with_defaults(&leading_options);
     anyhow::ensure!(
         options.sources.is_empty() || properties.accepts_from,
         failure::UsageError(FROM_NOT_ACCEPTED.into())
     );
 
     let context = || CommandContext::new(options.clone(), screen);
-    let brief = || context().map(CommandContext::for_small_transfers);
+    let small_transfer_context = || context().map(CommandContext::for_small_transfers);
     let work = async {
         match command {
             Command::Join(args) => setup::join(&context()?, args).await,
@@ -490,8 +493,8 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Manpages { folder } => {
                 help::write_man_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
             }
-            Command::Status(args) => status::status(&brief()?, &args).await,
-            Command::Gaps(args) => gaps::gaps(&brief()?, args).await,
+            Command::Status(args) => status::status(&small_transfer_context()?, &args).await,
+            Command::Gaps(args) => gaps::gaps(&small_transfer_context()?, args).await,
             Command::Open(args) => open::open(&context()?, &args),
             Command::Pause(args) => agent::pause(&context()?, args.time.0),
             Command::Resume(_) => agent::pause(&context()?, std::time::Duration::ZERO),
@@ -502,7 +505,7 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Backup(args) => {
                 backups::backup::backup(&context()?, args).await.map(|outcome| outcome.step_result.code)
             }
-            Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
+            Command::Snapshots(args) => backups::snapshots::snapshots(&small_transfer_context()?, args).await,
             Command::Restore(args) => backups::restore::restore(&context()?, args).await,
             Command::Copy(args) => maintenance::copy::copy(&context()?, args).await,
             Command::Dump(args) => backups::dump::dump(&context()?, args).await,
@@ -510,21 +513,22 @@ async fn run(command: Command, root: CommonOptions, screen: &Screen) -> anyhow::
             Command::Forget(args) => backups::snapshots::forget(&context()?, args).await,
             Command::Prune(args) => maintenance::prune::prune(&context()?, args).await,
             Command::Undelete(args) => backups::undelete::undelete(&context()?, args).await,
-            Command::Tag(args) => backups::snapshots::tag(&brief()?, args).await,
+            Command::Tag(args) => backups::snapshots::tag(&small_transfer_context()?, args).await,
             Command::Diff(args) => backups::snapshots::diff(&context()?, args).await,
             Command::Check(args) => maintenance::check::check(&context()?, args).await,
             Command::Put(args) => files::put::put(&context()?, args).await,
             Command::Get(args) => files::get::get(&context()?, args).await,
             Command::Cat(args) => files::get::cat(&context()?, args).await,
             Command::Stat(args) => files::list::stat(&context()?, args).await,
-            Command::Cp(args) => files::change::cp(&brief()?, args).await,
-            Command::Mv(args) => files::change::mv(&brief()?, args).await,
-            Command::Rm(args) => files::change::rm(&brief()?, args).await,
+            Command::Cp(args) => files::change::cp(&small_transfer_context()?, args).await,
+            Command::Mv(args) => files::change::mv(&small_transfer_context()?, args).await,
+            Command::Rm(args) => files::change::rm(&small_transfer_context()?, args).await,
             Command::Mount(args) => mount::mount(args, &options, screen).await,
             Command::Umount(args) => mount::umount(&context()?, args).await,
             Command::Serve(args) => Box::pin(serve::run(&context()?, args)).await,
             Command::Cluster(args) => cluster::run(&context()?, args).await,
-            Command::Ls(args) => files::list::ls(&if args.recursive { context() } else { brief() }?, args).await,
+            Command::Ls(args) if args.recursive => files::list::ls(&context()?, args).await,
+            Command::Ls(args) => files::list::ls(&small_transfer_context()?, args).await,
             Command::Stats(_) => maintenance::prune::stats(&context()?).await,
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),

@@ -155,7 +155,7 @@ impl<'a> CommandContext<'a> {
         Ok(session)
     }
 
-    /// Warns if the cluster's operator has ended the vault.
+    /// Warns if the cluster's operator has ended the vault, which makes it read-only until the nodes delete it.
     pub(super) fn warn_if_ended(&self, session: &Session) {
         if let Some(ended) = session.ended() {
             let until = human::date(ended.kept_until_ms());
@@ -262,7 +262,8 @@ impl<'a> CommandContext<'a> {
         readable_snapshots(session, state, self.screen).await
     }
 
-    /// Prints a hint if a command reads the live files and the vault has only snapshots.
+    /// Prints a hint if a command reads the live files (those that `put` or a mount stores outside any snapshot), and
+    /// the vault has only snapshots.
     pub(super) async fn hint_at_snapshots(
         &self,
         session: &Session,

@@ -120,6 +120,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
         scheme.m()
     ))?;
 
+    // Start the cluster, create a vault and store the files.
     let meter = ProgressMeter::items(screen, "cluster", NODES as u64);
     nodes.found_and_join(&meter).await?;
     drop(meter);
@@ -157,7 +158,8 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
     narrator.holdings(nodes, &census, &victims)?;
     narrator.verdict(&nodes.await_verdict(scheme.m()).await?)?;
 
-    let original = census.clone();
+    // Kill as many nodes as the scheme tolerates, and read everything back before repair has finished.
+    let original_census = census.clone();
     let repaired_before = nodes.repaired_bytes();
     let kill_time = Instant::now();
     nodes.kill(&victims).await?;
@@ -166,6 +168,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
     narrator.verdict(&nodes.await_verdict(awaited_tolerance).await?)?;
     let (first_read, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut narrator, screen).await?;
 
+    // Wait for repair to rebuild the lost shards.
     let verified_bytes = await_repair(nodes, &mut census, screen).await?;
     let repair_time = kill_time.elapsed();
     let repaired = nodes.repaired_bytes().saturating_sub(repaired_before);
@@ -182,7 +185,9 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
     )?;
     narrator.verdict(&nodes.await_verdict(scheme.m()).await?)?;
 
-    let second_victim_count = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
+    // Kill a second group, so that reading depends on the rebuilt shards.
+    let second_victim_count =
+        kill_second_group(nodes, &original_census, &census, &sheet, scheme, &mut narrator, screen).await?;
     let (last_read, state) =
         read_back(nodes, &environment, &sheet, LAST_CLIENT, &stored, &mut narrator, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
@@ -194,7 +199,7 @@ async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Scre
         scheme,
         files: stored.files(),
         bytes: stored.bytes(),
-        shard_bytes: original.bytes(),
+        shard_bytes: original_census.bytes(),
         put_time,
         reads: [first_read, last_read],
         repair_time,
@@ -255,7 +260,7 @@ async fn await_repair(nodes: &DemoCluster, census: &mut ShardCensus, screen: &Sc
 }
 
 /// Kills more of the original holders, so that reads need rebuilt shards. Returns how many nodes were killed.
-async fn second_loss(
+async fn kill_second_group(
     nodes: &mut DemoCluster,
     original: &ShardCensus,
     census: &ShardCensus,
@@ -278,11 +283,11 @@ async fn second_loss(
         &format!(
             "{} too, all original holders: {} of {} stripes can now be read only with rebuilt shards",
             names(nodes, &second.nodes),
-            second.forced,
+            second.stripes_needing_rebuilt_shards,
             census.stripe_count()
         ),
     )?;
-    if second.forced == 0 {
+    if second.stripes_needing_rebuilt_shards == 0 {
         screen.warn("no choice of nodes makes reads need rebuilt shards with these stripes: store more to see that");
     }
     Ok(second.nodes.len())

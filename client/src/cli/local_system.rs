@@ -30,7 +30,8 @@ fn find_default_node<'a>(context: &'a CommandContext<'_>) -> Result<LocalNode<'a
 
 /// Starts the local node if no service manager does. A failure only causes a warning.
 pub(super) fn resume_node(context: &CommandContext<'_>) {
-    // Check for an enabled agent, because leaving the cluster disables it but may keep the node's data directory.
+    // The node must stay stopped after `potluck leave`, which may keep its data directory. Leaving disables the agent,
+    // so start the node only if some vault's agent is enabled.
     let is_enabled =
         |vault| AgentSettings::read(&vault).is_ok_and(|settings| settings.is_some_and(|settings| settings.enabled));
     let vault_names = context.home.vaults().unwrap_or_default();

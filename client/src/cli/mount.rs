@@ -101,6 +101,7 @@ pub(super) async fn mount(args: Mount, common_options: &CommonOptions, screen: &
         return start_mount(context, mountpoint, &mount_options).await;
     }
 
+    // Only `--status` and `--flush` get here.
     if mount_options != MountOptions::default() {
         return Err(UsageError("--status and --flush mount nothing: leave out the options for mounting".into()).into());
     }
@@ -112,7 +113,8 @@ pub(super) async fn mount(args: Mount, common_options: &CommonOptions, screen: &
     }
 }
 
-/// Mounts the vault in this process. With `--daemon`, it instead starts a background process, which gets here too.
+/// Mounts the vault in this process, or with `--daemon` starts a background process that does. That process runs the
+/// same command line, and takes the first branch.
 async fn start_mount(
     context: CommandContext<'_>,
     mountpoint: &Path,
@@ -164,6 +166,7 @@ async fn serve(
         log: None,
     };
     let mut reporter = MountReporter::new(screen, mountpoint);
+    // The callback cannot return an error, so a failure to print is kept until the mount has ended.
     let mut announce_result = Ok(());
     let on_event = |event| match event {
         MountEvent::Mounted if daemon::is_daemon() => {
@@ -182,6 +185,7 @@ async fn serve(
 
 fn why_session_cannot_write(session: &Session) -> Option<&'static str> {
     if session.ended().is_some() {
+        // The cluster's operator has ended the vault, which makes it read-only.
         Some("the vault has ended")
     } else if session.require_change_right().is_err() {
         Some("this device may not change the present files")

@@ -28,8 +28,13 @@ use crate::system::migrate::ensure_no_legacy_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
 ///
-/// The choice is stored in two flags: `AgentSettings::thin` is set for `On`, and `UserChoices::forbids_retention` for
-/// `Off`. The latter forbids applying the retention policy, so that every backup is kept.
+/// The choice is stored in two flags:
+///
+/// | choice      | `AgentSettings::thin` | `UserChoices::forbids_retention` |
+/// |-------------|-----------------------|----------------------------------|
+/// | `On`        | true                  | false                            |
+/// | `Off`       | false                 | true                             |
+/// | `Elsewhere` | false                 | false                            |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thinning {
     /// This computer does.
@@ -121,7 +126,8 @@ fn save(context: &CommandContext<'_>, vault: &VaultFolder, settings: &AgentSetti
 
 /// Runs `potluck agent set`: saves the settings that the flags change, and prints all settings.
 pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()> {
-    if context.options.limit_upload.or(context.options.limit_download).is_some() {
+    let has_speed_flag = context.options.limit_upload.is_some() || context.options.limit_download.is_some();
+    if has_speed_flag {
         return Err(
             UsageError("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
         );
@@ -153,7 +159,7 @@ pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()>
     } else {
         save(context, &vault, &new)?;
     }
-    // Record an explicit "off" even if retention was already off by default.
+    // Save the second flag of `Thinning` even if the settings are unchanged: `Off` and `Elsewhere` differ only in it.
     if let Some(thinning) = args.thin {
         UserChoices::change(&vault, |choices| choices.forbids_retention = thinning == Thinning::Off)?;
     }
@@ -216,7 +222,8 @@ fn describe_retention(vault: &VaultFolder, settings: &AgentSettings) -> anyhow::
         };
         return Ok(format!("everything{exception}. {condition}: {rule}"));
     }
-    Ok(if vault.needs_passphrase()? == Some(true) {
+    let key_needs_passphrase = vault.needs_passphrase()? == Some(true);
+    Ok(if key_needs_passphrase {
         "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
     } else if can_prune {
         rule
@@ -246,7 +253,9 @@ pub(crate) async fn notify(context: &CommandContext<'_>, args: Notify) -> anyhow
                 // Desktop notifications are on by default even without a desktop, so their failure is no error if
                 // another channel exists.
                 let is_default_desktop = *channel == NotificationChannel::Desktop && args.desktop.is_none();
-                if !is_default_desktop || channels.len() == 1 {
+                let has_other_channel = channels.len() > 1;
+                let is_harmless = is_default_desktop && has_other_channel;
+                if !is_harmless {
                     code = ExitCode::Fault;
                 }
                 screen.warn(format!(

@@ -1,7 +1,7 @@
 //! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
 //!
 //! Each step is recorded in the agent's journal, from which the next run is scheduled. During the run, a `RunTracker`
-//! (`report`) collects the steps' results and decides which step may begin; its outcome is then copied to the journal.
+//! collects the steps' results and decides which step may begin; its outcome is then copied to the journal.
 //! *Maintenance* applies retention, prunes and checks. The *ping* is a request to a monitoring service, which raises an
 //! alarm if no ping arrives.
 
@@ -48,6 +48,7 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     journal.begin(started_ms);
     journal.write(&vault)?;
 
+    // The nightly profile has the backup's folders and options.
     let folders_gone_on_purpose = &[];
     let profile_run = ProfileRun {
         context,
@@ -56,14 +57,14 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
         retry_timeout: Duration::ZERO,
         disk_gone: folders_gone_on_purpose,
     };
-    let mut report = profile_run.run().await;
-    let is_maintenance_due = plan_maintenance(&vault, &mut report);
-    report.record_outcome(&mut journal, clock());
-    add_backup_details(&mut journal, &report, profile_path);
+    let mut tracker = profile_run.run().await;
+    let is_maintenance_due = try_begin_maintenance(&vault, &mut tracker);
+    tracker.record_outcome(&mut journal, clock());
+    add_backup_details(&mut journal, &tracker, profile_path);
     journal.write(&vault)?;
-    ping(context, &vault, &settings, report.outcome()).await;
+    ping(context, &vault, &settings, tracker.outcome()).await;
     if is_maintenance_due {
-        run_and_record_maintenance(context, &vault, &settings, &report, journal, started_ms).await?;
+        run_and_record_maintenance(context, &vault, &settings, &tracker, journal, started_ms).await?;
     }
     Ok(())
 }
@@ -73,7 +74,7 @@ async fn run_and_record_maintenance(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
     settings: &AgentSettings,
-    report: &RunTracker,
+    tracker: &RunTracker,
     mut journal: AgentJournal,
     started_ms: u64,
 ) -> anyhow::Result<()> {
@@ -83,7 +84,7 @@ async fn run_and_record_maintenance(
     let result = tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Interrupted),
-        result = run_maintenance(context, settings, report, &mut journal, started_ms) => result.map(|()| ExitCode::Success),
+        result = run_maintenance(context, settings, tracker, &mut journal, started_ms) => result.map(|()| ExitCode::Success),
     };
     if let Err(why) = &result {
         let has_succeeded = false;
@@ -103,30 +104,32 @@ fn warn_if_disk_access_is_denied(screen: &Screen) {
     }
 }
 
-/// Returns whether maintenance is due after the backup, and records that decision in `report`.
+/// Returns whether maintenance is due after the backup, and records that decision in `tracker`.
 ///
-/// Maintenance is skipped if another computer has replaced this one, or the user has switched backups off. `try_begin`
-/// also skips it if every key needs a passphrase, if a recovery is pending, or if an earlier step was interrupted, has
-/// found damage, or could not reach enough nodes.
-fn plan_maintenance(vault: &VaultFolder, report: &mut RunTracker) -> bool {
+/// Maintenance is skipped if:
+///
+/// - another computer has replaced this one, or the user has switched backups off;
+/// - every key needs a passphrase, or a recovery is pending;
+/// - an earlier step was interrupted, has found damage, or could not reach enough nodes.
+fn try_begin_maintenance(vault: &VaultFolder, tracker: &mut RunTracker) -> bool {
     // The agent has no usable key if every key of this vault needs a passphrase.
     let lacks_key = lacks_key(vault);
     let was_replaced = ComputerLineage::of(vault).retired.is_some();
     // Switching backups off removes both the selected folders and the agent's key.
-    let has_no_folders = report.is_idle;
+    let has_no_folders = tracker.is_idle;
     let is_switched_off = has_no_folders && lacks_key;
     let has_work = !was_replaced && !is_switched_off;
     let facts = StepFacts { has_work, lacks_key, is_recovering: Recovery::is_pending(vault) };
-    report.try_begin(StepKind::Maintenance, facts).is_ok()
+    tracker.try_begin(StepKind::Maintenance, facts).is_ok()
 }
 
 /// Adds the backup's hints for the user to the journal: links whose targets are not backed up, and what to do about a
 /// folder that is missing.
-fn add_backup_details(journal: &mut AgentJournal, report: &RunTracker, profile_path: &Path) {
-    let links = report.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link);
+fn add_backup_details(journal: &mut AgentJournal, tracker: &RunTracker, profile_path: &Path) {
+    let links = tracker.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link);
     journal.add_details(links.take(MAX_LISTED_LINKS).map(gaps::format_gap));
     // A partial run has made a snapshot, but a folder or a disk was missing.
-    if report.outcome() == RunOutcome::Partial {
+    if tracker.outcome() == RunOutcome::Partial {
         let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(profile_path));
         journal.add_details([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
     }
@@ -169,7 +172,7 @@ async fn ping(context: &CommandContext<'_>, vault: &VaultFolder, settings: &Agen
 async fn run_maintenance(
     context: &CommandContext<'_>,
     settings: &AgentSettings,
-    report: &RunTracker,
+    tracker: &RunTracker,
     journal: &mut AgentJournal,
     started_ms: u64,
 ) -> Result<(), SessionError> {
@@ -183,12 +186,12 @@ async fn run_maintenance(
     let retention = applies_retention.then_some(retention_rules);
     let maintenance = AutoMaintenance {
         session: &session,
-        new_snapshots: &report.snapshot_ids,
+        new_snapshots: &tracker.snapshot_ids,
         started_ms,
         retention,
         observer: context.screen,
     };
-    let messages = maintenance.run_after(report.outcome().is_good(), &mut journal.maintenance).await;
+    let messages = maintenance.run_after(tracker.outcome().is_good(), &mut journal.maintenance).await;
     journal.add_details(messages);
     session.close().await;
     Ok(())

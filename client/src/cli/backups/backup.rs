@@ -41,11 +41,13 @@ struct StopHandle {
 
 /// Runs a backup, and handles signals meanwhile.
 ///
-/// At a signal the backup stops reading, and commits an incomplete snapshot. If the uplink is too slow for that, or a
-/// second signal arrives, it is aborted. The next backup then finds the uploaded stripes through the catalog.
+/// At a signal the backup stops reading, and commits an incomplete snapshot. The backup is aborted instead if it has
+/// not begun to read, if the commit takes longer than `--stop-timeout`, or if a second signal arrives. The next backup
+/// then finds the uploaded stripes through the catalog.
 pub(crate) async fn backup(context: &CommandContext<'_>, args: BackupArgs) -> anyhow::Result<BackupOutcome> {
     let handle = OnceLock::<StopHandle>::new();
     let timeout = args.stop_timeout();
+    // This future completes when the backup must be aborted.
     let abort = async {
         // `signalled` installs the signal handler. Yield first, so that the backup reads its `--files-from` lists
         // before that: reading them can block, and meanwhile Ctrl-C must still end the process.

@@ -48,22 +48,24 @@ pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow
     let session = context.open().await?;
     let state = context.read_state(&session).await?;
     let filter = find.filter.filter();
-    // `unlisted` holds the parts of the trees that cannot be read.
-    let (mut found, mut unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
+    let (mut found, mut unreadable_parts) =
+        task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
     // If plain names match nothing, search for them as substrings. Not with `--json`: a script may rely on whole names.
-    let may_try_substrings =
-        !context.screen.json && find.patterns.iter().all(|it| !it.contains(['*', '?', '[', '/', '\\', '!']));
+    let are_plain_names = find.patterns.iter().all(|pattern| !pattern.contains(['*', '?', '[', '/', '\\', '!']));
+    let may_try_substrings = are_plain_names && !context.screen.json;
     if found.is_empty() && may_try_substrings {
         let substrings = Vec::from_iter(find.patterns.iter().map(|part| format!("*{part}*")));
-        patterns = Patterns::new(Pattern::arguments(&substrings), &[], true)?;
-        (found, unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
+        let ignore_case = true;
+        patterns = Patterns::new(Pattern::arguments(&substrings), &[], ignore_case)?;
+        (found, unreadable_parts) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
     }
     if found.is_empty() && may_try_substrings {
         context.screen.remark("no matches: no name has that in it")?;
     } else {
         print_matches(context, &found)?;
     }
-    if found.is_empty() && !may_try_substrings && !find.ignore_case && !crate::os::names::IGNORES_CASE {
+    let has_ignored_case = may_try_substrings || find.ignore_case || crate::os::names::IGNORES_CASE;
+    if found.is_empty() && !has_ignored_case {
         context.screen.remark("capitals count too: with -i, '*.jpg' also finds CAT.JPG")?;
     }
     if !found.is_empty() {
@@ -72,11 +74,8 @@ pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow
     if found.len() == MAX_MATCHES {
         context.screen.warn(format!("only the first {MAX_MATCHES} are shown: a narrower pattern shows all"));
     }
-    let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() {
-        ExitCode::Missing
-    } else {
-        ExitCode::Success
-    });
+    let match_code = if found.is_empty() { ExitCode::Missing } else { ExitCode::Success };
+    let code = warn_of_unlisted(context.screen, &unreadable_parts).max(match_code);
     session.close().await;
     Ok(code)
 }

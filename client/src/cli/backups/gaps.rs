@@ -59,8 +59,7 @@ pub(crate) struct GapsArgs {
 
 /// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
 fn stored_path(typed_path: &Path) -> String {
-    // The second form, with resolved links, is not used: only the parent is resolved below.
-    let [absolute_path, _] = absolute(&expanded(typed_path.into()));
+    let [absolute_path, _fully_resolved_path] = absolute(&expanded(typed_path.into()));
     let real_parent = absolute_path.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
     let resolved = match (real_parent, absolute_path.file_name()) {
         (Some(parent), Some(name)) => parent.join(name),
@@ -77,8 +76,11 @@ pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result
         .context(SAVE_FAILED)
 }
 
-/// Runs `potluck gaps`: saves the choices among the arguments. It then lists the gaps, unless there were choices and
-/// none of them was `--accept`.
+/// Runs `potluck gaps`:
+///
+/// - without a flag, lists the gaps;
+/// - with `--accept`, saves all choices and then lists the gaps;
+/// - with only other flags, saves and prints the choices, without reading the backups.
 pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.vault_folder()?;
@@ -140,8 +142,8 @@ fn list_gaps(screen: &Screen, vault: &VaultFolder, mut backups: ComputerBackups)
     Ok(backups.gaps.open().count() as u64)
 }
 
-/// Accepts the gaps at or below `path`. Of a gap at a folder above `path`, it accepts only `path`. Fails if no gap
-/// matches.
+/// Accepts the gaps at or below `path`. If a gap is at a folder above `path`, only `path` is accepted, and the rest of
+/// that folder stays open. Fails if no gap matches.
 fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path: String) -> anyhow::Result<()> {
     let matching_gaps = Vec::from_iter(backups.gaps.all().iter().filter(|gap| gap.touches(&path)));
     anyhow::ensure!(
@@ -159,12 +161,14 @@ fn accept(screen: &Screen, vault: &VaultFolder, backups: &ComputerBackups, path:
     });
     UserChoices::change(vault, |choices| choices.accepted_gaps.extend(accepted_gaps)).context(SAVE_FAILED)?;
 
+    // One gap can stand for several paths in a folder. Accepting it accepts the whole folder.
     let summarizes_folder = |gap: &Gap| gap.count > 1;
     for folder in matching_gaps.iter().filter(|gap| summarizes_folder(gap) && is_at_or_below_path(gap)) {
         let name = human::name(folder.path.as_bytes());
         let kind = folder.kind.name();
         screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
     }
+    // Gaps of these kinds have made the last run fail, and accepting them does not change its recorded result.
     let has_failed_run = matching_gaps
         .iter()
         .any(|gap| matches!(gap.kind, GapKind::DiskMissing | GapKind::DiskReplaced | GapKind::OutOfSpace));
@@ -258,8 +262,8 @@ fn print_gaps(screen: &Screen, backups: &ComputerBackups, choices: &UserChoices)
         return backups.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let has_no_open_gap = backups.gaps.open().next().is_none();
-    // A backup accepts some gaps by itself, and `to_notify_once` returns those as open. List them like open gaps, until
-    // the user has accepted them too.
+    // Also list the gaps that a backup has accepted by itself, until the user accepts them too. `to_notify_once`
+    // returns those gaps marked as open.
     let unconfirmed_gaps = choices.mark_accepted_gaps(&backups.gaps.to_notify_once());
     let listed_gaps = Vec::from_iter(backups.gaps.open().chain(unconfirmed_gaps.open()));
     for group in listed_gaps.chunk_by(|left, right| left.kind == right.kind) {

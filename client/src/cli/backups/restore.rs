@@ -194,14 +194,15 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
         Selection::new(&chosen.snapshot, entries).filter(&source.reader, patterns, are_include_patterns).await?;
     let RestoredFiles { stats, folder, has_whole_paths, start_time } =
         restore_selection(context, &source, &args, &selection, destination).await?;
+
     warn_of_patterns(screen, &selection.patterns().warnings());
     let gaps = warn_of_gaps(context, &source, &requested_paths).await;
     if args.snapshot == "latest" {
         warn_of_other_backups(screen, &source.candidates, chosen, &args.paths);
     }
-    let has_selected_any_file = stats.has_matched_any;
-    let has_matched_nothing = !has_selected_any_file && stats.left_out == 0 && !selection.patterns().is_empty();
-    if has_matched_nothing {
+    let has_patterns = !selection.patterns().is_empty();
+    let has_found_any_file = stats.has_matched_any || stats.left_out > 0;
+    if has_patterns && !has_found_any_file {
         let text =
             format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short_id(&chosen.id));
         return Err(NotFoundError(text).into());
@@ -220,6 +221,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
 struct RestoredFiles {
     stats: RestoreStats,
     folder: PathBuf,
+    /// Whether the files have kept their whole paths below `folder`, with no prefix stripped.
     has_whole_paths: bool,
     start_time: Instant,
 }
@@ -481,7 +483,8 @@ async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, 
 /// Returns the one Windows drive or share to which all these keys belong.
 fn common_drive(keys: &[Bytes]) -> Result<PathBuf, UsageError> {
     let mut drives = keys.iter().map(|key| names::local(key)?.ancestors().last().map(PathBuf::from));
-    let common_drive = drives.next().filter(|first| drives.all(|drive| drive == *first)).flatten();
+    let first_drive = drives.next().flatten();
+    let common_drive = if drives.all(|drive| drive == first_drive) { first_drive } else { None };
     common_drive.ok_or(UsageError(
         "'--target /' needs files from one drive of Windows: name a path on one, or another target".into(),
     ))

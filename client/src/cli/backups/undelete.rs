@@ -43,7 +43,7 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
     let screen = context.screen;
     if let Some(ms) = undelete.since {
         let revert = if undelete.revert { Revert::Always } else { Revert::AfterMassRewrite };
-        return since(screen, session, ms, revert).await;
+        return undo_deletions_since(screen, session, ms, revert).await;
     }
     let state = context.read_state(&session).await?;
     let lookup = session.maintenance().forgotten(&state);
@@ -75,12 +75,18 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
 }
 
 /// Runs `undelete --since`.
-async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert) -> anyhow::Result<ExitCode> {
+async fn undo_deletions_since(
+    screen: &Screen,
+    session: Session,
+    since_ms: u64,
+    revert: Revert,
+) -> anyhow::Result<ExitCode> {
     let undo = Box::pin(undelete_since(&session, since_ms, revert));
     let undone = waiting(screen, "the vault's history", undo).await?;
     if screen.json {
         screen.object(&json!(undone))?;
     }
+    // `state_ms` is the time of the earlier state from which the files were brought back.
     if undone.state_ms > since_ms {
         screen.warn(format!("the vault's history begins only at {}", human::date(undone.state_ms)));
     }
@@ -89,8 +95,8 @@ async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert)
     print_undo_result(screen, &undone)
 }
 
-/// An *erase* removes a path from all backups, and excludes it from the nightly one. This ends that exclusion for each
-/// erase that has been undone. After a failure, the next nightly run tries again.
+/// Lets the nightly backup include a path again if its erase has been undone. (`forget --erase` removes a path from all
+/// backups, and excludes it from the nightly one.) After a failure, the next nightly run tries again.
 pub(crate) async fn resume_backup_of_unerased_paths(screen: &Screen, session: &Session) {
     match Box::pin(exclusions::end_exclusions_of_undone(session)).await {
         Ok(sentences) => {

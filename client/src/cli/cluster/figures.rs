@@ -9,7 +9,8 @@ use potluck_proto::verdict::confirmed_absences_ms;
 /// Since when nodes have been away, in milliseconds since 1970.
 pub(super) type AwaySince = BTreeMap<NodeId, u64>;
 
-/// Returns since when each silent node has been away, if most of the others agree on it. They need about two minutes.
+/// Returns since when each node that has not replied has been away. A node is included only once most of the other
+/// nodes agree that it is away, which takes about two minutes.
 pub(super) fn away_since_ms(reports: &NodeReports, now_ms: u64) -> AwaySince {
     let mut absences_ms = confirmed_absences_ms(reports.replies().map(|(_, status)| status));
     for (node, _) in reports.replies() {

@@ -91,8 +91,12 @@ struct PlannedNodes {
     default: Scheme,
 }
 
-/// Returns the nodes of `--disks`, or the cluster's own, or identical hypothetical ones if
-/// `--nodes` or `--online` is given.
+/// Returns the nodes to plan for. The first case that applies decides:
+///
+/// 1. `--disks`: nodes with those disks;
+/// 2. `--nodes`: that many identical nodes;
+/// 3. `--online`: identical nodes, as many as the cluster has;
+/// 4. otherwise the cluster's real nodes.
 async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow::Result<PlannedNodes> {
     let identical_nodes = |nodes| {
         let planner = SchemePlanner::for_identical_nodes(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
@@ -122,7 +126,7 @@ async fn planned_nodes(context: &CommandContext<'_>, plan: &PlanArgs) -> anyhow:
 pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow::Result<ExitCode> {
     let PlannedNodes { nodes, planner, default } = planned_nodes(context, &plan).await?;
     let uptime = plan.online.unwrap_or(planner.uptime());
-    // Identical hypothetical nodes have no capacity.
+    // Disk sizes are known for `--disks` and for the real cluster, but not for identical hypothetical nodes.
     let has_disk_sizes = plan.disks.is_some() || (plan.nodes.is_none() && plan.online.is_none());
     let capacity = |scheme| has_disk_sizes.then(|| planner.capacity(scheme));
     context.screen.remark(format!(
@@ -131,6 +135,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         overhead(default),
         human::percent(planner.estimate(default).availability)
     ))?;
+    // A spare node is one onto which repair can rebuild the shards of a lost node.
     let holds = capacity(default).map(|bytes| format!("It holds {} of files. ", human::size(bytes)));
     let spare = match planner.capacity_with_spare_node(default) {
         0 => "no node spare for repair".into(),
@@ -138,6 +143,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         _ => "a node spare for repair".into(),
     };
     context.screen.remark(format!("{}It leaves {spare}.", holds.unwrap_or_default()))?;
+
     let stripes = stripes_of_file(plan.file.0);
     let with_availability = |scheme: Scheme| (scheme, file_availability(scheme, nodes, uptime, stripes));
     // Echo the user's figures as percentages with up to six decimals, without the rounding used for probabilities.
@@ -146,6 +152,8 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
     let online = exact_percent(uptime);
     let file = human::size(plan.file.0);
     let node_count = human::count(nodes as u64, "node");
+
+    // Find the schemes that reach the goal.
     let candidates = match plan.scheme {
         None => cheapest_schemes_meeting_goal(nodes, uptime, stripes, plan.goal)
             .into_iter()
@@ -179,6 +187,7 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         leaves_spare_node: planner.leaves_spare_node(scheme),
         is_default: scheme == default,
     }));
+
     if context.screen.json {
         for candidate in &candidates {
             context.screen.object(&candidate.to_json())?;

@@ -43,7 +43,9 @@ impl StatusOptions {
                 Ok(Some(expanded(data.clone())))
             };
         }
+        // Use the vault if there is one. Any other error than its absence is reported when it is opened.
         let Err(no_vault @ SessionError::Home(HomeError::NoVault(_))) = context.vault_folder() else { return Ok(None) };
+        // There is no vault. Fall back to the local node, unless the user has asked for a vault.
         if has_vault_option || context.vault.is_some() {
             return Err(no_vault.into());
         }

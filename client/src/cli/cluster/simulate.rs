@@ -1,6 +1,8 @@
 //! `potluck cluster simulate`: runs years of a hypothetical cluster in seconds.
 //!
-//! It contacts no node. The model is in [`potluck_node::simulate`].
+//! It contacts no node. `SimulateArgs::model` turns the flags into a model from [`potluck_node::simulate`], and
+//! `simulate` runs that model and prints the results. *Churn* is the pattern in which nodes go offline, return and are
+//! lost. It is random, or replayed from a *trace* that lists when each node was online.
 
 mod plot;
 
@@ -41,6 +43,7 @@ const DEFAULT_STORED_BYTES: u64 = 2_000_000_000_000;
 /// Limits on nodes, years and stripes. Larger simulations would take days, or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
+/// The limit on nodes times years, for `--desktops`.
 const DESKTOP_YEARS_LIMIT: f64 = 100_000.0;
 const STRIPES_LIMIT: u64 = 10_000_000;
 
@@ -124,7 +127,7 @@ fn parse_loss_rate(text: &str) -> Result<f64, String> {
 
 /// Returns the mean lifetime at this monthly loss rate, or `None` if nothing is ever lost.
 fn mean_lifetime(monthly_loss: f64) -> Option<Duration> {
-    // Lifetimes are exponential, so the rate per month is -ln(1 - monthly_loss).
+    // Lifetimes are exponential, so the rate per month is -ln(1 - monthly_loss). A loss of 2 % gives 49.5 months.
     (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
 }
 
@@ -224,6 +227,7 @@ human::count(self.files, "file")
             trash_time: duration_or_zero(defaults.trash_time),
             seed: self.seed,
         };
+        // Without `--stored`, the disks of `--disks` are half full. Nodes without a disk size keep the default.
         if let Some(ByteSize(bytes)) = self.stored {
             model.stored = bytes;
         } else if let Some(max_bytes) = model.max_stored() {
@@ -328,6 +332,7 @@ fn results_table(report: &SimulationReport, rare: Option<&RareLossEstimate>, fil
             fraction(report.lost_files, report.files, "file")
         ),
     );
+    // The yearly loss is the probability that a stripe is lost within a year. The sample only gives bounds for it.
     let bounds = if min_yearly_loss > 0.0 {
         format!(
             "{} to {} of stripes last a year",
@@ -338,6 +343,7 @@ fn results_table(report: &SimulationReport, rare: Option<&RareLossEstimate>, fil
         format!("{} of stripes or more last a year", human::percent(1.0 - max_yearly_loss))
     };
     table.labelled_row("durability", format!("{bounds}, as far as this sample shows"));
+    // `--rare` estimates the same probability for losses that are too rare to occur in the sample.
     if let Some([min_yearly_loss, likeliest_yearly_loss, max_yearly_loss]) = rare.map(RareLossEstimate::yearly_loss) {
         let worst_odds = one_in(max_yearly_loss);
         let best_odds = one_in(min_yearly_loss);
@@ -369,6 +375,7 @@ fn results_table(report: &SimulationReport, rare: Option<&RareLossEstimate>, fil
             format_bytes(report.rebalanced)
         ),
     );
+    // The detection times say how long audits took to notice a silent loss.
     for (name, times) in [("repaired", &report.repair_times), ("found out", &report.detection_times)] {
         if !times.is_empty() {
             let within = |quantile| human::span(Duration::from_secs_f64(times.quantile(quantile)));
@@ -379,7 +386,7 @@ fn results_table(report: &SimulationReport, rare: Option<&RareLossEstimate>, fil
     table
 }
 
-/// Formats a probability as the N of "1 in N", to one significant digit.
+/// Formats a probability as the N of "1 in N", to one significant digit: 0.0031 gives "300", and 2e-12 "5 x 10^11".
 fn one_in(probability: f64) -> String {
     if probability == 0.0 {
         return "more than can be told".into();

@@ -151,9 +151,11 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     for short in &stripes.shortfalls {
         facts.labelled_row("short", short.message());
     }
+    // Each offer names an absent node that seems to have been set up anew as another node.
     for offer in &reports.overview.replacement_offers {
         facts.labelled_row("replace", offer.to_string());
     }
+    // The note concerns spare nodes, onto which repair can rebuild the shards of a lost node.
     if let Some(note) = reports.overview.spare_nodes.note() {
         facts.labelled_row("note", format!("{} {}", note.message(), note.advice()));
     }
@@ -186,6 +188,7 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
         };
         facts.labelled_row("repair", format!("has about {left} of work, once {condition}"));
     }
+    // After a shard has moved, its previous holder keeps the old copy for a while.
     if let Some(copies) = reports.old_copies() {
         facts.labelled_row("held", copies.to_string());
     }
@@ -201,8 +204,9 @@ pub(super) fn cluster_table(reports: &NodeReports) -> Table {
     facts
 }
 
-/// Formats how many stripes tolerate how many more failures, as in `none: 3, 1: 20, 7: 400`. Returns `None` if no
-/// stripe is known.
+/// Formats how many stripes tolerate how many more failures, as in `none: 3, 1: 20, 7: 400`. `by_spare[i]` counts the
+/// stripes that tolerate `i` failures, and its last entry includes all higher numbers. Returns `None` if no stripe is
+/// known.
 fn failure_tolerance(by_spare: &[u64]) -> Option<String> {
     let last = by_spare.len().saturating_sub(1);
     let spare = |number: usize| match number {

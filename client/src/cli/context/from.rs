@@ -2,8 +2,8 @@
 //! written) or the data directory of a stopped node.
 //!
 //! If the vault is set up on this computer, the folders serve the data that they have, and the cluster serves the rest.
-//! Only the folders are read if the recovery phrase is given with `--words`, the vault is not set up here, or the
-//! cluster does not answer.
+//! Only the folders are read if the recovery phrase is given with `--words`, the vault is not set up here, the cluster
+//! does not answer, or the folders have newer commits than the cluster. The entry point is `SourceFolders::open`.
 
 use std::path::{Path, PathBuf};
 
@@ -78,11 +78,9 @@ impl SourceFolders {
             let names = context.home.vaults().unwrap_or_default();
             candidates.extend(names.into_iter().flat_map(|name| context.home.vault(&name)));
         }
-        candidates.into_iter().find(|folder| {
-            self.copies
-                .first()
-                .is_none_or(|copy| folder.settings().is_ok_and(|settings| settings.vault == copy.vault()))
-        })
+        // Nodes' data directories name no single vault, so without a copy the selected vault is used.
+        let Some(copy) = self.copies.first() else { return candidates.into_iter().next() };
+        candidates.into_iter().find(|folder| folder.settings().is_ok_and(|settings| settings.vault == copy.vault()))
     }
 
     /// Indexes the shards and heads in the folders, and warns about damage.
@@ -142,7 +140,8 @@ impl SourceFolders {
         let fallback_reason = if let Some(error) = connect_error {
             error.to_string()
         } else {
-            // This fails if the folders have newer commits than the cluster, whose answer would then hide them.
+            // Add the folders as sources. That fails if they have newer commits than the cluster, because the session
+            // takes its state from the cluster and would miss those commits.
             match session.copies().read_from_if_not_ahead(self.build_index(context, vault).await?).await {
                 Ok(freshness) => {
                     if matches!(freshness, Freshness::PossiblyStale(_)) {
@@ -162,6 +161,7 @@ impl SourceFolders {
 
     /// Opens the folders with the recovery phrase alone. Fails if a copy belongs to another vault.
     async fn open_with_phrase(&self, context: &CommandContext<'_>) -> anyhow::Result<Session> {
+        // If the phrase is missing and `--words` was not given, suggest that flag.
         let phrase = context.recovery_phrase().map_err(|error| match context.options.words {
             None if error.is::<potluck_engine::session::SessionError>() => {
                 KeyError("this vault is not set up here: give its 24 words with --words FILE".into()).into()

@@ -142,7 +142,8 @@ impl DemoCluster {
         Ok(Self { members: Vec::new(), rng, serves_http, capacity: CAPACITY, folder: TempFolder(folder) })
     }
 
-    /// Sets the capacity so low that `bytes` of files are visible in the nodes' usage, with space left for experiments.
+    /// Sets each node's capacity to twice `bytes`, rounded up to whole GB. That is low enough for the files to be
+    /// visible in the nodes' usage, and leaves space for experiments.
     pub(super) fn size_for(&mut self, bytes: u64) {
         self.capacity = bytes.saturating_mul(2).div_ceil(1_000_000_000).max(1).saturating_mul(1_000_000_000);
     }
@@ -267,11 +268,10 @@ impl DemoCluster {
             let replies: Vec<_> = self.running().map(|node| (node.id(), node.status())).collect();
             let statuses = replies.iter().map(|(node, status)| (*node, status));
             let verdict = ClusterOverview::of(&any.membership().view().table, statuses, None).verdict;
-            let is_new =
+            let are_surveys_new =
                 replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
-            if (is_new && verdict.tolerated_failures >= Some(awaited_tolerance as u64))
-                || start_time.elapsed() >= SURVEY_TIMEOUT
-            {
+            let has_tolerance = verdict.tolerated_failures >= Some(awaited_tolerance as u64);
+            if (are_surveys_new && has_tolerance) || start_time.elapsed() >= SURVEY_TIMEOUT {
                 return Ok(verdict);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

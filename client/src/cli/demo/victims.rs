@@ -1,8 +1,8 @@
 //! Chooses the nodes that the demo kills.
 //!
 //! The demo kills two groups: one before repair, and one after it. The second is chosen so that reads need shards that
-//! repair has rebuilt. `keep` lists the nodes whose addresses a new client knows from the recovery sheet; it must reach
-//! one of them.
+//! repair has rebuilt. `sheet_nodes` are the nodes whose addresses are on the recovery sheet. A new client knows no
+//! others, so one of them must survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,14 +25,14 @@ pub(super) struct SecondFailure {
     /// The nodes to kill.
     pub(super) nodes: Vec<NodeId>,
     /// Stripes that cannot be read from original shards alone any more.
-    pub(super) forced: usize,
+    pub(super) stripes_needing_rebuilt_shards: usize,
 }
 
-/// Picks the founder and more nodes from different zones, sparing `keep` if possible.
+/// Picks the founder and more nodes from different zones, sparing `sheet_nodes` if possible.
 pub(super) fn first_victims(
     zones: &BTreeMap<NodeId, String>,
     founder: NodeId,
-    keep: &[NodeId],
+    sheet_nodes: &[NodeId],
     count: usize,
 ) -> Vec<NodeId> {
     let mut chosen = vec![founder];
@@ -40,10 +40,9 @@ pub(super) fn first_victims(
     while chosen.len() < count.min(zones.len()) {
         let used: BTreeSet<&String> = chosen.iter().filter_map(|node| zones.get(node)).collect();
         // First spare the nodes on the recovery sheet, then prefer a new zone.
-        let next = others
-            .iter()
-            .enumerate()
-            .min_by_key(|(_, node)| (keep.contains(node), zones.get(node).is_some_and(|zone| used.contains(zone))));
+        let next = others.iter().enumerate().min_by_key(|(_, node)| {
+            (sheet_nodes.contains(node), zones.get(node).is_some_and(|zone| used.contains(zone)))
+        });
         let Some((index, _)) = next else { break };
         chosen.push(*others.remove(index));
     }
@@ -51,27 +50,29 @@ pub(super) fn first_victims(
 }
 
 /// Picks the `count` candidates whose loss makes the most stripes need rebuilt shards. Every stripe must stay readable,
-/// and one of `keep` alive if any is. Returns `None` if no set qualifies.
+/// and the last live node of `sheet_nodes` must not be killed. Returns `None` if no set qualifies.
 pub(super) fn second_victims(
     candidates: &[NodeId],
     stripes: &[StripeHolders],
     count: usize,
-    keep: &[NodeId],
+    sheet_nodes: &[NodeId],
 ) -> Option<SecondFailure> {
     let mut best: Option<SecondFailure> = None;
     for nodes in subsets(candidates, count) {
         let surviving_shards = |held: &BTreeMap<usize, BTreeSet<NodeId>>| {
             held.values().filter(|holders| holders.iter().any(|node| !nodes.contains(node))).count()
         };
-        let has_entry_node = candidates.iter().any(|node| keep.contains(node));
-        let spares_entry_node = candidates.iter().any(|node| keep.contains(node) && !nodes.contains(node));
+        let has_live_sheet_node = candidates.iter().any(|node| sheet_nodes.contains(node));
+        let spares_sheet_node = candidates.iter().any(|node| sheet_nodes.contains(node) && !nodes.contains(node));
         let loses_data = stripes.iter().any(|stripe| surviving_shards(&stripe.holders) < stripe.k);
-        if (has_entry_node && !spares_entry_node) || loses_data {
+        let kills_last_sheet_node = has_live_sheet_node && !spares_sheet_node;
+        if kills_last_sheet_node || loses_data {
             continue;
         }
-        let forced = stripes.iter().filter(|stripe| surviving_shards(&stripe.original) < stripe.k).count();
-        if best.as_ref().is_none_or(|best| forced > best.forced) {
-            best = Some(SecondFailure { nodes, forced });
+        let stripes_needing_rebuilt_shards =
+            stripes.iter().filter(|stripe| surviving_shards(&stripe.original) < stripe.k).count();
+        if best.as_ref().is_none_or(|best| stripes_needing_rebuilt_shards > best.stripes_needing_rebuilt_shards) {
+            best = Some(SecondFailure { nodes, stripes_needing_rebuilt_shards });
         }
     }
     best
@@ -120,9 +121,9 @@ mod tests {
             StripeHolders { k: 2, holders: held(&[(0, 1), (1, 2), (2, 3), (3, 4)]), original: held(&[(0, 1), (1, 2)]) };
         let nodes: Vec<NodeId> = (1..5).map(node).collect();
         let chosen = second_victims(&nodes, std::slice::from_ref(&stripe), 2, &[]).unwrap();
-        assert_eq!((chosen.forced, chosen.nodes), (1, vec![node(1), node(2)]));
+        assert_eq!((chosen.stripes_needing_rebuilt_shards, chosen.nodes), (1, vec![node(1), node(2)]));
         let spared = second_victims(&nodes, std::slice::from_ref(&stripe), 2, &[node(1), node(2)]).unwrap();
-        assert_eq!((spared.forced, spared.nodes), (1, vec![node(1), node(3)]));
+        assert_eq!((spared.stripes_needing_rebuilt_shards, spared.nodes), (1, vec![node(1), node(3)]));
         assert_eq!(second_victims(&nodes, std::slice::from_ref(&stripe), 3, &[]), None);
         assert_eq!(subsets(&nodes, 2).len(), 6);
     }

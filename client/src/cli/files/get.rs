@@ -61,6 +61,7 @@ pub(crate) async fn cat(context: &CommandContext<'_>, args: CatArgs) -> anyhow::
     let mut exit_code = ExitCode::Success;
     for path in &args.paths {
         let Err(error) = write_to_stdout(&reader, path).await else { continue };
+        // Only a read error among several paths is survived, with a warning.
         match error.downcast_ref() {
             Some(read_error @ SessionError::Read(_)) if args.paths.len() > 1 => {
                 exit_code = exit_code.max(read_error.exit())

@@ -94,7 +94,8 @@ pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::R
     let open = || put.piped.open();
     let inputs = inputs(&put, &reader, &open).await?;
     let job = archive::Put { inputs, exclude: &put.exclude, reread: put.reread, progress: Arc::default() };
-    // `allocated` is the size without the holes of sparse files.
+    // Adding up the sizes walks all sources, so it is done only for a progress bar or a quota. `allocated` is the size
+    // without the holes of sparse files.
     let (total, allocated) =
         if context.screen.shows_progress() || session.capacity().has_quota() { job.size() } else { (0, 0) };
     // This only warns if the files may not fit.
@@ -120,11 +121,11 @@ async fn inputs<'a>(
     stdin: OpenStream<'a>,
 ) -> anyhow::Result<Vec<(PutInput<'a>, Bytes)>> {
     let target = &*names::slashed(put.target().as_ref());
-    let is_folder = match reader.lookup(target).await? {
+    let target_is_folder = match reader.lookup(target).await? {
         Some((key, _)) => key.is_empty() || key.ends_with(b"/"),
         None => false,
     };
-    let several = put.sources().len() > 1;
+    let has_several_sources = put.sources().len() > 1;
     let mut inputs = Vec::new();
     for source in put.sources() {
         let (input, file_name) = if source == Path::new("-") {
@@ -132,16 +133,16 @@ async fn inputs<'a>(
         } else {
             (PutInput::Path(source), last_component(source))
         };
-        let what = if source.is_dir() {
+        let copy_source = if source.is_dir() {
             CopySource::Folder(file_name.as_bytes())
         } else {
             CopySource::File(file_name.as_bytes())
         };
-        let destination =
-            target::destination(what, target, several, is_folder).map_err(|why| UsageError(why.into()))?;
+        let destination = target::destination(copy_source, target, has_several_sources, target_is_folder)
+            .map_err(|why| UsageError(why.into()))?;
         // A folder's contents may go into the root, but a file needs a name.
-        let root = matches!(what, CopySource::Folder(_)) && matches!(&destination[..], b"" | b"/");
-        let key = if root { Bytes::new() } else { path::file(&destination).map_err(SessionError::from)? };
+        let goes_into_root = matches!(copy_source, CopySource::Folder(_)) && matches!(&destination[..], b"" | b"/");
+        let key = if goes_into_root { Bytes::new() } else { path::file(&destination).map_err(SessionError::from)? };
         inputs.push((input, key));
     }
     Ok(inputs)

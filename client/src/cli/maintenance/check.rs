@@ -85,7 +85,7 @@ impl CheckArgs {
 enum DataSubset {
     /// A random sample of this share, from 0 to 1.
     Random(f64),
-    /// The first number, counted from 1, selects one of as many equal parts as the second says.
+    /// One of several equal parts: `Nth(2, 7)` is the second of seven.
     Nth(u64, u64),
 }
 
@@ -130,7 +130,9 @@ pub(crate) async fn check(context: &CommandContext<'_>, args: CheckArgs) -> anyh
         screen.remark(summary_line(&session, &report, start_time.elapsed()))?;
         print_findings(screen, &session, &report, &args)?;
     }
-    if args.read_data_subset.is_some() && report.bytes_read == 0 && report.unreadable_parts.is_empty() {
+    let was_sample_empty =
+        args.read_data_subset.is_some() && report.bytes_read == 0 && report.unreadable_parts.is_empty();
+    if was_sample_empty {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
 
@@ -237,6 +239,7 @@ fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
 
     for (path, (UnreadableItem { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
         let name = format!("{} (in {tree})", human::name(path));
+        // For a read error, print only its cause.
         let error = match error {
             SessionError::Read(error) => error.to_string(),
             error => error.to_string(),
@@ -250,8 +253,8 @@ fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
     files.len()
 }
 
-/// Searches the vault's history for large deletions and other signs of theft. `status` does so too, but runs out of
-/// time in a large vault.
+/// Searches the vault's history for signs that a thief uses a stolen device key, such as large deletions. Returns
+/// `ExitCode::Careful` if there is a concern. `status` searches too, but runs out of time in a large vault.
 async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state: &State) -> ExitCode {
     let screen = context.screen;
     let mut protection = TheftProtection::of(session);
@@ -259,8 +262,8 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
         return ExitCode::Success;
     }
     if protection.grace_period_seconds > 0 {
-        // A check can take hours, and compared with its old state, files added since would look deleted. So use the
-        // newest state, unless a thief has made that unreadable.
+        // The check may have taken hours, so `state` may lack files that were added since, and those would look
+        // deleted. Read the newest state again, and fall back to `state` if a thief has made the newest one unreadable.
         let newest = session.state().await;
         let state = newest.as_ref().unwrap_or(state);
         waiting(screen, "the vault's history", protection.search(session, state, THEFT_SEARCH_TIMEOUT)).await;
@@ -303,6 +306,7 @@ fn why_unreadable(absent: UnavailableNodes) -> &'static str {
 
 /// Returns a table of the stripes that lack shards, starting with those that tolerate the fewest failures.
 fn degraded_stripes_table(degraded_stripes: &[DegradedStripe]) -> Table {
+    // One row for each combination of tolerated failures, scheme and number of proved shards.
     let mut groups: BTreeMap<_, Vec<&DegradedStripe>> = BTreeMap::new();
     for stripe in degraded_stripes {
         let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));

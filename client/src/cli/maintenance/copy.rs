@@ -64,8 +64,8 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
     }
     // `via_node(None)` only clones the context.
     let mut context = context.via_node(None);
-    // The folders of `--from` may be older than this copy, and lack its record that a device was revoked. Reading the
-    // copy itself too keeps that record.
+    // With `--from`, also use the copy itself as a source. The other folders may be older and not know that a device
+    // was revoked, and an update from them alone would lose that revocation.
     if !is_new && context.has_source_folders() {
         context.options.sources.push(path.clone());
     }
@@ -183,6 +183,8 @@ pub(crate) async fn update(
     }
     .await;
     drop(meter);
+
+    // A success is recorded with its start time and the number of lost stripes, a failure with its text and time.
     let vault = session.folder();
     let now_ms = (context.environment.clock)();
     let outcome = match &updated {
@@ -191,6 +193,9 @@ pub(crate) async fn update(
     };
     RegisteredCopies::record_update(vault, path, outcome)?;
     let report = updated?;
+
+    // `lost` counts the stripes that neither the copy nor the cluster has, and `leftovers` those that the copy keeps
+    // only for its earlier states.
     if report.lost > 0 {
         let blocks = human::count(report.lost, "lost block");
         let name = human::shell_word(path);

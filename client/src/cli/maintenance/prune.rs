@@ -174,7 +174,7 @@ pub(crate) async fn prune_vault(
     let screen = context.screen;
     let unchecked_prune = task::Prune::plan(session, options, screen).await?;
     warn_of_losses(screen, &unchecked_prune.planned().losses);
-    // `drop_accepted_losses` fails unless `--accept-loss` covers every loss.
+    // Give up the unreadable parts. This fails unless `--accept-loss` covers every loss.
     let accepted_prune = match unchecked_prune.drop_accepted_losses().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
         Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
@@ -186,6 +186,8 @@ pub(crate) async fn prune_vault(
     };
     warn_of_postponed_data(screen, accepted_prune.planned());
     screen.remark(describe_plan(accepted_prune.planned()))?;
+
+    // Repack the stripes and publish the live set. The nodes then move the unneeded stripes to their trash.
     let progress = Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
@@ -195,6 +197,7 @@ pub(crate) async fn prune_vault(
     });
     let outcome = accepted_prune.run(&progress, &observer).await?;
     drop(meter);
+
     if screen.json {
         screen.object(&json!(outcome))?;
     } else {
@@ -287,6 +290,7 @@ pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
     if losses.appear_permanent() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
     }
+    // Say how to give up a guest's unreadable commits, unless the failure to read them is only temporary.
     if !commit_losses.is_empty() && !losses.is_transient {
         let unless =
             if losses.unavailable_nodes > 0 { "unless an absent or lost node brings those backups back, " } else { "" };

@@ -26,7 +26,7 @@ use crate::mount::Mountpoint;
 /// The environment variable that marks a process as the daemon.
 const VARIABLE: &str = "POTLUCK_IS_DAEMON";
 
-/// The daemon's last line to its parent begins with this byte, which no message contains.
+/// Marks the daemon's last line to its parent, whose rest is a `MountInfo` as JSON. No message contains this byte.
 const READY: u8 = 0;
 
 /// The size in bytes at which the log is rotated. One older log is kept.
@@ -72,12 +72,14 @@ pub(super) fn start(
         // If the daemon has already exited, its messages explain why.
         let _ = input.write_all(secret.as_bytes());
     }
+    // Pass the daemon's messages on until it reports that it has mounted.
     for line in daemon.stderr.take().into_iter().flat_map(|messages| BufReader::new(messages).split(b'\n')) {
         match &line?[..] {
             [READY, ready @ ..] => return Ok(announce(&serde_json::from_slice(ready)?).map(|()| ExitCode::Success)?),
             message => _ = io::stderr().write_all(&[message, b"\n"].concat()),
         }
     }
+    // The daemon has exited without mounting. If it has failed with an exit code, it has already printed why.
     let end = daemon.wait()?;
     let code = end.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0).map(ExitCode::of_number);
     code.with_context(|| format!("the process for the mount has ended early ({end})"))
@@ -102,7 +104,7 @@ pub(super) async fn open_in_daemon<'a>(
     let path = Mountpoint::resolve(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut secret = Zeroizing::new(String::with_capacity(passphrase::MAX_BYTES));
-    // `Stdin` would keep a copy in its buffer.
+    // Read the secret that the parent sends. Bypass `Stdin`, which would keep a copy in its buffer.
     os::unbuffered(io::stdin())?.read_to_string(&mut secret)?;
     if uses_phrase {
         _ = context.cached_phrase.set(VaultSecret::from_words(&secret)?);

@@ -3,6 +3,8 @@
 //! A *staged* change is a write to a mount that is not uploaded yet. It is kept in the mount's *staging folder*, which
 //! one process at a time locks. If a running mount holds that lock, it is asked to do the upload. Otherwise this
 //! command takes the lock, opens the vault, and uploads what an earlier mount has left behind.
+//!
+//! A *dead* mount is one whose process has ended without unmounting.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -166,10 +168,13 @@ async fn upload_each(
     summary
 }
 
-/// Uploads the changes of one staging folder. A running mount is asked to do that. Otherwise this process does it, and
-/// opens the vault into `session`, unless an earlier call has. The caller closes the session. If the vault has been
-/// moved, the changes go to its successor. If a new mount takes the folder over meanwhile, the request goes to that
-/// mount.
+/// Uploads the changes of one staging folder. Each pass of the loop meets one of these cases:
+///
+/// 1. Another process holds the folder's lock. It is asked to upload.
+/// 2. Nothing is staged, so there is nothing to do.
+/// 3. `session` is still `None`. The vault is opened into it, and the loop starts again. The caller closes the session.
+///    If `potluck vault move` has replaced the vault, the changes go to the new vault instead.
+/// 4. This process uploads. If a new mount takes the folder over meanwhile, the loop starts again.
 ///
 /// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
@@ -196,8 +201,8 @@ pub(super) async fn upload(
             RequestOutcome::Answered(report) => return Ok(report.waiting.open_files),
         };
         let pending = staging.pending_changes();
-        // A crash may have cut off the journal's last write, and the event `StagingOpened` warns of that.
-        // `mount::upload` sends that event itself, so send it here only if that function will not run under this lock.
+        // The event `StagingOpened` warns if a crash has cut off the last staged write. `mount::upload` sends that
+        // event itself, so send it here only in cases 2 and 3, which release the lock without calling that function.
         let uploads_under_this_lock = session.is_some() && pending.changes > 0;
         if !uploads_under_this_lock {
             reporter.report(MountEvent::StagingOpened(folder.clone(), staging.torn_bytes()));
@@ -250,6 +255,7 @@ async fn ask_mount_to_unmount(folder: &StagingFolder, reporter: &mut MountReport
     let status = folder.request_if_held(ControlRequest::Status, |_| {}).await?;
     // The lock's holder may also be another `--flush`, which reports no mountpoint.
     let mount_pid = status.filter(|report| report.mountpoint.is_some()).and_then(|report| report.pid);
+    // The process exits only if it has unmounted, and it stays mounted while programs use the folder.
     let mut is_still_mounted = false;
     let unmount = folder.request_if_held(ControlRequest::Unmount, |report| {
         is_still_mounted = report.mountpoint.is_some();

@@ -45,7 +45,7 @@ async fn replaced_vaults(context: &CommandContext<'_>, new: &Session) -> Vec<Vau
     let Ok(state) = new.state().await else { return Vec::new() };
     let replaced_ids = predecessors(new, &state).await.unwrap_or_default();
     let vaults = names.iter().filter_map(|name| context.home.vault(name).ok());
-    vaults.filter(|vault| vault.settings().is_ok_and(|profile| replaced_ids.contains(&profile.vault))).collect()
+    vaults.filter(|vault| vault.settings().is_ok_and(|settings| replaced_ids.contains(&settings.vault))).collect()
 }
 
 /// Commits the changes in a staging folder of the `old` vault to the `new` one, and removes that folder. `request` is
@@ -73,10 +73,10 @@ pub(super) async fn upload_into_successor(
     Ok(())
 }
 
-/// Takes over the staged changes of all vaults that a newly joined vault replaces. Failures are only warnings.
+/// Uploads the staged changes of all vaults that the newly joined vault `new` replaces. Failures are only warnings.
 pub(super) async fn upload_changes_of_moved_vaults(context: &CommandContext<'_>, new: &Session) {
     for old_vault in replaced_vaults(context, new).await {
-        if let Err(error) = Box::pin(take_over_vault(context, &old_vault, new)).await {
+        if let Err(error) = Box::pin(upload_changes_of_vault(context, &old_vault, new)).await {
             context.screen.warn(format!(
                 "changes still wait in vault {}, and 'potluck mount --flush' tries again: {}",
                 old_vault.name(),
@@ -86,8 +86,12 @@ pub(super) async fn upload_changes_of_moved_vaults(context: &CommandContext<'_>,
     }
 }
 
-/// Takes over each staging folder of `old_vault` that has changes. It tries all of them, and returns the first error.
-async fn take_over_vault(context: &CommandContext<'_>, old_vault: &VaultFolder, new: &Session) -> anyhow::Result<()> {
+/// Uploads each staging folder of `old_vault` into `new`. It tries all of them, and returns the first error.
+async fn upload_changes_of_vault(
+    context: &CommandContext<'_>,
+    old_vault: &VaultFolder,
+    new: &Session,
+) -> anyhow::Result<()> {
     let mut folders_with_changes = Vec::new();
     for staging_folder in StagingFolder::all(old_vault)? {
         if staging_folder.report().await?.waiting.changes > 0 {

@@ -89,14 +89,15 @@ impl FstabOptions {
         for item in lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
             let item_error = |why: &str| UsageError(format!("-o {}: {why}", excerpt(item)));
             let unknown_option_error = || item_error("there is no such option. 'potluck mount --help' lists them");
+            // `value` includes its `=`, or is empty.
             let (name, value) = item.split_at(item.find('=').unwrap_or(item.len()));
             match item {
                 "ro" | "rw" => read_only = item == "ro",
                 "noexec" | "exec" => no_exec = item == "noexec",
                 "suid" | "dev" => return Err(item_error("a vault is always mounted with nosuid and nodev")),
+                // clap would accept these as common options, but they are no mount options.
                 "json" | "quiet" => return Err(unknown_option_error()),
-                _ if IGNORED_OPTIONS.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-") => {
-                }
+                _ if is_ignored(name) => {}
                 _ => {
                     flags.push(format!("--{}{value}", name.replace('_', "-")));
                     // Parse after each item, so that an error can name the item that has caused it.
@@ -177,6 +178,11 @@ impl MountOptions {
             self.read_only || self.snapshots || self.selector.snapshot.is_some() || self.selector.at.is_some();
         MountFlags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
     }
+}
+
+/// Returns whether an fstab option is one of `IGNORED_OPTIONS`, or an `x-` option for another program.
+fn is_ignored(name: &str) -> bool {
+    IGNORED_OPTIONS.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-")
 }
 
 fn parse_id(text: &str) -> Result<u32, &'static str> {

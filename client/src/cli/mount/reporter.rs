@@ -40,14 +40,15 @@ impl<'a> MountReporter<'a> {
                     human::path(&at)
                 ));
             }
-            MountEvent::StagingOpened(staging_folder, bytes) => match staging_folder.corrupt_journal_warning() {
-                // A crash has damaged the journal of staged changes. Corrupt parts that were set aside take priority.
-                Some(remains) => self.warn(&remains),
-                None if bytes == 0 => {}
+            // The staging folder holds the journal of the changes that are not uploaded yet. Warn if corrupt parts of
+            // that journal were set aside, or else if a crash has cut off its end.
+            MountEvent::StagingOpened(staging_folder, torn_bytes) => match staging_folder.corrupt_journal_warning() {
+                Some(warning) => self.warn(&warning),
+                None if torn_bytes == 0 => {}
                 None => self.warn(&format!(
                     "a crash has cut off the last write to {}: {} are dropped",
                     human::path(staging_folder.mountpoint()),
-                    human::size(bytes)
+                    human::size(torn_bytes)
                 )),
             },
             MountEvent::CacheUnavailable(why) => {

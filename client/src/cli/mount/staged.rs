@@ -2,10 +2,11 @@
 //! about such changes in `status`, `join` and other commands. It also rescues such changes after a vault was moved, and
 //! discards them when their vault is deleted.
 //!
-//! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. That folder
-//! lies in a `VaultFolder`, this computer's local folder for one vault. A `Staging` is the journal, opened under the
-//! folder's lock. A `StagingReport` describes the folder, with the `pid` of the process that holds the lock, if any.
-//! Staged changes are *pending* until they are uploaded, and *abandoned* if their mount has ended before that.
+//! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. Staged changes
+//! are *pending* until they are uploaded, and *abandoned* if their mount has ended before that.
+//!
+//! A running mount holds its staging folder's lock. So a `StagingReport`, which describes the folder, has a `pid` only
+//! while a mount or an upload is running.
 
 use std::path::Path;
 use std::time::Duration;
@@ -61,6 +62,7 @@ pub(super) async fn staging_folders_at(
     let (mut folders, unrelated_folders): (Vec<_>, Vec<_>) =
         staging_folders(context)?.into_iter().partition(|entry| entry.folder.mountpoint() == path);
     if mountpoint.existing_mount().await == Some(ExistingMount::Writable) {
+        // Look for the running mount's own staging folder, first among those that name this path.
         for entry in &folders {
             if is_mounted_at(&entry.folder, path).await? {
                 return Ok(folders);
@@ -84,8 +86,10 @@ async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, Moun
     Ok(report.and_then(|report| report.mountpoint).is_some_and(|mounted| mounted == path))
 }
 
-/// Checks a mountpoint for which no running mount has answered. Fails if a mount there may have changes outside
-/// `known_folders`, or if the path is neither known nor a directory.
+/// Checks a mountpoint for which no running mount has answered. `known_folders` are the staging folders that name it.
+///
+/// Fails if a writable mount is there whose staging folder was not found, as happens with another `--home` or
+/// `--vault`. Also fails if the path has no mount and no staging folder, and is not even a directory.
 async fn check_mountpoint_without_running_mount(
     context: &CommandContext<'_>,
     mountpoint: &Mountpoint,
@@ -137,6 +141,7 @@ pub(super) async fn status(context: &CommandContext<'_>, path: Option<&Path>) ->
         return Ok(code);
     }
 
+    // No writable mount is running, and nothing is pending.
     if let Some(mountpoint) = mountpoint {
         // A read-only mount has no staging folder.
         let is_mounted = mountpoint.existing_mount().await == Some(ExistingMount::ReadOnly);
@@ -275,11 +280,11 @@ pub(crate) async fn warn_after_key_change(screen: &Screen, vault: &VaultFolder) 
     }
 }
 
-/// Handles staged changes that lie outside the local folder of a vault that was just joined or recovered.
+/// After a vault was joined or recovered, looks for its staged changes in this computer's other vault folders:
 ///
-/// If `potluck vault move` has moved an older vault into this one, the changes staged for the older vault are uploaded
-/// here. Changes in an older local folder of this same vault only cause a warning, because the user may soon delete
-/// that folder.
+/// - Changes for an older vault, which `potluck vault move` has moved into this one, are uploaded.
+/// - Changes for this same vault, in the folder of an earlier setup, cause a warning that says how to upload them. The
+///   user might otherwise delete that folder.
 pub(crate) async fn rescue_stranded_changes(context: &CommandContext<'_>, session: &Session) {
     Box::pin(super::moved::upload_changes_of_moved_vaults(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
@@ -299,7 +304,8 @@ pub(crate) async fn rescue_stranded_changes(context: &CommandContext<'_>, sessio
     }
 }
 
-/// The staging folders of a vault that is about to be deleted. They are locked, so that no mount adds changes.
+/// The staging folders of a vault that is about to be deleted, each with its open journal (`Staging`). The journal
+/// holds the folder's lock, so that no mount adds changes.
 pub(crate) struct ChangesToDiscard(Vec<(StagingFolder, Staging)>);
 
 impl ChangesToDiscard {

@@ -18,7 +18,10 @@ pub(super) async fn load_config_and_ask_about_port_mapping(args: &mut ConfigSour
         || args.config.is_some()
         || config.data.join(FILE_NAME).exists()
         || !matches!(identity::read_certificate(&config.data), Ok(None));
-    if is_decided || !config.listen.ip().is_unspecified() || !is_interactive() || !ask_for_port_mapping().await {
+    let listens_on_all_addresses = config.listen.ip().is_unspecified();
+    let should_ask = !is_decided && listens_on_all_addresses && is_interactive();
+    let has_agreed = should_ask && ask_for_port_mapping().await;
+    if !has_agreed {
         return Ok(config);
     }
     args.settings.port_mapping = Some(Switch::On);

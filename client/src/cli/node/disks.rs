@@ -54,6 +54,7 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
         return Ok(EXIT_OK);
     }
 
+    // Without added disks, the store in the data folder is the only place for shards.
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }
@@ -64,7 +65,8 @@ pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
         return Ok(EXIT_OK);
     }
     for dir in data_dirs::writable(&store)? {
-        // Only an added disk has the marker that tells it from an empty mountpoint.
+        // For an added disk, `file_names` also checks the marker that tells the disk from an empty mountpoint. The
+        // store's own folder has no marker.
         let segment_count = if dir == store {
             data_dirs::segments_in(&dir).map(|segments| segments.len())
         } else {
@@ -90,8 +92,9 @@ fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
     // The user may name the folder with the segments, or the folder that contains it.
     let dir = data_dirs::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
     let dir = dir.with_context(|| format!("{} is none of this node's disks", folder.display()))?;
+    let has_segments = data_dirs::file_names(&dir).is_ok_and(|names| !names.is_empty());
     anyhow::ensure!(
-        !data_dirs::file_names(&dir).is_ok_and(|names| !names.is_empty()),
+        !has_segments,
         "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
         dir.display()
     );

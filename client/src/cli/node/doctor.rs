@@ -24,6 +24,7 @@ const EXIT_UNREACHABLE: u8 = 5;
 /// has no key, name, path or address. Each of `checks` is a name, with a description of what is good or of the flaw.
 fn support_line(checks: &[DoctorCheck], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
+    // Keep only the version number at the start.
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
     let checks = checks.iter().map(|(name, check)| format!("{name}={} ", if check.is_ok() { "ok" } else { "FLAW" }));
     format!("potluck {} {OS} {release} {ARCH} {}{node}", env!("CARGO_PKG_VERSION"), String::from_iter(checks))
@@ -82,7 +83,9 @@ async fn diagnose_reachability(args: &StatusArgs, checks: &[DoctorCheck]) -> any
             Some(age) => say!("No member could try this now: the dialling and the addresses are of {} ago.", Span(age)),
             None => say!("No member has tried this since the node started."),
         }
-        if (status.members > 1 && status.members_up == 1) || reachability.way() == Reachability::Nobody {
+        // `members` and `members_up` include this node.
+        let reaches_no_member = status.members > 1 && status.members_up == 1;
+        if reaches_no_member || reachability.way() == Reachability::Nobody {
             say!(
                 "It reaches {} of {} other members. {CUT_OFF_ADVICE}.",
                 status.members_up.saturating_sub(1),

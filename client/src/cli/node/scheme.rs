@@ -96,6 +96,7 @@ fn list(table: &MemberTable, model: &CapacityModel, describe_choice: impl Fn(Sch
     if model.header_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
+    // A spare node is one onto which repair can rebuild a lost node's shards. A scheme with fewer shards may leave one.
     if let Some(narrower) = model.scheme_with_spare_node() {
         match SchemePlanner::of(table).capacity_with_spare_node(model.scheme()) {
             0 => say!("It leaves no node spare for repair."),

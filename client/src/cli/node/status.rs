@@ -70,6 +70,7 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
     rows.add("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     rows.add("members", format!("{} up of {}", status.members_up, status.members));
     if let Some(table) = members {
+        // Each offer names an absent node that seems to have been set up anew as another node.
         for offer in table.names().replacement_offers(|node| status.is_up(node)) {
             rows.add("replace", offer.to_string());
         }
@@ -86,9 +87,11 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
 
 fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
     rows.add("space", format!("{} used of {}", format_size(status.used), format_size(status.capacity)));
+    // The excess is what the node holds beyond the capacity that it offers.
     if status.excess > 0 {
         rows.add("too much", excess_message(status.excess, status.excess_left_ms));
     }
+    // After a shard has moved to another node, its old copy is kept for a while.
     if let Some(copies) = status.old_copies {
         rows.add("held", copies.to_string());
     }
@@ -113,6 +116,7 @@ fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
 
 fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
     rows.add("looks after", stripe_summary(status));
+    // A shortfall counts the stripes that still lack shards for one reason.
     for shortfall in &status.shortfalls {
         rows.add("short", shortfall.message());
     }

@@ -91,6 +91,7 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let node = super::find_node(&admin_client, &args.node).await?;
     print_preview(&admin_client, "Without that machine", ClusterChange::DeclareLostOrEvict(node)).await;
 
+    // List whom the node has admitted, and ask about each admitted node.
     let admitted = admitted_nodes(&admin_client, data, node).await?;
     let vault_lines = admitted_vault_lines(&admin_client.members().await?, node);
     if !admitted.is_empty() {
@@ -114,6 +115,7 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
         node.short()
     );
 
+    // Name the admitted nodes and vaults that stay.
     let remaining_nodes = Vec::from_iter(
         admitted_nodes(&admin_client, data, node).await?.into_iter().map(|(admitted_node, _)| admitted_node.short()),
     );

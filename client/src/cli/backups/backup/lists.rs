@@ -1,7 +1,7 @@
 //! Reads the lists of paths for `backup --files-from` and `--files-from-raw`.
 //!
-//! The first kind may be written by hand, so it allows comments, quotes and `~`. The second is taken literally. `disks`
-//! is used to avoid touching paths on mounts that hang.
+//! A `--files-from` list may be written by hand, so it allows comments, quotes and `~`. A `--files-from-raw` list is
+//! taken literally. The parameter `disks` knows which mounts hang, so that no path on such a mount is touched.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -53,10 +53,11 @@ fn path(bytes: &[u8]) -> PathBuf {
 /// Returns the path on a line, or `None` for a comment. An existing path is taken literally, even if it begins with `#`
 /// or ends in a space.
 fn parse_line(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
-    // Also try the line with a carriage return: macOS folder icons have such names, and it was stripped with the line
-    // ending.
-    let literal = [path(line.raw), path(&[line.raw, b"\r"].concat())];
-    if let Some(existing) = literal.into_iter().find(|path| disks.hung_target(path).is_some() || exists(path)) {
+    // Also try the name with a final carriage return, which would have been stripped as part of the line ending. The
+    // files of macOS folder icons have such names.
+    let literal_paths = [path(line.raw), path(&[line.raw, b"\r"].concat())];
+    // A path on a hung mount cannot be tested, and is assumed to exist.
+    if let Some(existing) = literal_paths.into_iter().find(|path| disks.hung_target(path).is_some() || exists(path)) {
         return Some(existing);
     }
     if line.trimmed.starts_with(b"#") {

@@ -47,7 +47,8 @@ pub(super) fn print_summary(
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
-    if done.bytes == 0 && stats.gone > 0 && done.complete {
+    let has_become_empty = done.complete && done.bytes == 0 && stats.gone > 0;
+    if has_become_empty {
         screen.warn(format!(
             "this snapshot has no data, and {} of the last one are not in it: is everything excluded?",
             human::count(stats.gone, "path")
@@ -86,9 +87,9 @@ pub(super) fn print_summary(
     }
     // If some data was deduplicated, state the failure tolerance only for the new data. Only `check` knows it for the
     // rest.
-    let which = if done.new_bytes < done.bytes { "the new data" } else { "it" };
+    let tolerance_subject = if done.new_bytes < done.bytes { "the new data" } else { "it" };
     screen.remark(format!(
-        "snapshot {id}: {}; {} read ({} new) in {}; {which} {}",
+        "snapshot {id}: {}; {} read ({} new) in {}; {tolerance_subject} {}",
         change_counts(stats),
         human::size(stats.bytes),
         human::size(done.new_bytes),
@@ -133,14 +134,16 @@ fn warn_of_gaps(context: &CommandContext<'_>, stats: &BackupStats) {
         ));
     }
 
+    // An open gap is one that has not been accepted.
     for link in stats.gaps.open().filter(|gap| gap.kind == GapKind::Link) {
         screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::format_gap(link)));
     }
     for database in stats.gaps.open().filter(|gap| gap.kind == GapKind::Database) {
         screen.warn(format!("{}. See 'potluck gaps'", gaps::format_gap(database)));
     }
-    for remark in stats.gaps.to_notify_once().all() {
-        screen.note(gaps::format_gap(remark));
+    // The backup accepts some gaps by itself. Those get only a note.
+    for gap in stats.gaps.to_notify_once().all() {
+        screen.note(gaps::format_gap(gap));
     }
     for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {
         screen.note(gaps::format_gap(mount));

@@ -40,6 +40,7 @@ pub(crate) async fn execute_plan(
 
 /// Explains how to erase other computers' files at the same path too. Returns `None` if there are none.
 fn other_computers_advice(operation: &EraseOperation<'_>) -> Option<String> {
+    // `kept_files` lists, by computer, the files at this path that the erase leaves alone.
     let other_hosts = operation.preview.kept_files.keys();
     let flags = Vec::from_iter(other_hosts.map(|host| format!("--host {}", human::shell_word(host))));
     if flags.is_empty() {
@@ -99,8 +100,9 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
     Ok(code)
 }
 
-/// Plans the erase of the path as it is written. If that finds nothing, it resolves the links in the path's parent, as
-/// a backup does, and tries again. The last component is never resolved, because a backup stores a link as a link.
+/// Plans the erase of the path as the user has written it. If no backup has that path, plans again with the links in
+/// its parent resolved, as a backup resolves them. The last component is never resolved, because a backup stores a link
+/// as a link.
 async fn plan_for_typed_path<'a>(session: &'a Session, args: &EraseArgs<'_>) -> anyhow::Result<EraseOperation<'a>> {
     let [written_path, _resolved_path] = absolute(&expanded(args.path.into()));
     let real_parent = written_path.parent().and_then(|parent| potluck_sys::os::canonical(parent).ok());
@@ -113,8 +115,8 @@ async fn plan_for_typed_path<'a>(session: &'a Session, args: &EraseArgs<'_>) -> 
     let resolved_plan =
         EraseOperation::plan(session, as_stored(&real_parent.join(name)).as_os_str().as_bytes(), args.host.clone())
             .await?;
-    // Use the resolved plan, unless it erases nothing either and the written one has found other computers' files,
-    // which the error can then name.
+    // If both plans are empty, the command fails. The written plan is then the more useful one if it has found other
+    // computers' files, because the error can name those computers.
     let has_other_computers_files = !written_plan.preview.kept_files.is_empty();
     Ok(if resolved_plan.preview.is_empty() && has_other_computers_files { written_plan } else { resolved_plan })
 }
@@ -123,7 +125,8 @@ async fn plan_for_typed_path<'a>(session: &'a Session, args: &EraseArgs<'_>) -> 
 /// erase remains to be finished.
 fn confirm(screen: &Screen, operation: &EraseOperation<'_>, args: &EraseArgs<'_>) -> anyhow::Result<()> {
     if operation.preview.is_empty() {
-        ensure!(!args.dry_run && Erasure::is_unfinished(operation.session), not_found_error(operation, args));
+        let finishes_earlier_erase = !args.dry_run && Erasure::is_unfinished(operation.session);
+        ensure!(finishes_earlier_erase, not_found_error(operation, args));
         screen.note("no backup of this computer has that path, so this only finishes an earlier erasure");
     } else if !args.dry_run && !screen.json && std::io::stdin().is_terminal() {
         prompt::confirm(&(operation.describe()?.join("\n") + "\n"))?;

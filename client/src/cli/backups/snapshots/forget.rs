@@ -248,6 +248,7 @@ fn print_decisions(screen: &Screen, outcome: &ForgetOutcome, dry_run: bool) -> s
     } else {
         screen.remark(format!("forgot {count}, kept {remaining_count}"))?;
     }
+    // Warn if a forgotten snapshot was the only remaining backup of its paths.
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());
         let id = human::short_id(&last.id);

@@ -38,7 +38,9 @@ fn charts(root: &Area<'_>, report: &SimulationReport) -> anyhow::Result<()> {
         .draw_series(LineSeries::new(moved, &BLUE))?;
     chart(&areas[1], "Stripes that lack shards", "day", "%", days, y_max(&lacking))?
         .draw_series(LineSeries::new(lacking, &RED))?;
-    // A histogram of repair times. Its time axis is logarithmic, and each class is a quarter of a power of two wide.
+
+    // A histogram of repair times. Its x axis is log2 of the seconds, and each class is 0.25 wide on that axis. A class
+    // is the x of its upper edge, with its number of stripes.
     let classes: Vec<(f64, f64)> =
         report.repair_times.buckets().map(|(longest, count)| (longest.log2(), count as f64)).collect();
     let last = classes.last().map_or(1.0, |(longest, _)| *longest);
