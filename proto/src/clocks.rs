@@ -45,13 +45,16 @@ impl DualTimestamp {
     /// Returns what remains of `span` by the faster of the two clocks.
     #[must_use]
     pub fn remaining(self, span: Duration, now: Self) -> Duration {
-        let passed_ms = now.wall_ms.zip(self.wall_ms).map_or(0, |(now, then)| now.saturating_sub(then));
-        span.saturating_sub(Duration::from_millis(passed_ms.max(now.running_ms.saturating_sub(self.running_ms))))
+        let by_wall_ms = now.wall_ms.zip(self.wall_ms).map_or(0, |(now, then)| now.saturating_sub(then));
+        let by_running_ms = now.running_ms.saturating_sub(self.running_ms);
+        span.saturating_sub(Duration::from_millis(by_wall_ms.max(by_running_ms)))
     }
 
-    /// Fills in a wall time that was unconfirmed when this stamp was taken, and lowers a running time that exceeds the
-    /// present one because the counter was lost. A wall time in the future is kept, as today's clock may be the wrong
-    /// one. Returns whether anything has changed.
+    /// Corrects this stamp by what is known `now`. Returns whether anything has changed.
+    ///
+    /// - A missing wall time is estimated as the present one, minus the running time since the stamp.
+    /// - A running time in the future is lowered to the present one, since the counter must have been lost.
+    /// - A wall time in the future is kept, as today's clock may be the wrong one.
     pub fn backfill(&mut self, now: Self) -> bool {
         let before = *self;
         let running_ms = self.running_ms.min(now.running_ms);

@@ -251,7 +251,9 @@ impl SignedHead {
     #[must_use]
     pub fn compare(&self, other: &SignedHead) -> Causality {
         let order = self.vector.compare(&other.vector);
-        if order != Causality::Equal || self.id == other.id || !self.is_from_guest() || !other.is_from_guest() {
+        let is_tie_between_guest_heads =
+            order == Causality::Equal && self.id != other.id && self.is_from_guest() && other.is_from_guest();
+        if !is_tie_between_guest_heads {
             return order;
         }
         if self.id > other.id { Causality::After } else { Causality::Before }
@@ -305,6 +307,7 @@ impl HeadSet {
             return OfferOutcome::Dominated;
         }
 
+        // Compute the size that the set would have with the new head, and without those that it dominates.
         let mut heads = 1;
         let mut bytes = head.bytes.len();
         for kept in self.0.values().filter(|held| head.compare(held) != Causality::After) {
@@ -383,10 +386,10 @@ impl HeadSet {
             std::cmp::Ordering::Less => false,
             _ if head.is_from_guest() => true,
             std::cmp::Ordering::Equal => {
-                let differs = |held: &&SignedHead| {
+                let names_rival_live_set = |held: &&SignedHead| {
                     !held.is_from_guest() && held.live_set == head.live_set && held.live_set_hash != head.live_set_hash
                 };
-                self.iter().filter(differs).all(dominates)
+                self.iter().filter(names_rival_live_set).all(dominates)
             }
             std::cmp::Ordering::Greater => self.iter().all(dominates),
         }

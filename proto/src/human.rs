@@ -28,6 +28,7 @@ pub fn chance(probability: f64) -> String {
     if probability > 0.5 {
         return "likely".into();
     }
+    // Round N down to its first digit: 1 in 3,700 becomes 1 in 3,000.
     let unit = 10_f64.powf((1.0 / probability).log10().floor());
     format!("about 1 in {}", (1.0 / probability / unit).floor() * unit)
 }

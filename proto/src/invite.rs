@@ -119,6 +119,7 @@ impl FromStr for Invitation {
             (Ok(token), _) => Ok(Self::Single(token)),
             (_, Ok(token)) if token.scope == TokenScope::Device => Err(TokenError::Device),
             (_, Ok(token)) => Ok(Self::Short(token)),
+            // Neither form fits. Report the error of the form whose prefix the text has.
             (Err(TokenError::Prefix), Err(error)) | (Err(error), Err(_)) => Err(error),
         }
     }
@@ -206,6 +207,7 @@ impl FromStr for InviteToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
+        // The text may be a whole pasted message. Find the one token in it.
         let has_valid_checksum = |token: &str| CheckedHrpstring::new::<Bech32m>(token).is_ok();
         let kinds = [InviteKind::Node, InviteKind::Vault].map(|kind| (kind, format!("{}1", kind.prefix())));
         let mut found =

@@ -164,8 +164,8 @@ impl MemberTable {
     }
 
     fn insert_record(&mut self, record: SignedRecord) -> bool {
-        // The table keeps only a few void certificates of each delegate, so that a stolen delegate cannot flood it. Any
-        // more are surplus.
+        // The table keeps only a few void certificates of each delegate, so that a stolen delegate cannot flood it.
+        // Further ones are *surplus*, and are refused.
         if record.cert.cluster() != self.cluster || self.delegations().is_surplus_node(&record.cert) {
             return false;
         }

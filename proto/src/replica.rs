@@ -127,6 +127,7 @@ pub struct Replica {
     superseded: SupersededHeads,
     /// The current replica list.
     list: ReplicaList,
+    /// Whether this replica has caught up under `list`, so that its answers count.
     settled: bool,
     /// The past lists from which a quorum must still answer.
     past: Vec<ReplicaList>,
@@ -214,6 +215,7 @@ impl Replica {
         }
         let old_list = std::mem::replace(&mut self.list, list.clone());
         let was_settled = std::mem::replace(&mut self.settled, false);
+        // A settled replica has the heads of all earlier lists, so only the list that it leaves must still answer.
         if was_settled {
             self.past.clear();
         }
@@ -238,7 +240,7 @@ impl Replica {
             self.past.push(past.clone());
         }
         if self.past.len() > PAST_LIMIT {
-            // After this many changes without settling, merge the two oldest lists: see `RequiredList`.
+            // Too many changes without settling: merge the two oldest lists. All nodes of the union must then answer.
             let second = self.past.remove(1);
             self.past[0].0.extend(second.0);
         }
@@ -373,7 +375,8 @@ impl Replica {
         }
         let superseded = SupersededHeads::decode(&mut decoder)?;
         decoder.finish()?;
-        // Records from before losses had numbers never cleared the flag. There, any accepted loss clears it.
+        // Releases that did not number losses never cleared `HAS_LOST_HEADS`. In their records, the flag counts only
+        // if no loss has been accepted.
         let has_lost_heads =
             flags & HAS_LOST_HEADS != 0 && (flags & LOSS_IS_NUMBERED != 0 || heads.accepted_loss_count() == 0);
         let settled = flags & SETTLED != 0;

@@ -129,11 +129,12 @@ impl Codec {
             return Ok(());
         }
         let step = step.clamp(1, shard_len);
-        let mut inputs: Vec<_> = data.chunks_exact(shard_len).map(|shard| shard.chunks(step)).collect();
-        let mut outputs: Vec<_> = parity.chunks_exact_mut(shard_len).map(|shard| shard.chunks_mut(step)).collect();
+        // Each shard gets an iterator over its steps, and each round takes the next step from all of them.
+        let mut data_steps: Vec<_> = data.chunks_exact(shard_len).map(|shard| shard.chunks(step)).collect();
+        let mut parity_steps: Vec<_> = parity.chunks_exact_mut(shard_len).map(|shard| shard.chunks_mut(step)).collect();
         for _ in 0..shard_len.div_ceil(step) {
-            let inputs: Vec<&[u8]> = inputs.iter_mut().filter_map(Iterator::next).collect();
-            let mut outputs: Vec<&mut [u8]> = outputs.iter_mut().filter_map(Iterator::next).collect();
+            let inputs: Vec<&[u8]> = data_steps.iter_mut().filter_map(Iterator::next).collect();
+            let mut outputs: Vec<&mut [u8]> = parity_steps.iter_mut().filter_map(Iterator::next).collect();
             self.matrices.parity_rows().combine(&inputs, &mut outputs);
             let parts = inputs.iter().copied().chain(outputs.iter().map(|output| &output[..]));
             parts.enumerate().for_each(|(index, part)| visit(index, part));
@@ -162,6 +163,8 @@ impl Codec {
     ) -> Result<(), CodecError> {
         let k = self.scheme.k();
         let n = self.scheme.n();
+
+        // Check the present shards, and order them by index.
         let mut shards: [Option<&[u8]>; SHARDS_LIMIT] = [None; SHARDS_LIMIT];
         let len = present.first().map_or(0, |(_, bytes)| bytes.len());
         for &(index, bytes) in present {
@@ -176,10 +179,13 @@ impl Codec {
         if present.len() < k {
             return Err(CodecError::TooFew { present: present.len(), needed: k });
         }
-        let mut asked = [false; SHARDS_LIMIT];
+
+        // Check the wanted indices and their buffers.
+        let mut is_wanted = [false; SHARDS_LIMIT];
         for &index in wanted {
-            let visit = asked[..n].get_mut(index).ok_or(CodecError::OutOfRange { index, n })?;
-            if std::mem::replace(visit, true) {
+            let flag = is_wanted[..n].get_mut(index).ok_or(CodecError::OutOfRange { index, n })?;
+            let is_duplicate = std::mem::replace(flag, true);
+            if is_duplicate {
                 return Err(CodecError::Duplicate(index));
             }
         }
@@ -190,7 +196,8 @@ impl Codec {
             return Err(CodecError::Unequal(len, buffer.len()));
         }
 
-        let (used, inputs): (Vec<usize>, Vec<&[u8]>) =
+        // Copy the wanted shards that are present, and compute the others from the first k present ones.
+        let (input_indices, inputs): (Vec<usize>, Vec<&[u8]>) =
             shards.iter().enumerate().filter_map(|(index, shard)| Some((index, (*shard)?))).take(k).unzip();
         let mut missing = Vec::new();
         let mut outputs = Vec::new();
@@ -204,7 +211,7 @@ impl Codec {
             }
         }
         if !missing.is_empty() {
-            self.matrices.rows(&used, &missing).combine(&inputs, &mut outputs);
+            self.matrices.rows(&input_indices, &missing).combine(&inputs, &mut outputs);
         }
         Ok(())
     }

@@ -62,6 +62,7 @@ pub fn prove(tree: &BlockTree, block: &[u8], offset: u64) -> Option<Vec<u8>> {
     }
 
     let siblings = path_to_chunk(shard_len, offset).into_iter().map(|PathStep { sibling, .. }| {
+        // A sibling inside the block is hashed from its bytes. Any other consists of whole blocks, which the tree has.
         if sibling.start >= block_at && sibling.end <= block_end {
             let within = (sibling.start - block_at) as usize..(sibling.end - block_at) as usize;
             chaining_value(sibling.start, &block[within])

@@ -43,15 +43,15 @@ const DAY: u64 = 24 * HOUR;
 /// Units that are printed, in milliseconds, largest first.
 const SPANS: [(&str, u64); 5] = [("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", 1_000), ("ms", 1)];
 
-/// Looks up a unit by name. The parameter `m` is the meaning of a lone "m".
-fn unit(name: &str, m: Unit) -> Result<Unit, ParseFault> {
+/// Looks up a unit by name. A lone "m" means minutes in a `Span`, and months in a `CalendarSpan`.
+fn parse_unit(name: &str, meaning_of_m: Unit) -> Result<Unit, ParseFault> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "y" | "yr" | "yrs" | "year" | "years" => Unit::Months(12),
         "mo" | "month" | "months" => Unit::Months(1),
         "w" | "wk" | "wks" | "week" | "weeks" => Unit::Millis(7 * DAY),
         "d" | "day" | "days" => Unit::Millis(DAY),
         "h" | "hr" | "hrs" | "hour" | "hours" => Unit::Millis(HOUR),
-        "m" => m,
+        "m" => meaning_of_m,
         "min" | "mins" | "minute" | "minutes" => Unit::Millis(MINUTE),
         "s" | "sec" | "secs" | "second" | "seconds" => Unit::Millis(1_000),
         "ms" | "msec" | "millisecond" | "milliseconds" => Unit::Millis(1),
@@ -59,13 +59,13 @@ fn unit(name: &str, m: Unit) -> Result<Unit, ParseFault> {
     })
 }
 
-/// Splits a text such as `1h 30m` into its numbers and units. The parameter `m` is the meaning of a lone "m".
-fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, ParseFault> {
+/// Splits a text such as `1h 30m` or `1 hour, and 30 minutes` into its numbers and units.
+fn parse_terms(mut text: &str, meaning_of_m: Unit) -> Result<Vec<(Number, Unit)>, ParseFault> {
     let mut terms: Vec<(Number, Unit)> = Vec::new();
     loop {
         let (number, rest) = Number::split(text)?;
         let (name, rest) = rest.split_at(rest.find(|letter: char| !letter.is_alphabetic()).unwrap_or(rest.len()));
-        let unit = unit(name, m)?;
+        let unit = parse_unit(name, meaning_of_m)?;
         // Refuse `6M` as minutes, because it means six months in systemd.
         if name == "M" && unit == Unit::Millis(MINUTE) && terms.is_empty() {
             return Err(ParseFault::CapitalM);
@@ -73,7 +73,8 @@ fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, ParseFault> {
         if number.may_be_thousands() {
             return Err(ParseFault::Thousands);
         }
-        if terms.last().is_some_and(|(_, before)| *before <= unit) {
+        let is_out_of_order = terms.last().is_some_and(|(_, previous_unit)| *previous_unit <= unit);
+        if is_out_of_order {
             return Err(ParseFault::Order);
         }
         terms.push((number, unit));
@@ -91,7 +92,7 @@ impl FromStr for Span {
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parse_unquoted(text, |text| {
             let mut millis = 0_u64;
-            for (number, unit) in terms(text, Unit::Millis(MINUTE))? {
+            for (number, unit) in parse_terms(text, Unit::Millis(MINUTE))? {
                 let Unit::Millis(factor) = unit else { return Err(ParseFault::Months) };
                 millis = millis.checked_add(number.times(factor)?).ok_or(ParseFault::TooLarge)?;
             }
@@ -105,9 +106,10 @@ impl FromStr for CalendarSpan {
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         parse_unquoted(text, |text| {
-            let in_these_units = |fault| if fault == ParseFault::SpanUnit { ParseFault::Calendar } else { fault };
+            let with_calendar_advice = |fault| if fault == ParseFault::SpanUnit { ParseFault::Calendar } else { fault };
             let mut span = Self::default();
-            for (number, unit) in terms(text, Unit::Months(1)).map_err(in_these_units)? {
+            for (number, unit) in parse_terms(text, Unit::Months(1)).map_err(with_calendar_advice)? {
+                // Add the term to the largest field of which it is a whole number: `2w` is 14 days, `1.5d` is 36 hours.
                 let (sum, factor) = match unit {
                     Unit::Months(months) if number.product_is_exact(months) => (&mut span.months, months),
                     Unit::Millis(ms @ DAY..) if number.product_is_exact(ms / DAY) => (&mut span.days, ms / DAY),

@@ -144,6 +144,7 @@ impl<'a> AdminRecords<'a> {
     #[must_use]
     pub fn owner_name(self, vault: &VaultId) -> Option<&'a str> {
         let VaultOwner { zone, node } = self.owner(vault)?;
+        // A zone such as `node-1a2b3c4d` means nothing to a person.
         let node_name =
             if is_generated_zone(zone) { node.and_then(|node| self.table.names().name(&node)) } else { None };
         node_name.or(Some(zone))

@@ -32,8 +32,8 @@ pub struct EndlessTable;
 /// The most nodes that a cluster admits, including former members.
 pub const MEMBER_LIMIT: usize = 12_000;
 
-/// Once the table has this many bytes, no node or vault is admitted. A node stores it in one log record of at most 16
-/// MiB.
+/// Once the table has this many bytes, no node or vault is admitted. A node stores it in one log record of at most
+/// 16 MiB.
 const TABLE_LIMIT: usize = 14 << 20;
 
 /// The most bytes of entries in a page.
@@ -163,9 +163,9 @@ impl TableResponder<'_> {
         table
     }
 
-    /// Adds the entries that the caller lacks to `reply`, and sets `more` if further pages follow. The node has filled
-    /// in the other fields, such as its digest and the nodes that are `up`. Fails if the caller accepts no pages and
-    /// the reply is too long.
+    /// Completes a `reply` that already has this node's digest and the nodes that are `up`. Adds the entries that the
+    /// caller lacks, and sets `more` if further pages follow. Fails if the caller accepts no pages and the reply is too
+    /// long.
     ///
     /// If the table needs several pages, a caller that has no entries yet first gets those of the `contacts`. It can
     /// then continue with one of them if this node fails.
@@ -266,7 +266,7 @@ impl TableRequester {
 
     /// Queues a page of what the peer lacks, or first asks for the peer's entry hashes, which show what that is.
     fn queue_next_page(&mut self, table: &MemberTable, reply: &wire::MembersReply) {
-        // If the hashes were requested, even an empty list is an answer.
+        // Once `is_sending` is set, each call asks for the hashes. An empty list then means an empty table.
         let has_peer_hashes = self.is_sending || !reply.entry_hashes.is_empty();
         self.is_sending = true;
         if has_peer_hashes {

@@ -87,9 +87,11 @@ impl MemberTable {
     /// Admits `node` by the cluster key, as a node of the vault's owner. Returns `None` if the owner has never had a
     /// node.
     ///
-    /// If one of the owner's nodes is removed or reported, the new one becomes its successor. The table also assigns
-    /// one node to the vault, normally the one that joined with it. If there is none, or it is removed or reported, the
-    /// new one is assigned instead.
+    /// It also records up to two decisions:
+    ///
+    /// - If one of the owner's nodes is removed or reported, the new node becomes its successor.
+    /// - A vault has one *assigned* node, normally the one that joined with it. If it has none, or that one is removed
+    ///   or reported, the new node is assigned instead.
     pub fn readmit(
         &mut self,
         cluster_key: &SecretKey,
@@ -104,12 +106,8 @@ impl MemberTable {
         if self.losses().is_removed_or_reported(predecessor.node()) {
             decisions.push(RecordedDecision::NodeReplaced(predecessor.node(), predecessor.generation));
         }
-        if self
-            .admin_records()
-            .owner(&vault)?
-            .node
-            .is_none_or(|assigned_node| self.losses().is_removed_or_reported(assigned_node))
-        {
+        let assigned_node = self.admin_records().owner(&vault)?.node;
+        if assigned_node.is_none_or(|assigned_node| self.losses().is_removed_or_reported(assigned_node)) {
             decisions
                 .push(RecordedDecision::AssignVault(vault, VaultOwner { zone: cert.zone().into(), node: Some(node) }));
         }
@@ -239,7 +237,7 @@ impl<'a> LossReports<'a> {
     ///
     /// - It is the owner's only node with the computer's name.
     /// - The computer ran a node, no node in the cluster has the computer's name, and the owner has only one node,
-    ///   which the table names as the vault's own.
+    ///   which is also the vault's assigned node (see `MemberTable::readmit`).
     #[must_use]
     pub fn node_of_computer(self, vault: &VaultId, host: &str, last_backup_ms: u64, has_node: bool) -> NodeOfComputer {
         let mut candidates = self.candidate_nodes(vault, last_backup_ms);
@@ -247,11 +245,14 @@ impl<'a> LossReports<'a> {
         let has_host_name = |node: &NodeId| {
             self.table.names().name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
         };
+
+        // The first case.
         if let [node] = Vec::from_iter(candidates.iter().copied().filter(has_host_name))[..] {
             return NodeOfComputer::Known(node);
         }
 
-        // A node with the computer's name may be the right one even if it was invited into another zone.
+        // The second case. A node with the computer's name rules it out even in another zone, since that node may be
+        // the right one.
         let is_name_in_use = self.table.members().any(|record| has_host_name(&record.node()));
         let assigned_node = self.table.admin_records().owner(vault).and_then(|owner| owner.node);
         if let [node] = candidates[..]

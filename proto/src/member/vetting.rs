@@ -1,8 +1,8 @@
 //! Vetting: tracks when each node was first seen, and decides which nodes can be relied on.
 //!
 //! A thief who has stolen an inviting node can admit any number of fake nodes. So a node counts as *vetted* only once
-//! it has been known for 30 days, or the cluster key has confirmed it. Every node and device uses the time of its own
-//! first sighting, because an inviter could write any date into a certificate.
+//! it is *aged* (known for 30 days), or the cluster key has confirmed it. Every node and device uses the time of its
+//! own first sighting, because an inviter could write any date into a certificate.
 //!
 //! That time is a `DualTimestamp`: it has the wall time, if other nodes have confirmed the clock, and this node's total
 //! running time, which cannot jump.

@@ -30,8 +30,8 @@ pub struct LinkEstimate {
     seconds: f64,
     /// The bytes that were requested and have not arrived.
     outstanding: u64,
-    /// The start of the busy time that has not been measured yet: when the last request ended, or when the first bytes
-    /// were due after an idle time.
+    /// The link is *busy* while bytes are outstanding. This is the start of the busy time that has not been measured
+    /// yet: when the last request ended, or when the first bytes were due after an idle time.
     busy_since: Duration,
 }
 
@@ -61,8 +61,8 @@ impl LinkEstimate {
         self.assumed_rate = rate.max(1);
     }
 
-    /// Records a request. It must end with [`Self::on_delivered`], [`Self::on_abandoned`] or `on_ended`, for as many
-    /// bytes.
+    /// Records a request. The caller must later pass the same `bytes` to one of [`Self::on_delivered`],
+    /// [`Self::on_abandoned`] and [`Self::on_ended`].
     pub fn on_request(&mut self, bytes: u64, now: Duration) {
         if self.is_stale(now) {
             self.bytes = 0.0;
@@ -117,9 +117,10 @@ impl LinkEstimate {
         if self.is_stale(now) {
             return self.assumed_rate as f64;
         }
+        // Blend the measurements with the assumed rate, which matters only while there are few of them.
         let weight = ASSUMPTION_WEIGHT.as_secs_f64();
         let measured = (self.bytes + self.assumed_rate as f64 * weight) / (self.seconds + weight);
-        // The outstanding bytes have not arrived yet, which bounds the current rate.
+        // The outstanding bytes bound the rate: if 1 MB has not arrived after 2 s, it is at most 0.5 MB/s.
         let possible = if self.outstanding > 0 { self.outstanding as f64 / self.busy_seconds(now) } else { measured };
         measured.min(possible).max(1.0)
     }
@@ -127,9 +128,9 @@ impl LinkEstimate {
     /// Returns how long the outstanding requests will keep the link busy.
     #[must_use]
     pub fn backlog(&self, now: Duration) -> Duration {
-        let whole = self.outstanding as f64 / self.rate(now);
+        let total_seconds = self.outstanding as f64 / self.rate(now);
         // Progress within a reply is not visible, so assume that at most half of the bytes have arrived.
-        Duration::from_secs_f64((whole - self.busy_seconds(now)).max(whole / 2.0))
+        Duration::from_secs_f64((total_seconds - self.busy_seconds(now)).max(total_seconds / 2.0))
     }
 
     /// Returns how long a new request for `bytes` would take, including the backlog.

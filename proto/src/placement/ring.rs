@@ -21,8 +21,8 @@ pub const BYTES_PER_POINT: u64 = 256 << 20;
 /// The fewest virtual points of a node. With fewer, the load on the smallest nodes would vary too much.
 pub const POINTS_MIN: u64 = 64;
 
-/// The most virtual points of a node, reached at 16 TiB. So one node's claimed capacity costs the others at most 512
-/// KiB of memory, at 8 bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
+/// The most virtual points of a node, reached at 16 TiB. So one node's claimed capacity costs the others at most
+/// 512 KiB of memory, at 8 bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
 pub(crate) const POINTS_MAX: u64 = 65_536;
 
 /// A point is its position in the upper bits and its node's number in the lower ones. Nodes are numbered in the order
@@ -168,7 +168,7 @@ impl Ring {
 
     /// Adds the points of all nodes. Those of a node that is unchanged since the `old` ring are copied from there.
     fn fill_points(&mut self, old: &Ring) {
-        // Maps an unchanged node's old number to its new one.
+        // Compute the points of new and resized nodes. For the others, map each old number to the new one.
         let mut new_numbers = vec![None; old.nodes.len()];
         for (number, (node, &count)) in (0_u64..).zip(self.nodes.iter().zip(&self.point_counts)) {
             match old.nodes.binary_search(node) {
@@ -177,6 +177,8 @@ impl Ring {
             }
         }
         self.points.sort_unstable();
+
+        // Copy the points of the unchanged nodes.
         let renumber = |&point: &u64| Some(pack_point(position_of(point), new_numbers[node_number_of(point)]?));
         // The copied points stay in order, so the sort merges two ascending runs in one pass.
         self.points.extend(old.points.iter().filter_map(renumber));
@@ -259,7 +261,8 @@ impl Ring {
         loop {
             let low = guess.saturating_sub(width);
             let high = (guess + width).min(count);
-            if (low == 0 || points[low - 1] < from) && (high == count || points[high] >= from) {
+            let contains_answer = (low == 0 || points[low - 1] < from) && (high == count || points[high] >= from);
+            if contains_answer {
                 return low + points[low..high].partition_point(|&point| point < from);
             }
             width *= 4;

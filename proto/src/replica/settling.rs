@@ -44,8 +44,8 @@ impl<'a> RequiredList<'a> {
         if self.is_merged { self.list.len() } else { self.list.quorum() }
     }
 
-    /// Returns how many of the nodes that answer must be *intact*, that is, not have lost any part of their store. So
-    /// many include an honest node of every quorum that has acknowledged a head: four of seven, for example.
+    /// Returns how many of the nodes that answer must be *intact*, that is, not have lost any part of their store.
+    /// That many nodes share an honest one with every quorum that has acknowledged a head: four of seven, for example.
     fn min_intact(&self) -> usize {
         if self.is_merged { self.list.len() } else { self.list.min_intact() }
     }
@@ -198,14 +198,15 @@ impl<'a> AnswerRound<'a> {
         // Waiting for all of them would let a liar block settling by staying silent.
         let is_presumed_invented = evidence == Evidence::PossiblyInvented && silent_count <= self.max_liars;
         let has_past_heads = self.has_heads_of_past_lists();
-        // A merged list has a quorum only if all of its nodes answer, which may never happen. So here it is enough that
-        // the replica has that list's heads from elsewhere.
-        if self.has_quorum(requirement) || is_presumed_invented || (requirement.is_merged && has_past_heads) {
+        // A merged list has a quorum only if all of its nodes answer, which may never happen. So it is not waited for
+        // if the replica has the past lists' heads already.
+        let is_merged_list_covered = requirement.is_merged && has_past_heads;
+        if self.has_quorum(requirement) || is_presumed_invented || is_merged_list_covered {
             return ListStatus::Satisfied;
         }
 
-        // Any other list is waited for as long as somebody may still answer. Only after that may heads from elsewhere
-        // stand in for a past list. Nothing stands in for the current one.
+        // Any other list is waited for as long as somebody may still answer. After that, a past list is satisfied if
+        // the replica has its heads already. The current list always needs a quorum.
         let answered_count = requirement.list.count_among(&self.answered_nodes);
         let remaining_count = requirement.list.members().filter(|node| !is_gone(node)).count();
         let has_everybody_answered = answered_count == remaining_count && silent_count == 0;
@@ -225,8 +226,10 @@ impl<'a> AnswerRound<'a> {
         self.peer_answers.iter().filter(|answer| answer.loss_number > accepted_losses).count() > self.max_liars
     }
 
-    /// Whether this replica has the heads of all past lists without asking those lists. That is so if it has settled
-    /// under the current list before, or if more than f peers have, since it has just exchanged heads with them.
+    /// Whether this replica has the heads of all past lists without asking those lists. There are two ways:
+    ///
+    /// - It has settled under the current list before.
+    /// - More than f peers have done so, and it has just exchanged heads with them.
     ///
     /// Settling clears a replica's past lists. So a replica without any counts as having settled before, even if it is
     /// unsettled again now.

@@ -163,15 +163,17 @@ fn transcode_utf16(bytes: &[u8]) -> Result<Option<Zeroizing<Vec<u8>>>, TextError
 /// Converts line ends to `\n`. Drops byte order marks at the start of any line, as concatenated files have them.
 fn normalize_line_ends(bytes: &mut Vec<u8>) {
     bytes.pop_if(|last| *last == CONTROL_Z);
+    // The text can only shrink, so it is rewritten in place.
     let mut read_offset = 0;
     let mut write_offset = 0;
     while let Some(&byte) = bytes.get(read_offset) {
-        if (write_offset == 0 || bytes[write_offset - 1] == b'\n') && bytes[read_offset..].starts_with(BYTE_ORDER_MARK)
-        {
+        let is_line_start = write_offset == 0 || bytes[write_offset - 1] == b'\n';
+        if is_line_start && bytes[read_offset..].starts_with(BYTE_ORDER_MARK) {
             read_offset += BYTE_ORDER_MARK.len();
             continue;
         }
-        read_offset += if byte == b'\r' && bytes.get(read_offset + 1) == Some(&b'\n') { 2 } else { 1 };
+        let is_crlf = byte == b'\r' && bytes.get(read_offset + 1) == Some(&b'\n');
+        read_offset += if is_crlf { 2 } else { 1 };
         bytes[write_offset] = if byte == b'\r' { b'\n' } else { byte };
         write_offset += 1;
     }

@@ -1,9 +1,11 @@
 //! Parses a recovery phrase (24 English BIP-39 words) from the text that people keep it in, with its titles, numbers,
 //! bullets and notes.
 //!
-//! Numbered words are ordered by their numbers, and other words are read in order. No word is ever corrected: the
-//! checksum has only eight bits, so one guess in 256 would give a wrong key. A word is *known* if it is in the BIP-39
-//! word list, and the *key* is the 32-byte secret that the phrase encodes.
+//! `parse` orders the words by their numbers if it finds all of 1 to 24, and otherwise reads them as they come
+//! (`parse_unnumbered`).
+//!
+//! No word is ever corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key. A word is
+//! *known* if it is in the BIP-39 word list, and the *key* is the 32-byte secret that the phrase encodes.
 //!
 //! Colons, equals signs and brackets cut a line into *parts*, because they set off labels and remarks. So
 //! `Key: abandon ability (keep safe)` has three parts with words. The parser prefers to take or skip a part as a whole.
@@ -100,9 +102,11 @@ struct Word<'a> {
     line: usize,
     /// The index of its part within the line.
     part: usize,
-    /// How untidy the word's line is: how many of its numbers lack a word, plus how many words lack a number. A
-    /// numbered list has 0, and `printed 12 march 2026` has 2, for `printed` and `2026`. If several words carry the
-    /// same number, the lowest count wins. So `march` does not become word 12.
+    /// The *strays* in the word's line: the numbers without a word, and the words without a number. If several words
+    /// carry the same number, the one with the fewest strays wins.
+    ///
+    /// For example, `12. abandon` has none. `printed 12 march 2026` has two, `printed` and `2026`. So `march` does not
+    /// become word 12.
     stray_count: usize,
 }
 
@@ -158,8 +162,7 @@ impl<'a> Token<'a> {
         let letters = text.trim_start_matches(|character: char| character.is_ascii_digit());
         let digits = &text[..text.len() - letters.len()];
         let number = digits.parse().ok();
-        // `3rd` has no word, and neither has `3`, which ends in its own digits. That test also drops the rest of a
-        // token such as `3x3`, which is no word of the list anyway.
+        // `3rd` and `3` have no word. The test for the latter also matches `3x3`, which is harmless: `x3` is not known.
         let is_ordinal = ["st", "nd", "rd", "th"].contains(&letters);
         let is_only_number = number.is_some() && (is_ordinal || text.ends_with(digits));
         Self { number, word: if is_only_number { "" } else { letters } }
@@ -226,7 +229,7 @@ fn bip39_word(typed: &str) -> Option<&'static str> {
     (next == typed || typed.len() == UNIQUE_PREFIX_LEN && next.starts_with(typed)).then_some(next)
 }
 
-/// Returns the likeliest of the words that carry this number: those in the list, and then those in the tidiest lines.
+/// Returns the likeliest of the words that carry this number. It prefers known words, and then the fewest strays.
 fn candidates_for<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
     let penalty = |word: &Word<'_>| (word.known.is_none(), word.stray_count);
     let candidates = words.iter().copied().filter(|word| word.number == Some(number));

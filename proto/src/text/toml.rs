@@ -25,12 +25,13 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
         Some(name) => file.get_mut(name).and_then(Item::as_table_like_mut).ok_or(SetError::NoSection(name.into()))?,
         None => file.as_table_mut(),
     };
-    let existing = table.iter_mut().find(|(spelled, _)| spelled.replace('-', "_") == key.replace('-', "_"));
-    if let Some((mut spelled, item)) = existing {
+    // In toml_edit, a *decor* is the comments and blanks around a key or value, and its prefix is the part before it.
+    let existing = table.iter_mut().find(|(key_in_file, _)| key_in_file.replace('-', "_") == key.replace('-', "_"));
+    if let Some((mut key_in_file, item)) = existing {
         if let Some(old) = item.as_value() {
             // The new value replaces a whole list, so move the comments between its items above the key.
-            let above = [raw(spelled.leaf_decor().prefix()), &comments_within(old)].concat();
-            spelled.leaf_decor_mut().set_prefix(above);
+            let above = [raw(key_in_file.leaf_decor().prefix()), &comments_within(old)].concat();
+            key_in_file.leaf_decor_mut().set_prefix(above);
             *new.decor_mut() = old.decor().clone();
         }
         *item = new.into();

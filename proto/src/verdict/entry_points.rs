@@ -21,10 +21,11 @@ pub(super) enum EntryPoints {
 impl EntryPoints {
     pub(super) fn of(table: &MemberTable, replies: &Replies<'_>) -> Self {
         // A reply's `way` is the reachability that the node has detected.
-        let is_hidden = |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
-        let (hidden, public): (Vec<NodeId>, Vec<NodeId>) = replies.keys().partition(|node| is_hidden(node));
+        let is_behind_nat =
+            |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
+        let (behind_nat, public): (Vec<NodeId>, Vec<NodeId>) = replies.keys().partition(|node| is_behind_nat(node));
         match public[..] {
-            _ if hidden.is_empty() => Self::Enough,
+            _ if behind_nat.is_empty() => Self::Enough,
             [] => {
                 let was_public = |node: &NodeId| {
                     table.advertisement(node).is_some_and(|signed| signed.content.reachability.is_public())

@@ -92,14 +92,17 @@ impl Findings {
 
     /// Combines findings on the same data. Each amount is the largest one found, not the sum.
     pub(super) fn worst_of_same_data(all: Vec<Self>) -> Self {
-        let most = |bytes: &dyn Fn(&Self) -> Option<u64>| all.iter().filter_map(bytes).max().unwrap_or(0);
-        let fewest = all.iter().filter_map(|findings| findings.spare).min();
-        let weakest = most(&|findings| (findings.spare == fewest).then_some(findings.weakest.bytes));
-        let unreadable = most(&|findings| Some(findings.unreadable.as_ref()?.bytes));
+        let fewest_spare = all.iter().filter_map(|findings| findings.spare).min();
+        let with_fewest_spare = all.iter().filter(|findings| findings.spare == fewest_spare);
+        let weakest_bytes = with_fewest_spare.map(|findings| findings.weakest.bytes).max().unwrap_or(0);
+        let unreadable_amounts = all.iter().filter_map(|findings| findings.unreadable.as_ref());
+        let unreadable_bytes = unreadable_amounts.map(|amount| amount.bytes).max().unwrap_or(0);
+
+        // `worst` adds the amounts up, so replace its sums.
         let mut worst = Self::worst(all);
-        worst.weakest.bytes = weakest;
+        worst.weakest.bytes = weakest_bytes;
         if let Some(amount) = &mut worst.unreadable {
-            amount.bytes = unreadable;
+            amount.bytes = unreadable_bytes;
         }
         worst
     }

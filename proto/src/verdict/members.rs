@@ -180,6 +180,7 @@ pub(super) fn summarize_vaults(
     let mut bytes_by_prefix: BTreeMap<u64, u64> = table.vaults().map(|cert| (vault_prefix(&cert.vault()), 0)).collect();
     for member in members {
         let Some(status) = replies.get(&member.id) else { continue };
+        // A lying node cannot claim more than its capacity for all vaults together.
         let mut unclaimed_capacity = member.capacity_bytes;
         for usage in status.vaults.iter().take(VAULTS_LIMIT) {
             let bytes = usage.bytes.min(unclaimed_capacity);

@@ -171,14 +171,15 @@ pub fn storage_fault(status: &StatusReply) -> Option<NodeProblem> {
 }
 
 fn is_cut_off(status: &StatusReply) -> bool {
-    // Version 0.6 does not say. Its members are the ring, apart from those that are leaving.
+    // Version 0.6 does not send `cut_off`. Its count of members stands in for the ring, which lacks only leaving nodes.
     let lacks_majority = status.members > 0 && status.members_up <= status.members / 2;
     !status.left && status.cut_off.unwrap_or(lacks_majority)
 }
 
 fn is_disk_unwritable(status: &StatusReply) -> bool {
     let store = status.store.unwrap_or_default();
-    // Version 0.6 does not say. It shows as failed writes on a node that is "full" at less than 90 % of its capacity.
+    // Version 0.6 does not send `unwritable`. There, the sign is failed writes on a node that is "full" at less than
+    // 90 % of its capacity.
     let has_space = status.used.saturating_add(status.trash) < status.capacity / 10 * 9;
     store.unwritable.unwrap_or(status.full && has_space && store.failures > 0)
 }

@@ -35,15 +35,15 @@ pub(super) struct KnownNode<'a> {
 pub(super) struct Evaluation {
     /// The vault's weakest and unreadable data, with the nodes that it depends on.
     pub(crate) findings: Findings,
-    /// Whether the report includes all shards on the nodes that answer. Otherwise there may be more spare shards.
+    /// Whether the report lists all shards on the nodes that answer. Otherwise there may be more spare shards.
     pub(crate) has_current_holders: bool,
 }
 
 /// Whether a node that answers still has the shards of `vault` that it last listed to the reporting replica.
 fn still_has_shards(source: &Source, status: &StatusReply, vault: u64) -> bool {
     // A node's own `Count` also has its state: its recent losses, and its `run`, which differs after each start.
-    // `is_counted` means that it has answered the replica since it came up.
     let Some(node_state) = &status.count else { return false };
+    // `is_counted` means that the node has answered the replica since it came up.
     let has_listed_since_start = source.is_counted && node_state.run == source.run;
     // A node numbers the changes to what it holds. So a loss with a later number than the replica has seen is news.
     let first_unseen_change = source.next;
@@ -102,9 +102,9 @@ impl<'a> Sources<'a> {
         let holders = self.holders(set);
         let k = i64::from(set.needed.max(1));
         let min_holder_count = holders.intersection(&self.intact).count();
-        // A report has space for only so many sets, and merges the further ones (`is_rest`). A merged set names all
-        // their holders, so the upper bound must assume that each of those has its shards. It is encoded with the
-        // fewest spare shards of them all, so the lower bound needs no special case.
+        // A report lists only its weakest sets, and merges all others into one (`is_rest`). The upper bound must assume
+        // that every holder of that merged set has its shards. The lower bound needs no special case, because the
+        // merged set is encoded with the fewest spare shards of its parts.
         let up_to_date_holder_count = if set.is_rest {
             holders.len()
         } else {
@@ -114,9 +114,11 @@ impl<'a> Sources<'a> {
         SpareBounds { lower: min_holder_count as i64 - k, upper: max_holder_count as i64 - k }
     }
 
-    /// Returns the silent nodes whose return could make a set readable. `missing_shards` is how many more shards that
-    /// takes. The result has the set's silent holders and, if they are too few, the nodes that the replica has never
-    /// heard from, which have no `age_ms`. For a merged set, any silent source could help.
+    /// Returns the silent nodes whose return could make a set readable, which takes `missing_shards` more shards:
+    ///
+    /// - the set's silent holders;
+    /// - if those are too few, also the silent nodes that have never answered the replica, and so have no `age_ms`;
+    /// - for a merged set (`is_rest`), all silent sources.
     fn nodes_needed_back(&self, set: &HolderSet, missing_shards: i64) -> Vec<NodeId> {
         let id_if_silent =
             |prefix: &u64| self.nodes.get(prefix).filter(|node| node.status.is_none()).map(|node| node.id);
@@ -128,7 +130,7 @@ impl<'a> Sources<'a> {
         silent_nodes
     }
 
-    /// Whether the report will be more exact in a moment, because an uncertain node has just started or is being asked.
+    /// Whether the bounds will be tighter in a moment, because an uncertain node has just started or is being asked.
     fn will_improve_soon(&self, report: &Count, replica_status: &StatusReply) -> bool {
         let has_just_started =
             |prefix| self.nodes[prefix].status.is_some_and(|status| status.uptime_ms < REPORT_TIMEOUT_MS);
@@ -160,11 +162,11 @@ pub(super) fn evaluate(
         let amount = DataAmount { bytes: set.bytes, vaults: [vault].into() };
         let may_be_interrupted_upload = set.is_doubtful;
         let is_certainly_unreadable = upper < 0 && !may_be_interrupted_upload;
-        let is_open_whether_any_is_spare = lower <= 0 && upper > 0;
+        let is_unclear_if_any_is_spare = lower <= 0 && upper > 0;
         if is_certainly_unreadable {
             let missing_shards = upper.unsigned_abs().min(SHARDS_LIMIT as u64) as u32;
             findings.add_unreadable(&amount, missing_shards, sources.nodes_needed_back(set, -upper));
-        } else if is_open_whether_any_is_spare && will_improve_soon {
+        } else if is_unclear_if_any_is_spare && will_improve_soon {
             // The next report will decide, so do not raise an alarm on the lower bound.
             findings.is_count_pending = true;
         } else {

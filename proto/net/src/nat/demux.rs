@@ -124,7 +124,7 @@ impl Demux {
     /// Sends the relay's queued packets when they are due. It never returns.
     pub(crate) async fn send_queued(&self) {
         loop {
-            let next = || self.relay.lock().next(Instant::now());
+            let next = || self.relay.lock().dequeue(Instant::now());
             while let Some((to, packet)) = next() {
                 self.send(to, &packet, packet.len());
                 tokio::task::coop::consume_budget().await;
@@ -143,7 +143,7 @@ impl Demux {
             packet[0] = DELIVER;
         }
         // The relay returns the destination only if its rate limit lets the packets pass at once.
-        let to = self.relay.lock().take(circuit, from, packets, stride, Instant::now());
+        let to = self.relay.lock().pass_or_queue(circuit, from, packets, stride, Instant::now());
         match to {
             Some(to) => self.send(to, packets, stride),
             None => self.queued.notify_one(),

@@ -144,7 +144,7 @@ impl Relay {
 
     /// Accepts a batch of packets, each `stride` bytes long, for circuit `number`. Returns their next hop if they may
     /// be forwarded now; otherwise queues or drops them.
-    pub(crate) fn take(
+    pub(crate) fn pass_or_queue(
         &mut self,
         number: u64,
         from: SocketAddr,
@@ -204,7 +204,7 @@ impl Relay {
     /// The lanes take turns by deficit round robin (Shreedhar and Varghese, 1996). The first lane sends for as long as
     /// its `deficit` covers its next packet. Then it gets 1,200 more bytes, and goes to the back. So all lanes send
     /// equally many bytes, whatever the size of their packets.
-    pub(crate) fn next(&mut self, now: Instant) -> Option<(Hop, Vec<u8>)> {
+    pub(crate) fn dequeue(&mut self, now: Instant) -> Option<(Hop, Vec<u8>)> {
         let budget = self.budget.as_ref().filter(|budget| budget.busy_until(now).is_none())?;
         loop {
             let (number, side) = self.active_lanes.pop_front()?;
@@ -260,16 +260,16 @@ mod tests {
         let mut relay = Relay::new(1000);
         let now = Instant::now();
         assert_eq!([7, 8].map(|new_number| relay.open([end(1, 1), end(2, 1)], new_number, now)), [Ok(7), Ok(7)]);
-        let mut pass = |circuit, from| relay.take(circuit, end(from, 1).1.address, &[0; 50], 50, now);
+        let mut pass = |circuit, from| relay.pass_or_queue(circuit, end(from, 1).1.address, &[0; 50], 50, now);
         assert_eq!(
             [pass(7, 1), pass(7, 2), pass(7, 3), pass(8, 1)],
             [Some(end(2, 1).1), Some(end(1, 1).1), None, None]
         );
-        relay.take(7, end(1, 1).1.address, &[0; 60_000], 1200, now);
+        relay.pass_or_queue(7, end(1, 1).1.address, &[0; 60_000], 1200, now);
         assert!(relay.drops > 0 && (1..=MIN_LANE_QUEUE).contains(&relay.total_queued));
         relay.remove_expired(Duration::from_secs(60), |end| end.key.0[0] != 2, now);
         assert_eq!(
-            (relay.take(7, end(1, 1).1.address, &[0], 1, now), relay.due(now), relay.total_queued),
+            (relay.pass_or_queue(7, end(1, 1).1.address, &[0], 1, now), relay.due(now), relay.total_queued),
             (None, None, 0)
         );
     }
@@ -280,7 +280,7 @@ mod tests {
         let now = Instant::now();
         for port in 1..500 {
             let circuit = relay.open([end(1, port), end(2, 1)], port.into(), now).unwrap();
-            relay.take(circuit, end(1, port).1.address, &[0; 12_000], 1200, now);
+            relay.pass_or_queue(circuit, end(1, port).1.address, &[0; 12_000], 1200, now);
         }
         assert!(relay.bytes < 600_000, "{}", relay.bytes);
     }

@@ -36,10 +36,11 @@ struct LendingPool {
 impl LendingPool {
     fn new(space: &UsableSpace, demands: &[Demand]) -> Self {
         let usable_bytes = space.total() as f64;
-        // A reserve is not lent: two nodes keep a third of their space free for a third copy. A lone node's reserve is
-        // ignored here, so that it may be filled to the threshold. Its other half is for the next member.
+        // The space that a very small cluster reserves for future copies is not lent. A lone node is the exception: it
+        // lends until it is half full (`LENDING_THRESHOLD`), which leaves the other half for the next member.
         let lendable_bytes =
             if space.is_lone_node_with_reserve() { usable_bytes } else { space.fillable_fraction * usable_bytes };
+        // A member claims their whole share even if it is unused, plus what they have borrowed.
         let claimed_bytes: f64 = demands.iter().map(|demand| demand.charged.max(demand.share.unwrap_or(0.0))).sum();
         let charged_bytes: f64 = demands.iter().map(|demand| demand.charged).sum();
         Self {
@@ -49,6 +50,7 @@ impl LendingPool {
     }
 
     /// Returns how many more bytes a member with this share can store by borrowing, beyond those `charged` already.
+    /// The loan ends when the cluster reaches `LENDING_THRESHOLD`, or when no unclaimed space is left.
     fn headroom(&self, share: f64, charged: f64) -> f64 {
         let ceiling_by_threshold = charged + self.below_threshold;
         let ceiling_by_claims = charged.max(share) + self.unclaimed;

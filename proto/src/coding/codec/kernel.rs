@@ -142,15 +142,17 @@ impl CodingMatrix {
             return CodingMatrix { level, rows, groups: Vec::new(), terms };
         }
         // Groups have nearly equal sizes, because a pass over all inputs for a single output is wasteful.
-        let count = rows.len().div_ceil(level.outputs()).max(1);
+        // For example, with at most 4 outputs in a pass, 5 rows become groups of 3 and 2, not of 4 and 1.
+        let group_count = rows.len().div_ceil(level.outputs()).max(1);
         let mut rest = &rows[..];
-        let mut groups = Vec::with_capacity(count);
-        for left in (1..=count).rev() {
-            let (group, behind) = rest.split_at(rest.len().div_ceil(left));
-            let inputs = group.first().map_or(0, Vec::len);
-            let coefficients = (0..inputs).flat_map(|input| group.iter().map(move |row| row[input])).collect();
+        let mut groups = Vec::with_capacity(group_count);
+        for groups_left in (1..=group_count).rev() {
+            let (group, later_rows) = rest.split_at(rest.len().div_ceil(groups_left));
+            let input_count = group.first().map_or(0, Vec::len);
+            // Transpose the group: first all coefficients of the first input, then those of the second, and so on.
+            let coefficients = (0..input_count).flat_map(|input| group.iter().map(move |row| row[input])).collect();
             groups.push(Group { output_count: group.len(), coefficients });
-            rest = behind;
+            rest = later_rows;
         }
         CodingMatrix { level, rows, groups, terms: Vec::new() }
     }

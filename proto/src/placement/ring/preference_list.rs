@@ -104,7 +104,8 @@ impl<'a> PreferenceList<'a> {
     #[must_use]
     pub(crate) fn zones_crowded(&self, count: usize) -> bool {
         let mut steps = self.iter();
-        // Stop at the last node: asking for one more would start the next pass.
+        // Those nodes exceed the limit if the first pass could not supply them all. Stop at the last one, because
+        // asking for one more would start the next pass.
         steps.by_ref().take(count.min(self.len())).for_each(drop);
         steps.pass != Pass::Spread
     }
@@ -136,7 +137,8 @@ enum Pass {
 /// first nodes does not take a full circle, even if they are all in one zone.
 #[derive(Debug, Clone)]
 pub struct PreferenceIter<'a> {
-    walk: PreferenceList<'a>,
+    list: PreferenceList<'a>,
+    /// The index at which the scan of the ring's points continues, and how many points remain of its one circle.
     next_point: usize,
     points_left: usize,
     /// A bit for each node: whether the scan of the points has met it.
@@ -153,11 +155,11 @@ pub struct PreferenceIter<'a> {
 }
 
 impl<'a> PreferenceIter<'a> {
-    fn new(walk: PreferenceList<'a>) -> Self {
-        let ring = walk.ring;
+    fn new(list: PreferenceList<'a>) -> Self {
+        let ring = list.ring;
         let mut steps = PreferenceIter {
-            walk,
-            next_point: walk.start,
+            list,
+            next_point: list.start,
             points_left: ring.points.len(),
             seen: vec![0; ring.nodes.len().div_ceil(64)],
             taken: vec![0; ring.zone_sizes.len()],
@@ -167,28 +169,28 @@ impl<'a> PreferenceIter<'a> {
             skipped: Vec::new(),
         };
         // No node has been taken yet.
-        steps.eligible = if walk.preferred_per_zone > 0 { walk.len() } else { 0 };
+        steps.eligible = if list.preferred_per_zone > 0 { list.len() } else { 0 };
         steps
     }
 
     /// Most nodes of a zone in this pass.
     fn limit(&self) -> usize {
         match self.pass {
-            Pass::Spread => self.walk.preferred_per_zone,
-            Pass::Crowded => self.walk.max_per_zone,
+            Pass::Spread => self.list.preferred_per_zone,
+            Pass::Crowded => self.list.max_per_zone,
             Pass::Rest => usize::MAX,
         }
     }
 
     fn count_eligible(&self) -> usize {
         let limit = self.limit();
-        let zones = self.walk.zone_sizes().iter().zip(&self.taken);
+        let zones = self.list.zone_sizes().iter().zip(&self.taken);
         zones.filter(|&(_, &taken)| (taken as usize) < limit).map(|(size, taken)| (size - taken) as usize).sum()
     }
 
     /// Scans the points for the next present node that has not been seen yet.
     fn next_unseen(&mut self) -> Option<u32> {
-        let points = &self.walk.ring.points;
+        let points = &self.list.ring.points;
         while self.points_left > 0 {
             if self.next_point >= points.len() {
                 self.next_point = 0;
@@ -201,7 +203,7 @@ impl<'a> PreferenceIter<'a> {
             let bit = 1u64 << (number % 64);
             if self.seen[word] & bit == 0 {
                 self.seen[word] |= bit;
-                if self.walk.among.is_none_or(|present| present.flags[number as usize]) {
+                if self.list.among.is_none_or(|present| present.flags[number as usize]) {
                     return Some(number as u32);
                 }
             }
@@ -209,6 +211,7 @@ impl<'a> PreferenceIter<'a> {
         None
     }
 
+    /// Raises the limit per zone, and queues the skipped nodes to be examined again.
     fn start_pass(&mut self, pass: Pass) {
         self.pass = pass;
         self.eligible = self.count_eligible();
@@ -231,11 +234,12 @@ impl Iterator for PreferenceIter<'_> {
                 }
                 continue;
             }
+            // The nodes that earlier passes have skipped come first, since they are earlier on the ring.
             let number = match self.waiting.pop_front() {
                 Some(number) => number,
                 None => self.next_unseen()?,
             };
-            let ring = self.walk.ring;
+            let ring = self.list.ring;
             let zone = ring.zones[number as usize] as usize;
             let limit = self.limit();
             if self.taken[zone] as usize >= limit {
@@ -246,7 +250,7 @@ impl Iterator for PreferenceIter<'_> {
             self.eligible -= 1;
             if self.taken[zone] as usize == limit {
                 // The rest of this zone must wait for a later pass.
-                self.eligible -= (self.walk.zone_sizes()[zone] - self.taken[zone]) as usize;
+                self.eligible -= (self.list.zone_sizes()[zone] - self.taken[zone]) as usize;
             }
             return Some(ring.nodes[number as usize]);
         }

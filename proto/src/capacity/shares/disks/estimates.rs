@@ -10,9 +10,11 @@ use crate::capacity::planner::max_column_bytes;
 use crate::id::NodeId;
 
 impl UsableSpace {
-    /// Returns how many of all `stored_bytes` lie outside the usable space. No other member's stripes could use that
-    /// space, so `charges` counts these bytes against no share. They are the stored bytes, plus the bytes that still
-    /// fit, minus the usable space. `node_totals` has the total bytes on each node that has reported.
+    /// Returns how many of all `stored_bytes` lie outside the usable space. `node_totals` has the total bytes on each
+    /// node that has reported.
+    ///
+    /// No other member's stripes could use that space, so `charges` counts these bytes against no share. They are the
+    /// stored bytes, plus the bytes that still fit, minus the usable space.
     ///
     /// For example, disks of 10, 2 and 2 TB have 8 TB of usable space for two copies. The first disk got 9 TB while it
     /// was alone, and the others are still empty. Stripes can fill all 5 TB that are free. So 9 + 5 - 8 = 6 TB lie
@@ -62,9 +64,9 @@ impl UsableSpace {
 
     /// Estimates the total of one figure on all nodes, such as a vault's bytes, from the `reports` of some.
     ///
-    /// Up to a third of the reports may exaggerate in order to use up a member's share or quota, so each is capped. An
-    /// honest node may hold much because it is large, or be very full because it is small. So there is one cap per
-    /// usable byte and one per node, and the higher one applies.
+    /// Up to a third of the reports may exaggerate in order to use up a member's share or quota, so each is capped. A
+    /// report is cut only if it is an outlier in two ways: in its bytes, and in how full it makes its node. An honest
+    /// large node may be an outlier in the first way, and an honest small one in the second.
     #[must_use]
     pub fn estimate_total(&self, reports: &[(NodeId, u64)]) -> u64 {
         let samples: Vec<Sample> = reports
@@ -103,7 +105,8 @@ impl Sample {
     }
 }
 
-/// Returns the most that is believed: twice the largest of the values outside the top third.
+/// Returns the most that is believed: twice the largest of the values outside the top third. For 500, 10 and 8, that
+/// is 20.
 fn outlier_cap(mut values: Vec<f64>) -> f64 {
     values.sort_by(|left, right| right.total_cmp(left));
     2.0 * values.get(values.len() / 3).copied().unwrap_or(0.0)

@@ -17,7 +17,7 @@ pub(super) const OUTPUTS: usize = 6;
 /// registers, and two inputs take another 2 × 4.
 const VECTORS_PER_STEP: usize = 4;
 /// The same in a pass with 5 or 6 outputs. That takes 6 × 3 registers, and two inputs take another 2 × 3.
-const VECTORS_IN_WIDE_GROUP: usize = 3;
+const VECTORS_PER_WIDE_STEP: usize = 3;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +37,7 @@ impl GfniAvx512 {
 
 #[target_feature(enable = "avx512f,gfni")]
 fn combine(vectors: GfniAvx512, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<GfniAvx512, OUTPUTS, VECTORS_PER_STEP, VECTORS_IN_WIDE_GROUP>(vectors, matrix, inputs, outputs);
+    fused::combine::<GfniAvx512, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_WIDE_STEP>(vectors, matrix, inputs, outputs);
 }
 
 impl Vectors for GfniAvx512 {

@@ -26,16 +26,16 @@ impl GfniAvx2 {
     }
 
     /// See [`CodingMatrix::combine`].
-    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    pub(super) fn combine(self, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { combine(self, rows, inputs, outputs) }
+        unsafe { combine(self, matrix, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "avx2,gfni")]
-fn combine(vectors: GfniAvx2, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    // A step has the same length for every size of group.
-    fused::combine::<GfniAvx2, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
+fn combine(vectors: GfniAvx2, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    // The last constant applies to passes with more than four outputs, which this kernel never makes.
+    fused::combine::<GfniAvx2, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, matrix, inputs, outputs);
 }
 
 impl Vectors for GfniAvx2 {

@@ -22,23 +22,24 @@ const LANE: usize = 128;
 pub(super) type Terms = [Vec<usize>; 8];
 
 /// See [`CodingMatrix::combine`].
-pub(super) fn combine(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+pub(super) fn combine(matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    // Split each shard into its whole lanes and a short end.
     let (inputs, input_ends): (Vec<_>, Vec<_>) = inputs.iter().map(|input| input.as_chunks::<LANE>()).unzip();
     let (mut outputs, mut output_ends): (Vec<_>, Vec<_>) =
         outputs.iter_mut().map(|output| output.as_chunks_mut::<LANE>()).unzip();
     let count = inputs.first().map_or(0, |lanes| lanes.len());
     // Compute all outputs for one lane before going on to the next, so that the inputs are read from memory once.
     for position in 0..count {
-        for (output, terms) in outputs.iter_mut().zip(&rows.terms) {
+        for (output, terms) in outputs.iter_mut().zip(&matrix.terms) {
             output[position] = sum(terms, &inputs, position);
         }
     }
-    combine_short_shards(rows, &input_ends, &mut output_ends);
+    combine_short_shards(matrix, &input_ends, &mut output_ends);
 }
 
 /// Like `combine`, for a few bytes. It works byte by byte, with the tables of reed-solomon-erasure.
-pub(super) fn combine_short_shards(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    for (output, row) in outputs.iter_mut().zip(&rows.rows) {
+pub(super) fn combine_short_shards(matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    for (output, row) in outputs.iter_mut().zip(&matrix.rows) {
         output.fill(0);
         for (&coefficient, input) in row.iter().zip(inputs) {
             galois_8::mul_slice_xor(coefficient, input, output);
