@@ -44,6 +44,8 @@ pub fn wide(mut bytes: &[u8]) -> Vec<u16> {
 #[must_use]
 pub(crate) fn safe(name: &[u8]) -> Vec<u16> {
     let units = wide(name);
+
+    // Is the name reserved for a device, such as `nul.txt` or `COM1`?
     let text = String::from_utf16_lossy(&units).to_ascii_uppercase();
     let (stem, extension) = text.split_once('.').unwrap_or((&text, ""));
     let port = ["COM", "LPT"].iter().find_map(|kind| stem.trim_end_matches(' ').strip_prefix(kind));
@@ -54,6 +56,7 @@ pub(crate) fn safe(name: &[u8]) -> Vec<u16> {
         && extension.chars().count() <= 3
         && stem.rsplit_once('~').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
 
+    // Escape the forbidden characters, a final dot or space, a short name's tilde and a device name's first letter.
     let mut safe = Vec::with_capacity(units.len());
     for (at, &unit) in units.iter().enumerate() {
         let is_forbidden = match u8::try_from(unit) {
@@ -64,6 +67,8 @@ pub(crate) fn safe(name: &[u8]) -> Vec<u16> {
         };
         if is_forbidden { safe.extend(escaped(unit)) } else { safe.push(unit) }
     }
+
+    // Replace the middle of an overlong name by a hash.
     if safe.len() > MAX_NAME_UNITS {
         safe.splice(
             KEPT_PREFIX..safe.len() - KEPT_SUFFIX,

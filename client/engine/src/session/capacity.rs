@@ -26,9 +26,8 @@ use crate::cluster::status::NodeStatus;
 use crate::session::Session;
 use crate::session::quota::Quota;
 
-/// The bytes by which a prune may exceed the quota, for each shard of a stripe. That is k times as much in file bytes,
-/// and n times in shard bytes. Nodes allow a small excess, so that a full vault can be pruned. The next prune moves
-/// more.
+/// Nodes let a vault exceed its quota slightly, so that a full vault can be pruned. This is the excess that a prune may
+/// use, for each shard of a stripe. With the scheme 4+2, that makes 48 MiB of shard bytes, or 32 MiB of file bytes.
 const PRUNE_QUOTA_EXCESS: u64 = 8 << 20;
 
 /// The tenths of the disk space that hold data. Padding and the nodes' logs take the rest.
@@ -52,10 +51,11 @@ impl Session {
 }
 
 impl Quota {
-    /// Returns the file bytes that fit if the quota may be exceeded slightly, as the gateway allows for some files. It
-    /// grants half of the excess that a prune may use, which leaves the other half for the prune.
+    /// Returns the file bytes that fit if the quota may be exceeded slightly, as the gateway allows for some files.
+    /// They may use half of `PRUNE_QUOTA_EXCESS`, which leaves the other half for a prune.
     pub(crate) fn free_file_bytes_with_excess(self, scheme: Scheme) -> u64 {
-        Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.free_bytes(scheme)
+        let excess_shard_bytes = PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64;
+        Self { limit: self.limit.saturating_add(excess_shard_bytes), ..self }.free_bytes(scheme)
     }
 
     /// Returns the file bytes that are reserved for small files.
@@ -134,7 +134,7 @@ impl Capacity<'_> {
 
     /// Returns the cluster's capacity model, updated with these nodes' status replies.
     #[must_use]
-    pub(crate) fn cluster_from_reports(self, nodes: &[NodeStatus]) -> CapacityModel {
+    pub(crate) fn capacity_model_with_replies(self, nodes: &[NodeStatus]) -> CapacityModel {
         let members = self.session.cluster().members();
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
         CapacityModel::clone(&members.capacity_model()).with_status_replies(&members.view().table, reports)

@@ -3,7 +3,7 @@
 //!
 //! A small file's entry references its chunks directly. A large file's entry references a *chunk list*, which is stored
 //! separately. The search reads trees and chunk lists, but no file data. A *state* is the vault's live files and
-//! snapshots as of one read of its heads.
+//! snapshots as of one read of its heads. The entry point is `SnapshotList::find_chunks`.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -26,7 +26,7 @@ impl ChunkLocations {
     /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
     pub(crate) fn has_searched_for(&self, state: &State, entries: &[&Entry]) -> bool {
-        // An incomplete search has no live set (see `ChunkSearch::mark_incomplete`).
+        // A result stays valid until the next prune, which changes the live set. An incomplete result has no live set.
         let is_complete = self.live_set.is_some();
         let mut wanted = entries.iter().flat_map(|entry| top_level_refs(entry));
         is_complete && self.live_set == state.live_set && wanted.all(|chunk| self.sought.contains(&chunk.id))

@@ -26,7 +26,7 @@ fn is_excessive(ahead_ms: &i64) -> bool {
 
 /// The local clock, corrected by the nodes' time if necessary.
 pub(super) struct SessionClock {
-    own: WallClock,
+    local: WallClock,
     /// Set while the local clock is known to be wrong.
     correction: Mutex<Option<Correction>>,
 }
@@ -41,24 +41,25 @@ struct Correction {
 }
 
 impl SessionClock {
-    pub(super) fn new(own: WallClock) -> Self {
-        Self { own, correction: Mutex::default() }
+    pub(super) fn new(local: WallClock) -> Self {
+        Self { local, correction: Mutex::default() }
     }
 
     /// Returns the uncorrected local time.
     pub(super) fn local_ms(&self) -> u64 {
-        (self.own)()
+        (self.local)()
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        let own_ms = self.local_ms();
-        let Some(Correction { ahead_ms, cluster_ms, measured_at }) = *self.correction.lock() else { return own_ms };
+        let local_ms = self.local_ms();
+        let Some(Correction { ahead_ms, cluster_ms, measured_at }) = *self.correction.lock() else { return local_ms };
 
-        // The local clock may have been fixed since the measurement. The monotonic clock stops while the computer
-        // sleeps, so it only serves to choose between the two readings.
+        // The local clock may have been fixed since the measurement, and must then no longer be corrected. So return
+        // whichever of the local and the corrected time is closer to an estimate by the monotonic clock. The estimate
+        // itself is not returned, because the monotonic clock stops while the computer sleeps.
         let estimate_ms = cluster_ms.saturating_add(measured_at.elapsed().as_millis() as u64);
-        let corrected_ms = subtract_offset(own_ms, ahead_ms);
-        if own_ms.abs_diff(estimate_ms) < corrected_ms.abs_diff(estimate_ms) { own_ms } else { corrected_ms }
+        let corrected_ms = subtract_offset(local_ms, ahead_ms);
+        if local_ms.abs_diff(estimate_ms) < corrected_ms.abs_diff(estimate_ms) { local_ms } else { corrected_ms }
     }
 }
 
@@ -90,6 +91,7 @@ impl ClockStatus {
 }
 
 impl Connection<'_> {
+    /// Returns how many milliseconds the local clock is ahead of each node that has reported its time.
     fn offsets(self) -> Vec<i64> {
         self.session.cluster().clock_offsets(self.session.inner.clock.local_ms())
     }
@@ -104,6 +106,7 @@ impl Connection<'_> {
     /// Compares the local clock with the nodes' clocks, and corrects the session's time if needed. Call this before
     /// anything is dated, or deleted because of its age.
     pub(crate) async fn check_clock(self) -> ClockStatus {
+        // Ask a few nodes if too few have confirmed the clock, and many if any node disagrees.
         let offsets_ms = self.offsets();
         let up = self.session.cluster().members().up_nodes_preferring_vetted().len();
         if offsets_ms.len() < CONFIRMING_NODES.min(up) && !offsets_ms.iter().any(is_excessive) {

@@ -43,7 +43,8 @@ impl Keyring {
         let table = self.cluster.members().table();
         let mut opened = self.opened.lock();
         let Some(vault_policy) = table.vault_states().vault_policy(&self.keys.vault()) else { return Ok(None) };
-        if opened.as_ref().is_none_or(|(known, _)| known != vault_policy) {
+        let is_new_policy = opened.as_ref().is_none_or(|(known, _)| known != vault_policy);
+        if is_new_policy {
             let roster_key = self.secret.get().map_or(RosterKey::Device(&self.device), RosterKey::Owner);
             let read = Roster::open(&vault_policy.keys, vault_policy.epoch, roster_key)
                 .map_err(unreadable("the list of devices"))?;
@@ -60,8 +61,8 @@ impl Keyring {
         for head in heads {
             let epoch = RootPointer::epoch(&head.root)
                 .filter(|epoch| *epoch > self.keys.newest_epoch().epoch && *epoch <= LAST_EPOCH);
-            // Accept the epoch only if the head really decrypts with its keys. A thief may name any epoch, and no other
-            // device could read what this one then encrypted in it.
+            // Accept the epoch only if the head really decrypts with that epoch's keys. A thief's head may name any
+            // epoch. If this device then wrote with its keys, no other device could read the data.
             if let Some((secret, epoch)) = self.secret.get().zip(epoch)
                 && RootPointer::decrypt(&secret.keys_until(epoch), &head.root).is_ok()
             {

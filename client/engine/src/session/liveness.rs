@@ -2,8 +2,8 @@
 //! read of its heads). Prunes and checks need that. This module also loads the live sets that list such stripes.
 //!
 //! A *survey* walks some trees and computes their *footprint*: the byte ranges that they reference in each stripe. The
-//! local catalog has nearly all of that information, and each stripe's *facts* (`StripeHeaderFields`, a summary of its
-//! header). The nodes are only asked whether they still have the stripes.
+//! local catalog has nearly all of that information, and the main fields of each stripe's header. The nodes are only
+//! asked whether they still have the stripes.
 
 pub mod footprints;
 
@@ -29,8 +29,8 @@ use crate::vault::unreadable;
 /// Most concurrent header lookups.
 const MAX_HEADER_LOOKUPS: usize = 64;
 
-/// The number of stripes whose facts are saved to the catalog together.
-const FACTS_BATCH_LEN: usize = 1024;
+/// The number of stripes whose header fields are saved to the catalog together.
+const HEADER_BATCH_LEN: usize = 1024;
 
 /// The nodes are asked about all stripes if there are no more than this. That takes a second at most.
 const CHECK_ALL_LIMIT: usize = 1024;
@@ -66,9 +66,8 @@ pub(crate) struct NeededStripes {
 }
 
 impl<'a> StripeLiveness<'a> {
-    /// Returns the newest state, if the vault may have been pruned since `state` was read. A prune rightly drops
-    /// stripes that only older states need, so a fault in those is meaningless. Returns `None` also if the newest state
-    /// cannot be read.
+    /// Returns the newest state, if it can be read and the vault may have been pruned since `state` was read. A check
+    /// of `state` must then restart, because a prune rightly deletes the stripes that only older states need.
     pub(crate) async fn newer_state_if_pruned(self, state: &State) -> Option<State> {
         let reads_only_local_folders = self.session.copies().has_only_folders();
         if reads_only_local_folders {
@@ -136,32 +135,32 @@ impl<'a> StripeLiveness<'a> {
         cluster.auditor().find_missing_on_reachable(&Vec::from_iter(to_check)).await
     }
 
-    /// Calls `visit` with each referenced stripe's id, live bytes and facts. The facts are `None` if no node has its
-    /// header. Facts that the catalog lacks are fetched and saved there.
+    /// Calls `visit` with each referenced stripe's id, live bytes and header fields. The fields are `None` if no node
+    /// has the header. Fields that the catalog lacks are fetched and saved there.
     pub(crate) async fn for_each_stripe(
         self,
         needed: &NeededStripes,
         visit: &mut (dyn FnMut(StripeId, u64, Option<StripeHeaderFields>) + Send),
     ) {
         let catalog = self.session.inner.fetcher.catalog();
-        let mut without_facts = Vec::new();
+        let mut not_in_catalog = Vec::new();
         for (stripe, stripe_usage) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
             match catalog.header_fields(stripe).filter(|_| !needed.on_no_node.contains(stripe)) {
-                Some(facts) => visit(*stripe, stripe_usage.bytes(), Some(facts)),
-                None => without_facts.push(*stripe),
+                Some(fields) => visit(*stripe, stripe_usage.bytes(), Some(fields)),
+                None => not_in_catalog.push(*stripe),
             }
         }
-        let mut batches = self.headers(without_facts).chunks(FACTS_BATCH_LEN);
+        let mut batches = self.headers(not_in_catalog).chunks(HEADER_BATCH_LEN);
         while let Some(batch) = batches.next().await {
-            let mut new_facts = Vec::new();
+            let mut new_fields = Vec::new();
             for (stripe, header) in batch {
-                let facts = header.ok().map(|header| StripeHeaderFields::of(&header));
-                visit(stripe, needed.footprint.bytes_in(&stripe), facts);
-                new_facts.extend(facts.map(|facts| (stripe, facts)));
+                let fields = header.ok().map(|header| StripeHeaderFields::of(&header));
+                visit(stripe, needed.footprint.bytes_in(&stripe), fields);
+                new_fields.extend(fields.map(|fields| (stripe, fields)));
             }
             let catalog = catalog.clone();
-            let _ = self.session.inner.executor.run(move || catalog.store_header_fields(&new_facts)).await;
+            let _ = self.session.inner.executor.run(move || catalog.store_header_fields(&new_fields)).await;
         }
     }
 
@@ -179,13 +178,12 @@ impl<'a> StripeLiveness<'a> {
         headers.buffer_unordered(MAX_HEADER_LOOKUPS).boxed()
     }
 
-    /// Returns those of the `needed` stripes that a live set may let nodes delete: those that it does not list, unless
-    /// the catalog shows that they were written under this live set or a later one.
+    /// Returns those of the `needed` stripes that the nodes may delete by this live set: those that it does not list,
+    /// and that were written before it. A stripe that the catalog does not know counts as written before.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
-        // A stripe records the number of the newest live set at the time of its writing. Only later live sets can free
-        // it.
+        // A stripe's header has the number of the newest live set that its writer knew.
         let live_set_at_write = |stripe: &StripeId| {
-            self.session.inner.fetcher.catalog().header_fields(stripe).map_or(0, |facts| facts.live_set_at_write)
+            self.session.inner.fetcher.catalog().header_fields(stripe).map_or(0, |fields| fields.live_set_at_write)
         };
         needed.filter(|stripe| !live_set.contains(stripe) && live_set_at_write(stripe) < live_set.number()).collect()
     }

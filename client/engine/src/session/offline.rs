@@ -1,8 +1,8 @@
 //! Lets a mount work without the cluster, from the *offline state*: a state of the vault whose heads are saved on this
 //! computer, and whose commits and metadata (tree nodes and chunk lists) the catalog keeps.
 //!
-//! The first aim is never to show less than the user has saved here, and the second is to have all the metadata. So
-//! there are two files of heads:
+//! Above all, the offline state must include everything that the user has saved on this computer. If possible, all its
+//! metadata should be cached too. So there are two files of heads:
 //!
 //! - The newest heads are saved when a mount first reads the vault, and after each commit of live files, even if some
 //!   metadata is still missing. To keep commits fast, this file is not synced.
@@ -142,9 +142,8 @@ impl Offline<'_> {
         }
     }
 
-    /// Returns whether this session keeps the offline state up to date. A mount's session does. So do the other
-    /// sessions on a computer that has ever mounted the vault, except for a guest's, whose head has only snapshots and
-    /// no live files.
+    /// Returns whether this session keeps the offline state up to date. A mount's session does, and so does any other
+    /// session on a computer that has ever mounted the vault. The exception is a guest, whose head has no live files.
     pub(crate) fn maintains_offline_state(self) -> bool {
         let is_mounting = self.session.inner.fetcher.has_disk_cache();
         let has_ever_mounted = || self.cache_file(CACHE_INDEX_FILE).exists();
@@ -219,7 +218,7 @@ impl Offline<'_> {
         self.fetch_metadata_soon(heads);
     }
 
-    /// Returns whether `file` should be updated to these heads.
+    /// Returns whether `file` should be updated to these heads, because it has neither the same ones nor newer ones.
     fn is_file_outdated(self, file: &str, heads: &[SignedHead]) -> bool {
         let is_current =
             |saved: Vec<SignedHead>| is_newer(&saved, heads) || encode_heads(&saved) == encode_heads(heads);
@@ -237,7 +236,7 @@ impl Offline<'_> {
             // A staging of version 0.6 uses the offline state as its base. Before that state is replaced, record it as
             // the staging's base, so that the catalog keeps its metadata (see `pins`).
             self.pin_unrecorded_bases();
-            // A sync would slow each commit. Heads are signed, so damage shows.
+            // A sync would slow each commit. Damage from a power cut is detected, because heads are signed.
             replace_unsynced(&self.cache_file(NEWEST_HEADS_FILE), &encode_heads(heads))
         };
         if let Err(error) = save() {
@@ -283,7 +282,7 @@ impl Offline<'_> {
         heads: Vec<SignedHead>,
         source: MetadataSource,
     ) -> Result<(State, StateOrigin), SessionError> {
-        // No replica was asked, which is a case of too few answers. Without a quorum, building the state contacts none.
+        // Mark the heads as lacking a quorum, which keeps `state_and_origin` from contacting the replicas.
         let stale = Some(StaleReason::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
         let heads = Heads { heads, stale, may_have_lost_commits: false, rollback: None, drops_unreadable: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;

@@ -100,8 +100,8 @@ impl OutagePolicy {
         let RequiredNodes::AtLeast(needed) = self.settings.lock().required_nodes else { return reached == 0 };
         let node_count = self.cluster.members().ring().len();
         let replica_count = head_replicas(node_count);
-        // Assume that the same fraction of the head replicas is reachable as of all nodes, and compare that with a
-        // quorum.
+        // Assume that the same fraction of the head replicas is reachable as of all nodes. With 10 of 30 nodes reached,
+        // that is 5 of 15 replicas, which is less than a quorum.
         reached < needed || reached * replica_count < head_quorum(replica_count) * node_count
     }
 

@@ -33,7 +33,8 @@ impl FileAt for File {
 pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
     let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
     match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
-        // Only regular files have leases. A blocking open asks the holder to release it.
+        // Another process has a lease on the file. Only regular files have leases, so this is no pipe, and it is safe
+        // to block until the holder releases the lease.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => with(OFlags::NOFOLLOW),
         file => file,
     }
@@ -106,7 +107,10 @@ pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> io::Resu
 /// Shortens a path that exceeds the system's limit, by going through its folder's descriptor. Keep the returned folder
 /// open while the path is used.
 pub(crate) fn shorten_path(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
-    let (Some(folder), Some(name), PATH_LIMIT..) = (path.parent(), path.file_name(), path.as_os_str().len()) else {
+    if path.as_os_str().len() < PATH_LIMIT {
+        return Ok((path, None));
+    }
+    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok((path, None));
     };
     let folder = File::open(folder)?;

@@ -37,7 +37,12 @@ pub(crate) fn identity(volume: &Volume) -> Option<String> {
     if WITH_STABLE_FSID.contains(&volume.file_system.as_str()) {
         return Some(format!("{:x}", rustix::fs::statvfs(&volume.path).ok()?.f_fsid));
     }
-    let device = Some(Path::new(&volume.source)).filter(|source| source.starts_with("/dev"))?.canonicalize().ok()?;
+    // Otherwise the id is the UUID: the name of the link in `/dev/disk/by-uuid` that points to the device.
+    let source = Path::new(&volume.source);
+    if !source.starts_with("/dev") {
+        return None;
+    }
+    let device = source.canonicalize().ok()?;
     let mut links = Path::new("/dev/disk/by-uuid").read_dir().ok()?.flatten();
     links.find(|link| link.path().canonicalize().is_ok_and(|target| target == device))?.file_name().into_string().ok()
 }
@@ -57,13 +62,14 @@ pub(crate) fn drives(volume: &Volume) -> Vec<String> {
 }
 
 /// Follows a device's folder in sysfs down to the physical drives.
-fn drives_below(device: &Path, layers: usize) -> Vec<String> {
+fn drives_below(device: &Path, layers_left: usize) -> Vec<String> {
     let mut device = device.canonicalize().unwrap_or(device.into());
     if device.join("partition").exists() {
         device.pop();
     }
-    let below = device.join("slaves").read_dir().into_iter().flatten().flatten().filter(|_| layers > 0);
-    let drives = Vec::from_iter(below.flat_map(|lower| drives_below(&lower.path(), layers - 1)));
+    // `slaves` lists the devices that this one is built on. A physical drive has none.
+    let below = device.join("slaves").read_dir().into_iter().flatten().flatten().filter(|_| layers_left > 0);
+    let drives = Vec::from_iter(below.flat_map(|lower| drives_below(&lower.path(), layers_left - 1)));
     if drives.is_empty() { vec![device.file_name().unwrap_or_default().to_string_lossy().into()] } else { drives }
 }
 

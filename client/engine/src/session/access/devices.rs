@@ -118,13 +118,13 @@ impl Devices<'_> {
         self.admit_device(name, rights, expires_ms).await
     }
 
-    /// Stores an encrypted token on the nodes that a new computer contacts first. Returns the short token, which has
-    /// the addresses of those nodes and the key for decrypting, or `None` if no node accepts it.
+    /// Stores the token as a key bundle on the nodes that a new computer contacts first. Returns the short token for
+    /// those nodes, or `None` if no node accepts the bundle.
     pub async fn create_short_token(self, token: &DeviceToken) -> Option<ShortToken> {
         let view = self.session.inner.cluster.members().view();
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
-        // The nodes store the bundle under a public key that is derived from the short token's key, whatever its
-        // addresses.
+        // The bundle's name is a public key that is derived from the short token's key. It does not depend on the
+        // addresses, which are not known yet.
         let bundle_name = token.short(Vec::new()).public_key();
         let key_bundle = wire::KeyBundle { name: bundle_name.0.to_vec().into(), sealed };
         let mut addresses = Vec::new();
@@ -150,6 +150,7 @@ impl Devices<'_> {
             return Err(refusal("a device with this name was revoked permanently"));
         }
 
+        // Reuse the certificate of a listed device. A new one goes into the snapshot tree, unless there is a roster.
         let keyring = &self.session.inner.keyring;
         let writer = self.session.writer().await?;
         let existing = self.list(writer.base()).await?.into_iter().find(|device| device.name == name);
@@ -165,7 +166,7 @@ impl Devices<'_> {
             new_cert
         };
 
-        // The roster's `devices` include revoked and expired ones. Its `holders` are those that get the current keys.
+        // If there is a roster, add the device to its `holders`, the devices that get the current keys.
         let needs_roster_entry =
             keyring.load_roster()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device()));
         if needs_roster_entry {

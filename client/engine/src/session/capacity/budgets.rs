@@ -29,8 +29,7 @@ impl Quota {
     fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
         let free = self.free_bytes(scheme);
         if free == 0 {
-            // No backup fits anyway, so use the small excess over the quota that the nodes allow. Times k, it is in
-            // file bytes.
+            // No backup fits anyway, so use the small excess over the quota that the nodes allow for each shard.
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
         // Keep the expected growth free, but at least half of the free space and a tenth of the quota.
@@ -64,7 +63,8 @@ impl Capacity<'_> {
     pub(crate) async fn recode_budget(self, growth: u64) -> u64 {
         let old_scheme = self.session.scheme_choice().recorded_weakest_scheme();
         let has_parity = old_scheme.m() > 0;
-        // Data with parity can wait until the new stripes may be spread over the unvetted nodes too.
+        // While uploads avoid the unvetted nodes, new stripes would not be spread over them. So recoding waits, unless
+        // the data has no parity at all.
         let uploads_avoid_unvetted_nodes = || self.session.cluster().members().can_exclude_unvetted();
         if has_parity && uploads_avoid_unvetted_nodes() {
             return 0;
@@ -73,11 +73,11 @@ impl Capacity<'_> {
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
 
-        // The old stripes count against a share until they are finally deleted, about a month later. By then, bytes
-        // that the member stores but that are not counted yet may count too, so use the share without those.
+        // The limit by quota. The old stripes count against a share until they are deleted, about a month later, so use
+        // the share as it may be by then. That is smaller if some of the member's stored bytes are not counted yet.
         let has_share = table.admin_records().is_limited_by_share(&self.session.vault_id());
         let long_term_share = if has_parity && has_share {
-            self.cluster_from_reports(&nodes).long_term_share(&self.session.vault_id())
+            self.capacity_model_with_replies(&nodes).long_term_share(&self.session.vault_id())
         } else {
             u64::MAX
         };
@@ -87,6 +87,7 @@ impl Capacity<'_> {
             Quota { limit: usable_limit.min(long_term_share), ..quota }.recodable_bytes(old_scheme, new_scheme, growth)
         });
 
+        // The limit by disk space.
         let headroom_divisor = if has_parity { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
         let disk_headroom = SchemePlanner::of(&table).capacity(new_scheme) / headroom_divisor;
         let by_disks = free_file_bytes_from_replies(&nodes, new_scheme).saturating_sub(disk_headroom);
@@ -110,9 +111,8 @@ impl Capacity<'_> {
     /// `growth` is what backups add during one deletion grace period.
     pub(crate) async fn repack_budget(self, growth: u64) -> u64 {
         let scheme = self.session.scheme_choice().effective();
-        // Data that is moved while many nodes are offline would lose parity for good. The effective `scheme` is
-        // narrower than the configured one while too few nodes are up, and `degraded_minimum` is the fewest shards that
-        // an upload must store.
+        // Repack nothing while too few nodes are up for the configured scheme, which needs `degraded_minimum` of them.
+        // Uploads then use a narrower `scheme`, so the repacked data would lose parity for good.
         let configured_scheme = self.session.scheme();
         let has_too_few_nodes = self.session.cluster().count_reachable() < configured_scheme.degraded_minimum();
         if has_too_few_nodes && scheme != configured_scheme {

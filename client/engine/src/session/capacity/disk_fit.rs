@@ -10,6 +10,7 @@ use potluck_proto::stripe::Scheme;
 /// continue with less parity.
 pub(super) fn fit_with_reduced_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
     let with_full_parity = fit_with_full_parity(free.clone(), scheme);
+    // Those stripes take at most one shard on each node, which is 1/k of their file bytes.
     let remaining_space = free.into_iter().map(|free| free.saturating_sub(with_full_parity / scheme.k() as u64));
     with_full_parity.saturating_add(capacity_for_stripes(
         remaining_space.collect(),

@@ -32,6 +32,7 @@ pub(crate) async fn open(
     sources: FolderSources,
     credentials: FolderCredentials<'_>,
 ) -> Result<Session, CopyUpdateError> {
+    // Get a device's keys and certificate.
     let (secrets, cert) = match credentials {
         FolderCredentials::Phrase(secret) => {
             // Make up a device for this session. Its certificate never expires (0).
@@ -46,6 +47,7 @@ pub(crate) async fn open(
             (secrets, folder.certs().map_err(SessionError::from)?.0)
         }
     };
+
     let (vault_cert, table) = sources.table().ok_or(CopyError::NoState)?;
     let cluster = vault_cert.cluster();
     let vault = vault_cert.vault();

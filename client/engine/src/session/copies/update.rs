@@ -4,10 +4,12 @@
 //! - Stripes that the cluster has lost are *restored* to it from the copy.
 //! - If that is not enough, lost chunks are *salvaged* from the copy into new stripes (`repair_vault`).
 //!
-//! Each update saves a `CopyState`, the vault's heads at that time. It is written last, and a stripe is deleted only
-//! after all states that need it. So every state in a copy stays readable, wherever an update was interrupted, unless
-//! the user asks to free space. Stripes that only earlier states need are *leftovers*. They are not deleted while the
-//! vault is missing data, since they may contain it.
+//! Each update ends by saving a *state* (`CopyState`): the vault's heads at that time. Stripes that only earlier states
+//! need are *leftovers*. A leftover is deleted only after the states that need it, and never while the vault is missing
+//! data, since the leftover may contain that data. So every state in a copy stays readable, wherever an update was
+//! interrupted, unless the user asks to free space.
+//!
+//! The entry point is `update`, and `update_once` lists the steps.
 
 mod fetching;
 mod freeing;
@@ -163,7 +165,7 @@ pub(crate) async fn update(
 ) -> Result<CopyUpdateReport, CopyUpdateError> {
     let update = CopyUpdate { session, copy, progress };
     let first = Box::pin(update_once(&update, options)).await;
-    let may_repair_vault = match &first {
+    let may_salvage_chunks = match &first {
         Ok(report) => {
             let leftovers_may_have_lost_chunks = report.lost > 0 && report.leftovers > 0;
             // The nodes do not accept a stripe back whose device is revoked, so its chunks need new stripes.
@@ -171,7 +173,7 @@ pub(crate) async fn update(
         }
         Err(why) => matches!(why, CopyUpdateError::Session(why) if is_loss(why)),
     };
-    if !may_repair_vault || session.cluster().is_local_only() || session.require_prune_right().is_err() {
+    if !may_salvage_chunks || session.cluster().is_local_only() || session.require_prune_right().is_err() {
         return first;
     }
 
@@ -198,6 +200,7 @@ pub(crate) async fn update(
 
 /// Brings the copy to the vault's newest state.
 async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Result<CopyUpdateReport, CopyUpdateError> {
+    // 1. Find the target: the newest state and its stripes.
     let OpenedCopy { _lock, last_state, stripes: mut in_copy } = update.open_copy().await?;
     update.check_clock().await?;
     let target = match update.load_target(&last_state).await {
@@ -210,16 +213,18 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     };
     // If the user has accepted a loss in the vault, this copy may be the last place with that data. An update would
     // turn its stripes into leftovers, which are eventually deleted.
-    let has_abandoned_data =
-        !last_state.heads.is_empty() && abandonment_count(&target.heads) > abandonment_count(&last_state.heads);
-    if has_abandoned_data && !options.accept_loss {
+    let has_new_accepted_loss =
+        !last_state.heads.is_empty() && accepted_loss_count(&target.heads) > accepted_loss_count(&last_state.heads);
+    if has_new_accepted_loss && !options.accept_loss {
         return Err(CopyError::VaultGaveUpData(human::shell_word(update.copy.path())).into());
     }
 
+    // 2. Verify the stripes that the copy already has.
     let mut report = CopyUpdateReport { needed_stripes: target.needed.len() as u64, ..CopyUpdateReport::default() };
     let plan = update.plan_stripes(&target, &in_copy, options, &mut report).await?;
+
+    // 3. Delete leftovers, which may free the space for the new stripes, and restore what the cluster has lost.
     if update.has_nodes() {
-        // Delete leftovers first, because that may free the space for the new stripes.
         if update.may_delete_leftovers(&target, &plan).await {
             report.deleted = update.delete_leftovers(plan.leftovers, &target, &mut in_copy, options).await?;
         }
@@ -227,6 +232,7 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
         update.restore_to_cluster(plan.intact, &target.copy_only_heads, live_set, &mut report).await?;
     }
 
+    // 4. Fetch the absent and damaged stripes, and save the new state.
     let lost = match update.fetch(plan.to_fetch, &target.footprint, &mut report).await {
         Err(error) if options.free_space && report.deleted > 0 => return Err(failure_after_freeing(error)),
         lost => lost?,
@@ -251,8 +257,8 @@ fn newest_live_set(heads: &[SignedHead]) -> u64 {
     heads.iter().map(|head| head.live_set).max().unwrap_or(0)
 }
 
-/// Returns how often the vault has abandoned lost data. Heads count that in a reserved slot of their version vector.
-fn abandonment_count(heads: &[SignedHead]) -> u64 {
+/// Returns how often the user has accepted a loss of data. Heads count that in a reserved slot of their version vector.
+fn accepted_loss_count(heads: &[SignedHead]) -> u64 {
     heads
         .iter()
         .filter(|head| !head.is_from_guest())
@@ -359,7 +365,8 @@ impl CopyUpdate<'_> {
         let reader = session.reader(&state).with_catalog();
         let keys = &session.inner.keys;
         let mut trees = all_trees(&state.root, &state.snapshots);
-        // With concurrent heads, also include the files of each, for a reader that cannot merge them.
+        // With concurrent heads, also include the files of each head that names the newest live set. They serve a
+        // reader that cannot merge the heads.
         let non_guest_heads = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_from_guest()));
         if non_guest_heads.len() > 1 {
             let newest_live_set = non_guest_heads.iter().map(|head| head.live_set).max();
@@ -376,8 +383,8 @@ impl CopyUpdate<'_> {
 
         let mut needed = origin.stripes;
         needed.extend(survey.footprint.stripes());
-        // A writer needs the live set's stripe, whose id is the hash in the head. If no node has it, the copy is still
-        // complete for reading.
+        // Add the stripe that stores the live set, whose id is the hash in the head. Only writers need that stripe, so
+        // it is left out if no node has it.
         for head in non_guest_heads.iter().filter(|head| head.live_set > 0) {
             let live_set_stripe = StripeId(head.live_set_hash.0);
             if session.cluster().reader().header(live_set_stripe).await.is_ok() {

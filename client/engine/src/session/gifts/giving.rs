@@ -35,12 +35,12 @@ impl Recipient {
     #[must_use]
     pub fn all(session: &Session) -> Vec<Self> {
         let table = session.cluster().members().table();
-        let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
+        let own_zone = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
         let vaults = table.vaults().map(|cert| cert.vault());
         let named = vaults.filter_map(|vault| {
             Some((table.admin_records().zone_of_active_owner(&vault)?, table.admin_records().owner_name(&vault)?))
         });
-        let by_zone = BTreeMap::from_iter(named.filter(|(zone, _)| Some(*zone) != own));
+        let by_zone = BTreeMap::from_iter(named.filter(|(zone, _)| Some(*zone) != own_zone));
         by_zone.into_iter().map(|(zone, name)| Self { name: name.into(), zone: zone.into() }).collect()
     }
 
@@ -86,10 +86,11 @@ pub async fn give(
         return Err(GiftError::NotGivable);
     }
 
+    // List the entry, and everything below it if it is a folder.
     let reader = &reader.clone().with_catalog();
     let now_ns = session.now_ms().cast_signed().saturating_mul(1_000_000);
     let list = GiftList { to: to.zone.clone(), items: Vec::new() };
-    let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, other_bytes: 0 };
+    let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, path_and_inline_bytes: 0 };
     let parent_len = path::parent(&key).len();
     builder.add(&key[parent_len..], &entry).await?;
     let mut scan = reader.scan_whole(key.clone());
@@ -107,6 +108,7 @@ pub async fn give(
     GiftList::decode(&encoded)?;
     let list_bytes = encoded.len() as u64;
 
+    // Store the list, and commit the record.
     let list_key = ListKey::new(session.inner.with_rng(RngExt::random), session.now_ms());
     // The list has its own key, so it is stored without the vault's encryption.
     let code = GiftCode { stripe: writer.upload.put_plain(list_key.seal(encoded)?).await?, key: list_key };
@@ -126,7 +128,7 @@ struct ListBuilder<'a> {
     left_out: u64,
     chunks: usize,
     /// The total bytes of the paths and of the files that are stored inline.
-    other_bytes: usize,
+    path_and_inline_bytes: usize,
 }
 
 impl ListBuilder<'_> {
@@ -147,11 +149,13 @@ impl ListBuilder<'_> {
         if entry.kind == EntryKind::Dir {
             return Ok(());
         }
+
+        // A file's contents are either inline, or chunks, of which the list gets the location and the key.
         let mtime_ns = entry.modified_ns().filter(|ns| *ns != 0).unwrap_or(self.now_ns);
         let mut item = GiftItem { key: Bytes::copy_from_slice(key), mtime_ns, ..GiftItem::default() };
-        let mut pieces = FileParts::whole(entry);
-        while let Some(piece) = pieces.next(self.reader, self.reader.keys()).await? {
-            match piece {
+        let mut parts = FileParts::whole(entry);
+        while let Some(part) = parts.next(self.reader, self.reader.keys()).await? {
+            match part {
                 FilePart::Inline(bytes) => item.inline = Bytes::copy_from_slice(&bytes),
                 FilePart::Chunk { .. } if self.chunks == CHUNK_LIMIT => return Err(GiftError::TooLarge),
                 FilePart::Chunk { chunk, .. } => {
@@ -166,9 +170,9 @@ impl ListBuilder<'_> {
     }
 
     fn push(&mut self, item: GiftItem) -> Result<(), GiftError> {
-        self.other_bytes += item.key.len() + item.inline.len();
+        self.path_and_inline_bytes += item.key.len() + item.inline.len();
         self.list.items.push(item);
-        let fits = self.list.items.len() <= ITEM_LIMIT && self.other_bytes <= LIST_LIMIT;
+        let fits = self.list.items.len() <= ITEM_LIMIT && self.path_and_inline_bytes <= LIST_LIMIT;
         if fits { Ok(()) } else { Err(GiftError::TooLarge) }
     }
 }

@@ -106,11 +106,11 @@ impl GiftList {
                 encoder.bytes(&item.inline);
             }
             for GiftChunk { stripe, offset, len, key } in &item.chunks {
-                let known = numbers.len() as u64;
-                let number = *numbers.entry(stripe).or_insert(known);
+                let next_unused = numbers.len() as u64;
+                let number = *numbers.entry(stripe).or_insert(next_unused);
                 encoder.varint(number);
                 // The next unused number introduces a new stripe, whose id follows.
-                if number == known {
+                if number == next_unused {
                     encoder.raw(stripe.as_bytes());
                 }
                 encoder.u32(*offset).u32(*len).u32(key.size).raw(&*key.key).raw(&key.nonce);
@@ -154,8 +154,8 @@ impl GiftList {
     fn check_next(&self, item: &GiftItem) -> Result<(), DecodeError> {
         ensure(is_plain(&item.key), "path", "not a plain relative path")?;
         let parent = path::parent(&item.key);
-        // Every folder is listed, so the limit on items also bounds the folders that are created.
-        // The first item has no parent. Every other item follows in sorted order, inside a listed folder.
+        // The first item has no parent. Every other item follows in sorted order, inside a listed folder. Since every
+        // folder must be listed, `ITEM_LIMIT` also bounds the folders that the recipient creates.
         let fits = self.items.last().map_or(parent.is_empty(), |last| last.key < item.key && self.has(parent));
         ensure(fits, "path", "out of order, or not in a folder of the gift")
     }

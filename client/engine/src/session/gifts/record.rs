@@ -68,7 +68,9 @@ impl GiftRecord {
                 Ok(None) => return Ok(records),
                 // Skip the unreadable subtree, and fail only if there is none to skip. A prune or an erase finds the
                 // same loss, and continues only if the user accepts it.
-                Err(error) => _ = scan.skip().ok_or(error)?,
+                Err(error) => {
+                    scan.skip().ok_or(error)?;
+                }
             }
         }
     }
@@ -146,11 +148,11 @@ impl Writer {
     }
 }
 
-/// Removes the records of gifts that have expired or cannot be read. Returns the open gifts, with the stripes that the
-/// readable ones need and that are not lost. Fails if a gift's list lacks shards while some nodes are offline.
+/// Prepares the gifts for a prune: removes the records of those that have expired or cannot be read, and returns the
+/// open gifts with the stripes to keep for them. Fails if a gift's list lacks shards while some nodes are offline.
 pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<PinnedGifts, SessionError> {
     let now_ms = writer.session.now_ms();
-    let (open, ended): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
+    let (open, expired): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
     let mut pinned = PinnedGifts::load(&writer.session, open).await;
     for (_, why) in &pinned.unreadable {
         // The missing shards of the list may be on a node that is only offline, so do not drop the gift.
@@ -169,7 +171,8 @@ pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<Pinne
             stripes.remove(&lost);
         }
     }
-    drop_gifts(writer, &ended).await?;
+
+    drop_gifts(writer, &expired).await?;
     for (record, _) in &pinned.unreadable {
         drop_gifts(writer, std::slice::from_ref(record)).await?;
     }

@@ -21,8 +21,10 @@ use crate::vault::merge::MergeBase;
 pub(in crate::session) const MAX_ANCESTORS: usize = 256;
 
 /// Limits the recursion over bases of bases. Each level divides the budget by its number of common ancestors, so about
-/// six levels are searched for two devices, and three for four. Deeper ancestors are merged into a base without a base
-/// of their own, and there the later version of a file wins. That matters only for a file which changed at every level.
+/// six levels are searched for two devices, and three for four.
+///
+/// Once the budget is used up, the common ancestors are merged without a base, and the later version of a file wins.
+/// That matters only for a file which changed at every level.
 const RECURSION_BUDGET: usize = 64;
 
 /// The bases of the files and of the snapshots.
@@ -79,18 +81,20 @@ async fn newest_common<S: NodeStore>(
     ours: &VersionVector,
     theirs: &Commit,
 ) -> Result<Vec<Commit>, SessionError> {
-    if includes(ours, theirs) && theirs.vector != *ours {
+    let is_theirs_our_ancestor = includes(ours, theirs) && theirs.vector != *ours;
+    if is_theirs_our_ancestor {
         return Ok(vec![theirs.clone()]);
     }
-    // Order commits by how many they include, so that children come before parents.
+    // Walk back from `theirs`, and stop each path at the first commit that our state includes. The queue is ordered by
+    // how many commits a commit includes, so that children are visited before their parents.
     let included_commit_count =
         |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
     let mut queue = BTreeMap::new();
     let mut visited = BTreeSet::new();
     let mut common = Vec::<Commit>::new();
-    let mut parents = theirs.parents.clone();
+    let mut parents_to_load = theirs.parents.clone();
     loop {
-        for parent in std::mem::take(&mut parents) {
+        for parent in std::mem::take(&mut parents_to_load) {
             if visited.len() < MAX_ANCESTORS && visited.insert(parent.commit.id) {
                 match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
                     Ok(commit) => _ = queue.insert((included_commit_count(&commit.vector), parent.commit.id), commit),
@@ -102,8 +106,11 @@ async fn newest_common<S: NodeStore>(
         }
         let Some((_, commit)) = queue.pop_last() else { return Ok(common) };
         if !includes(ours, &commit) {
-            parents = commit.parents;
-        } else if !common.iter().any(|newer| includes(&newer.vector, &commit)) {
+            parents_to_load = commit.parents;
+            continue;
+        }
+        let has_newer_common_ancestor = common.iter().any(|newer| includes(&newer.vector, &commit));
+        if !has_newer_common_ancestor {
             common.push(commit);
         }
     }

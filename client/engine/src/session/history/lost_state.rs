@@ -143,9 +143,10 @@ impl LostState {
         to_merge.drops_unreadable = self.blocks_merge;
     }
 
-    /// Makes the next commit supersede the lost heads. This must follow all merges. Otherwise the version vector would
-    /// claim the lost heads' history during those merges, and a file from that history, which another head still has,
-    /// would look as if this state had removed it.
+    /// Makes the next commit supersede the lost heads, by adding their version vectors to the state's.
+    ///
+    /// Call this after all merges. Suppose that a lost head and a surviving head both have a file. If the state already
+    /// claimed the lost head's history, the merge would conclude that the state has deleted that file.
     pub(in crate::session) fn supersede(&self, merged: &mut MergedState) {
         for head in &self.heads {
             merged.vector.join(&head.vector);

@@ -86,7 +86,7 @@ pub(in crate::session) fn tree_ids(files: &Root, snapshots: &Root) -> TreeIds {
 }
 
 impl<'a> VaultHistory<'a> {
-    /// Merges these heads into `merged`: first those that are based on the newest live set, and guests' snapshots last.
+    /// Merges these heads into `merged`: first the owners' timely heads, then their late heads, and the guests' last.
     ///
     /// Returns the tree ids of the owner's head that was merged last. If the result has the same ids, it adds nothing
     /// to that head, and a writer need not commit it.
@@ -114,8 +114,8 @@ impl<'a> VaultHistory<'a> {
         // positions decide which heads are late.
         let mut positions: Vec<StatePosition<'_>> =
             owner_heads.iter().map(|head| StatePosition::from_head(head)).collect();
-        let is_blank = merged.live_set.number == 0 && merged.parents.is_empty();
-        if !is_blank {
+        let has_earlier_state = merged.live_set.number != 0 || !merged.parents.is_empty();
+        if has_earlier_state {
             positions.push(StatePosition { live_set: merged.live_set, vector: &merged.vector });
         }
         let enforced_live_sets = EnforcedLiveSets::announce_and_fetch(self.session, &positions).await;
@@ -150,11 +150,12 @@ impl<'a> VaultHistory<'a> {
         let mut last_tree_ids = TreeIds::default();
         let mut first_loss = None;
         for head in heads {
-            let readers_fallback = if merged.is_for_writer { None } else { Some(merged.clone()) };
-            match (merged.merge_head(store, self.session, head).await, readers_fallback) {
+            // A reader saves its state, so that it can undo a failed merge.
+            let state_before = if merged.is_for_writer { None } else { Some(merged.clone()) };
+            match (merged.merge_head(store, self.session, head).await, state_before) {
                 (Ok(trees), _) => last_tree_ids = trees,
-                (Err(error), Some(fallback)) if is_loss(&error) => {
-                    *merged = fallback;
+                (Err(error), Some(state_before)) if is_loss(&error) => {
+                    *merged = state_before;
                     if let SessionError::Read(
                         ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. },
                     ) = error
@@ -202,7 +203,7 @@ impl<'a> VaultHistory<'a> {
         head: &SignedHead,
         newest_live_set: LiveSetId,
     ) -> Result<Option<TreeIds>, SessionError> {
-        let fallback = merged.clone();
+        let state_before = merged.clone();
         let attempt = async {
             if merged.is_for_writer {
                 self.hold_stripes_of_head(store, head, newest_live_set).await?;
@@ -227,7 +228,7 @@ impl<'a> VaultHistory<'a> {
             return Err(error);
         }
         tracing::warn!(head = %head.id(), "skipping an unacknowledged commit that has been pruned");
-        *merged = fallback;
+        *merged = state_before;
         merged.vector.join(&head.vector);
         merged.skipped_heads.insert(head.id());
         Ok(None)
@@ -288,15 +289,15 @@ impl MergedState {
 
     /// Whether this state was made from the head, or from one that includes it.
     pub(in crate::session) fn includes(&self, head: &SignedHead) -> bool {
-        // A guest's head never becomes a parent, so only the version vector tells.
+        // A guest's head never becomes a parent, so only the version vector shows whether it was merged.
         if head.is_from_guest() {
             return matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         }
         if self.skipped_heads.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
-        // A different head with the same vector as a parent comes from a clone of that device (a second computer with a
-        // copy of its local folder), and is concurrent.
+        // Otherwise the version vector decides, with one exception. A head that is no parent but has a parent's vector
+        // is concurrent. It comes from a clone of that device: a second computer with a copy of its local folder.
         let is_from_clone = self.parents.iter().any(|(_, vector)| *vector == head.vector);
         let is_ancestor = matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         !is_from_clone && !self.parents.is_empty() && is_ancestor

@@ -14,8 +14,10 @@ pub(in crate::session) const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two reads of the heads.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reads heads from a quorum, and retries for up to `quorum_timeout`. Two uncertain answers will do, if they are not
-/// behind the state that this device has seen. Any heads that they miss are merged later. The two cases are:
+/// Reads heads from a quorum, and retries for up to `quorum_timeout`.
+///
+/// A quorum's answer may still be uncertain. It is accepted unless it lacks a state that this device has seen, and any
+/// heads that it misses are merged later. There are two such answers:
 ///
 /// - `Unsettled`: the replicas are still catching up after a change of the ring.
 /// - `NotWrittenBack`: less than a quorum has one of the heads, and copying it to the other replicas has failed.
@@ -34,9 +36,8 @@ pub(in crate::session) async fn read_quorum_heads(
             Some(StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack) if heads.rollback.is_none() => {
                 return Ok(heads);
             }
-            // The heads lack a state that this device has seen. The replicas may still learn that state, so the last
-            // arm waits for them until the deadline. Even then it is reported as a missing quorum, and not as a
-            // rollback.
+            // The heads lack a state that this device has seen, and the replicas have not learned it by the deadline.
+            // Since their answer is uncertain, this is reported as a missing quorum, and not as a rollback.
             Some(stale @ (StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack))
                 if Instant::now() >= deadline =>
             {

@@ -4,9 +4,8 @@
 //! If a quorum later returns less than that, the cluster has been *rolled back*. A quorum is *settled* if its replicas
 //! have caught up since nodes last joined or left. Only a settled quorum is certain to have every acknowledged head.
 //!
-//! A guest's new head normally repeats the snapshots of its last one. It may lack them, because the guest could not
-//! read them or a thief has left them out. So the replicas keep a guest's *former* heads until an owner (a device that
-//! is not a guest) has merged them, and a state that is read from a quorum includes them.
+//! The replicas keep a guest's *former* heads until an owner (a device that is not a guest) has merged them, because
+//! the guest's newest head may lack their snapshots. A state that is read from a quorum includes the former heads.
 //!
 //! The functions that return a state build on each other:
 //!
@@ -74,9 +73,10 @@ pub struct State {
     pub head_count: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// The hash of the live set that the state is based on. It is `None` if that live set may omit some of the state's
-    /// stripes, as when the heads name different live sets. If a later state has the same hash, no prune came between,
-    /// so it may reference this state's chunks.
+    /// The hash of the live set of the last prune before this state. If a later state has the same hash, no prune came
+    /// between, so the later state may reference this state's chunks.
+    ///
+    /// It is `None` if that live set may omit some of the state's stripes, as when the heads name different live sets.
     pub(crate) live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
@@ -135,8 +135,8 @@ pub(in crate::session) struct Heads {
     pub(in crate::session) stale: Option<StaleReason>,
     /// See `State::may_have_lost_commits`.
     pub(in crate::session) may_have_lost_commits: bool,
-    /// Set if the heads lack a commit that this device has seen. Unlike in `State`, it is also set without a settled
-    /// quorum, where that need not be a rollback.
+    /// Set if the heads lack a commit that this device has seen. That proves a rollback only if the quorum is settled,
+    /// and only then is it copied to `State::rollback`.
     pub(in crate::session) rollback: Option<Rollback>,
     /// Whether merges may drop the parts that they cannot read.
     pub(in crate::session) drops_unreadable: bool,
@@ -203,8 +203,8 @@ impl<'a> VaultHistory<'a> {
     pub(crate) async fn nightly_rollback(self) -> Option<Rollback> {
         let seen = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
         let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
-        let heads = self
-            .check_against_seen(self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await, &seen);
+        let read = self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await;
+        let heads = self.check_against_seen(read, &seen);
         if heads.is_settled() { heads.rollback } else { None }
     }
 
@@ -236,7 +236,8 @@ impl<'a> VaultHistory<'a> {
         }
         // Let this computer open the vault offline, if it has no heads saved for that yet.
         self.session.offline().save_initial_heads(&state);
-        // Without a settled quorum, a head may never have been acknowledged. Later reads need not show it then.
+        // Only a settled quorum's heads count as seen. Other heads may never have been acknowledged, so their absence
+        // from a later read is no rollback.
         if heads.is_settled()
             && let Err(error) = self.record_as_seen(heads)
         {
@@ -266,10 +267,10 @@ impl<'a> VaultHistory<'a> {
     /// Adopts rotated vault keys. They come from the vault policy, which is a record in the member table, so the table
     /// is saved after a change. An offline start then has the new keys too.
     fn adopt_rotated_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
-        let before = self.session.inner.keys.newest_epoch().epoch;
+        let epoch_before = self.session.inner.keys.newest_epoch().epoch;
         // Loading the vault policy's list of devices also decrypts the keys that it has for this device.
         self.session.inner.keyring.load_roster()?;
-        if self.session.inner.keys.newest_epoch().epoch != before {
+        if self.session.inner.keys.newest_epoch().epoch != epoch_before {
             self.session.connection().save_members();
         }
         self.session.inner.keyring.derive_keys_for(heads);

@@ -2,6 +2,8 @@
 //! stripe, by answering an audit challenge. A stripe is *complete* if all its shards are proved, and *degraded*
 //! otherwise. On request, the check also reads and verifies the file contents in a *sample* of the stripes.
 //!
+//! `CheckRun::check_state` has the three steps: survey the trees, walk them and read the chunks, and prove the stripes.
+//!
 //! A check fetches the trees from the cluster even if the catalog has them. It records everything that it has verified
 //! in a journal, so nothing is read twice, even after an interruption. If a concurrent prune deletes stripes of the
 //! state being checked, the check continues with the newest state.
@@ -70,7 +72,7 @@ impl CheckScope {
 struct PendingReads {
     /// The fingerprints (hashes of the references) of the chunks in flight, and of the chunks that could not be read.
     fingerprints: HashSet<u128>,
-    /// Their size, which `READ_WINDOW` limits.
+    /// The size of the reads in flight, which `READ_WINDOW` limits.
     bytes: u64,
 }
 
@@ -129,7 +131,7 @@ impl Maintenance<'_> {
         contents: Option<StripeSample>,
         progress: &Progress,
     ) -> Result<CheckReport, SessionError> {
-        // The sample selects the journal. A check without contents uses that of a sample with a share of 0.
+        // Each sample has its own journal. A check that reads no contents uses the journal of the empty sample.
         let empty_sample = StripeSample::random(0.0, 0);
         let (journal, seed) = open_check_journal(self.session, contents.unwrap_or(empty_sample));
         let scope = CheckScope::Full { contents: contents.map(|sample| StripeSample { seed, ..sample }) };
@@ -165,9 +167,11 @@ impl Maintenance<'_> {
             return;
         }
 
+        // Walk all trees again, and report each file that has a chunk in one of those stripes.
         let reader = self.session.reader(state).with_catalog();
         let asked = self.session.inner.cluster.members().view().all_members().len();
         let mut traversal = Traversal::of_all_trees(reader.keys(), state.root.clone(), state.snapshots.clone());
+        // A footprint is a set of byte ranges in stripes. Here it only serves to visit each chunk once.
         let mut seen_chunks = Footprint::default();
         let is_metadata = false;
         while let Some(visit) = traversal.next(&reader).await {
@@ -221,7 +225,7 @@ impl Maintenance<'_> {
 /// Opens the journal of a full check that reads this sample, and returns it with the seed to use. An interrupted check
 /// of a random sample resumes with its earlier seed, and so with the same stripes.
 fn open_check_journal(session: &Session, sample: StripeSample) -> (Arc<JobJournal>, u64) {
-    // Each kind of sample has its own journal. Only a random sample has a seed other than 0.
+    // The journal is identified by the sample's range, and by whether the sample is fixed (seed 0) or random.
     let is_fixed = sample.seed == 0;
     let journal = Arc::new(session.journal(&[
         b"check",
@@ -286,10 +290,11 @@ impl<'a> CheckRun<'a> {
             CheckScope::Full { .. } => StripeSample::all(),
             CheckScope::SampleOnly(sample) => sample,
         };
-        // Fetch the metadata in those stripes from the cluster once, even if the catalog has it.
+        // Make the reader fetch the metadata in those stripes from the cluster once, even if the catalog has it.
         reader.source = MetadataSource::recheck(stripes_to_prove, self.journal.clone());
         let TreeSurvey { footprint, unaffected_subtrees: skipped_subtrees, .. } =
             self.survey(state, &reader, trees.clone()).await;
+
         // Progress counts the bytes read, or the bytes proved if no contents are read.
         let contents = self.scope.contents_sample();
         let counted = footprint.iter().filter(|(stripe, _)| contents.is_none_or(|sample| sample.contains(stripe)));
@@ -297,7 +302,7 @@ impl<'a> CheckRun<'a> {
 
         let mut report = CheckReport::default();
         let traversal = Traversal::of_roots(reader.keys(), trees).with_visited(skipped_subtrees);
-        let stripes = self.walk(&reader, traversal, &mut report).await;
+        let stripes = self.walk_and_read(&reader, traversal, &mut report).await;
         let silent_nodes = self.prove(stripes, &footprint, &mut report).await;
         report.unavailable_nodes = self.session.maintenance().plus_declared_lost_nodes(silent_nodes).len();
         report
@@ -319,8 +324,8 @@ impl<'a> CheckRun<'a> {
         }
     }
 
-    /// Walks the trees and reads their chunks. Returns the stripes to prove.
-    async fn walk(
+    /// Walks the trees, and reads the chunks in the sample, several at once. Returns the stripes to prove.
+    async fn walk_and_read(
         &self,
         reader: &Reader,
         mut traversal: Traversal<'_>,
@@ -331,6 +336,7 @@ impl<'a> CheckRun<'a> {
         self.resume_totals(report);
         let mut pending = PendingReads::default();
         loop {
+            // Take the next step of the traversal, and meanwhile record the reads that finish.
             let next_visit = {
                 let mut next_visit = std::pin::pin!(traversal.next(reader));
                 loop {
@@ -346,7 +352,8 @@ impl<'a> CheckRun<'a> {
             let Some((path, chunk)) = self.record_visit(visit, &mut stripes, report) else { continue };
             let fingerprint = chunk_fingerprint(&chunk, CHUNK_DEPTH);
             let tree = traversal.current_tree().clone();
-            if self.journal.has(self.journal_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
+            // Skip a chunk that is verified already, is being read, or has failed.
+            if self.journal.has(self.verified_chunk_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
                 continue;
             }
             // Wait until the read fits into the read-ahead window.
@@ -409,7 +416,7 @@ impl<'a> CheckRun<'a> {
     }
 
     /// Returns the key under which the journal marks a chunk as verified.
-    fn journal_key(&self, fingerprint: u128) -> i64 {
+    fn verified_chunk_key(&self, fingerprint: u128) -> i64 {
         self.journal.key_for(&[b"chunk", &fingerprint.to_le_bytes()])
     }
 
@@ -424,7 +431,7 @@ impl<'a> CheckRun<'a> {
         pending.fingerprints.remove(&read.fingerprint);
         report.bytes_read += read.plain_len;
         Progress::add(&self.progress.bytes_read, read.stored_len.into());
-        self.journal.set(self.journal_key(read.fingerprint), &[]);
+        self.journal.set(self.verified_chunk_key(read.fingerprint), &[]);
         let stored_bytes = self.progress.bytes_read.load(Ordering::Relaxed);
         self.journal.set(self.journal.key_for(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
         self.journal.set(self.journal.key_for(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());

@@ -16,8 +16,8 @@ const EVICTION_BATCH: usize = 4096;
 impl Maintenance<'_> {
     /// Deletes the previews, and evicts every chunk from the disk cache that no file or snapshot of `state` uses.
     pub(crate) async fn evict_erased_contents(self, state: &State) -> io::Result<()> {
-        // The owner's device and the nightly device, which runs the scheduled backups, each have a folder on this
-        // computer. If this is the owner's device, the loop visits its folder twice, which is harmless.
+        // A computer may have two devices: the owner's, whose folder is the shared one, and a nightly device for
+        // scheduled backups. On the owner's device, the loop visits the same folder twice, which is harmless.
         let shared_folder = self.session.folder().shared_folder();
         for folder in [&shared_folder, self.session.folder()] {
             match std::fs::remove_dir_all(folder.path().join("previews")) {
@@ -25,6 +25,7 @@ impl Maintenance<'_> {
                 _ => {}
             }
         }
+
         let cache = shared_folder.path().join("cache");
         // An eviction overwrites everything in the cache except for the chunks that are passed to `keep`.
         let Some(mut eviction) = self.run_blocking_io(move || Eviction::begin(&cache)).await? else { return Ok(()) };

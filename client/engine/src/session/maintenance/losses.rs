@@ -1,5 +1,6 @@
 //! Works out which snapshots and files are affected by lost *objects* (tree nodes and chunk lists), and drops those
-//! objects on request. A guest's commit that cannot be read is a loss too, because its snapshots are then missing.
+//! objects on request. A guest's commit that cannot be read is a loss too, because its snapshots are then missing. The
+//! entry points are `Maintenance::losses` and `drop_lost_parts`.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
 //! not: its live set would omit the hidden stripes, and they would be deleted. So it first drops the lost objects, and
@@ -145,8 +146,8 @@ impl Maintenance<'_> {
         state: &State,
         unreadable: &[UnreadableItem],
     ) -> Result<VaultLosses, SessionError> {
-        // An unreadable item that is not an object is a single entry or chunk. It hides nothing else, unless it is in
-        // the snapshot tree, where each entry leads to a whole tree.
+        // Only an item that hides others counts: an object, or an entry of the snapshot tree, which leads to a whole
+        // tree. Any other item is a single entry or chunk.
         let hides_subtree = |item: &UnreadableItem| item.object.is_some() || item.tree == TreeLabel::Snapshots;
         let lost_items: Vec<&UnreadableItem> =
             unreadable.iter().filter(|item| hides_subtree(item) && is_loss(&item.error)).collect();
@@ -156,6 +157,7 @@ impl Maintenance<'_> {
             return Ok(VaultLosses::default());
         }
 
+        // Ask the storage nodes whether the loss may be temporary.
         let mut to_probe: HashMap<PendingPointer, LossKind> =
             lost_items.iter().filter_map(|item| Some((item.object?, LossKind::from_error(&item.error)))).collect();
         let lost_tree_objects = to_probe.keys().copied().collect::<HashSet<_>>();
@@ -186,7 +188,7 @@ impl Maintenance<'_> {
             let audit = stripe_of(object).and_then(|stripe| audits.get(&stripe));
             audit.is_some_and(|audit| audit.scheme.is_some_and(|scheme| audit.shards.len() >= scheme.k()))
         };
-        // A damaged object is available but stays damaged.
+        // Only an unreachable object can become readable again. A damaged one stays damaged, although it is available.
         let is_readable_again =
             lost.iter().any(|(object, kind)| *kind == LossKind::Unreachable && is_available(object));
         LossProbe { unavailable_nodes: self.plus_declared_lost_nodes(silent_nodes).len(), is_readable_again }
@@ -298,17 +300,13 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     // A local copy of the vault may still have the dropped data, and must learn that the loss was accepted.
     writer.record_abandoned_data();
     writer.needs_commit = true;
-    // Dropping data can leave the tree ids as they were, just as moving data does. This flag keeps the commit from
-    // being skipped if a concurrent commit has the same tree ids.
+    // A commit is normally skipped if a concurrent commit has the same tree ids. This flag prevents that, because
+    // dropping data, like moving it, can leave the tree ids unchanged.
     writer.has_moved_data = true;
     Ok(())
 }
 
 /// Stops waiting for the guests' commits among the `losses`, so that they no longer block prunes.
-///
-/// Another guest's commit may be intact, but unmerged because its snapshots belong in a lost part of the snapshot tree.
-/// It can be merged once that part is dropped. This resets that guest's waiting record, which bounds the times of its
-/// snapshots (see `history/merging/guests.rs`), so that they keep their own times.
 async fn abandon_lost_guest_commits(writer: &mut Writer, losses: &VaultLosses) -> Result<(), SessionError> {
     let mut commits: Vec<&UnmergedCommit> = Vec::new();
     for loss in &losses.all {
@@ -317,6 +315,8 @@ async fn abandon_lost_guest_commits(writer: &mut Writer, losses: &VaultLosses) -
         }
     }
     let mut changes = writer.working.abandon_guest_commits(&commits);
+    // An intact commit of a guest may have been unmerged only because its snapshots belong in the dropped part of the
+    // snapshot tree. It can be merged now, and this reset lets its snapshots keep their own times.
     changes.extend(writer.working.reset_waiting_records());
     writer.change_snapshots(changes).await?;
     Ok(())

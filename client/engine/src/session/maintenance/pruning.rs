@@ -1,12 +1,12 @@
 //! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
 //!
-//! A prune first *repacks* stripes that are mostly dead, meaning that little of their data is still referenced: it
-//! moves that data into new stripes. It then writes a live set, which lists the stripes to keep, and a head that names
-//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`). Each stripe's header is *stamped*
-//! with the number of the newest live set that its writer knew. A stripe with this live set's number or a higher one is
-//! exempt, because it was written after the list was drawn up.
+//! 1. `plan_prune` selects the *sparse* stripes, most of whose data is dead (no longer referenced).
+//! 2. `prune` *repacks* them: it moves their live data into new stripes.
+//! 3. It lists the stripes that the trees and the *gifts* (files shared with another member) need, in a live set.
+//! 4. It commits a head that names the live set. The nodes then delete the stripes that the live set omits.
 //!
-//! A prune also keeps the stripes of *gifts*, which are files that the user has shared with another member.
+//! Stripes that are written meanwhile must survive. So each stripe's header is *stamped* with the number of the newest
+//! live set that its writer knew, and live set 5 deletes only stripes whose stamp is 4 or less.
 //!
 //! Concurrent writers are not blocked. They ask the nodes to keep the stripes that they need and that the live set
 //! omits (see `holds`). `forgotten` restores snapshots whose space is not freed yet, and `endangered` detects a prune
@@ -85,18 +85,20 @@ impl Maintenance<'_> {
         let needed = self.session.liveness().survey_state(state).await;
         let losses = self.losses(state, &needed.unreadable).await?;
         let mut plan = PrunePlan { losses, lacks_data: needed.lacks_data, ..PrunePlan::default() };
-        let mut sparse = Vec::new();
+
+        // Count the needed stripes, and collect the candidates for repacking.
+        let mut candidates = Vec::new();
         // Stripes that still hold erased files are repacked, however little of them is dead.
         let erased: HashSet<StripeId> =
             Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
         // Repacking a stripe that a gift needs would free nothing.
         let gift_stripes =
             PinnedGifts::load(self.session, GiftRecord::list_open(self.session, state).await?).await.stripes();
-        let mut add_stripe = |stripe, live: u64, facts: Option<StripeHeaderFields>| {
+        let mut add_stripe = |stripe, live: u64, header_fields: Option<StripeHeaderFields>| {
             plan.stripe_count += 1;
             plan.needed_bytes += live;
             // An unavailable stripe stays where it is.
-            let Some(StripeHeaderFields { scheme, data_len, shard_len, .. }) = facts else {
+            let Some(StripeHeaderFields { scheme, data_len, shard_len, .. }) = header_fields else {
                 plan.unknown_stripes.insert(stripe);
                 return;
             };
@@ -104,18 +106,18 @@ impl Maintenance<'_> {
             let dead = u64::from(data_len).saturating_sub(live);
             let is_sparse = dead as f64 > max_dead_fraction * f64::from(data_len) && !gift_stripes.contains(&stripe);
             if is_sparse || erased.contains(&stripe) {
-                sparse.push(SparseStripe { stripe, live, dead });
+                candidates.push(SparseStripe { stripe, live, dead });
             }
         };
         self.session.liveness().for_each_stripe(&needed, &mut add_stripe).await;
 
         // Repacking needs free space before it frees any, so select only the stripes that fit.
-        let budget = if sparse.is_empty() {
+        let budget = if candidates.is_empty() {
             0
         } else {
             self.session.capacity().repack_budget(self.growth_in_grace_period(state).await).await
         };
-        plan.select_for_repacking(sparse, budget);
+        plan.select_for_repacking(candidates, budget);
         Ok(plan)
     }
 }
@@ -234,14 +236,15 @@ async fn publish_live_set(
 
     writer.working.live_set = LiveSetId { number, hash };
     writer.needs_commit = true;
+    // This flag keeps the commit from being skipped if a concurrent commit has the same tree ids.
     writer.has_moved_data = true;
     // This lock pauses the commits of gateways on this computer, which could otherwise win every race against ours.
     let prune_lock = writer.session.inner.folder.announce_prune();
     writer.checkpoint(progress).await?;
     drop(prune_lock);
 
-    // That checkpoint has published the live set, unless it merged a concurrent prune whose live set replaces ours.
-    // Unlike `commit`, which closes the writer, it lets us see which one has won.
+    // The checkpoint has committed our live set, unless it merged a concurrent prune whose live set replaces ours. It
+    // is used instead of `commit` because it leaves the writer open, which shows which live set has won.
     let winner = writer.working.live_set;
     let session = writer.session.clone();
     let committed = writer.commit().await?;
@@ -292,6 +295,6 @@ async fn fail_unless_tolerated(writer: &Writer, unreadable_items: Vec<Unreadable
     let maintenance = writer.session.maintenance();
     let probe = maintenance.probe_lost_objects(&lost_objects).await;
     // The loss is not certain if an object is available again, or a node that was not declared lost does not answer.
-    let may_return = probe.is_readable_again || probe.unavailable_nodes > maintenance.lost_node_count();
-    if may_return { Err(error) } else { Ok(()) }
+    let may_be_temporary = probe.is_readable_again || probe.unavailable_nodes > maintenance.lost_node_count();
+    if may_be_temporary { Err(error) } else { Ok(()) }
 }

@@ -7,8 +7,8 @@
 //! A *wide* scheme has a large k. It becomes weak when the cluster shrinks, because a node then holds several shards of
 //! a stripe, and its failure loses them all.
 //!
-//! The *goal* is the scheme for new data: the one that the user has chosen, or else the cluster's. A stripe is *signed
-//! with* the scheme that its header names, which may have more parity than was uploaded.
+//! `find_weak_stripes` compares each stripe's scheme with the *goal*, the scheme for new data. `recode` then moves the
+//! data of the selected stripes.
 
 mod weakest_scheme;
 
@@ -70,8 +70,8 @@ struct ScannedStripe {
 #[derive(Clone, Copy)]
 pub(crate) enum Selection {
     All,
-    /// All of them, and also the stripes with more shards than new ones, even if they tolerate more failures. This is
-    /// the same as `All` if new stripes do not tolerate two failures.
+    /// All weak stripes, and also those with more shards than the goal, even if they tolerate more failures. This is
+    /// the same as `All` if the goal does not tolerate two failures.
     AllAndWider,
     /// Those that are worth recoding unattended, with at most `budget` live bytes in total.
     Automatic {
@@ -80,7 +80,8 @@ pub(crate) enum Selection {
 }
 
 impl Selection {
-    /// Returns the most shards that a stripe may keep. A spare node is not worth going below two tolerated failures.
+    /// Returns the most shards that a stripe may have without being selected. Narrowing stripes leaves a node spare for
+    /// repair, but that is not worth going below two tolerated failures.
     fn max_width(self, goal: Scheme) -> usize {
         if matches!(self, Self::AllAndWider) && goal.m() >= SAFE_PARITY { goal.n() } else { usize::MAX }
     }
@@ -110,11 +111,11 @@ impl SchemeScan {
         self.widest = self.widest.into_iter().chain(stripe.scheme).max_by_key(|scheme| scheme.k());
         let tolerated = self.tolerated_failures(stripe.scheme);
         let required = Some(self.goal.m());
-        // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures. With k =
-        // 1 the shards are full copies, so having too many does no harm.
-        let is_too_wide = stripe.scheme.is_some_and(|scheme| scheme.k() > 1 && scheme.n() > self.node_count);
-        let must_be_narrowed = stripe.scheme.is_some_and(|scheme| scheme.n() > self.max_width);
-        if tolerated < required || (is_too_wide && tolerated == required) || must_be_narrowed {
+        // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures. The
+        // exception is k = 1: its shards are full copies, so having too many does no harm.
+        let is_wider_than_cluster = stripe.scheme.is_some_and(|scheme| scheme.k() > 1 && scheme.n() > self.node_count);
+        let exceeds_max_width = stripe.scheme.is_some_and(|scheme| scheme.n() > self.max_width);
+        if tolerated < required || (is_wider_than_cluster && tolerated == required) || exceeds_max_width {
             self.weak_stripes.push(stripe);
         }
     }
@@ -141,6 +142,7 @@ impl SchemeScan {
                 selected.stripes.insert(stripe.id);
                 selected.bytes = total_bytes;
             } else {
+                // The candidates are sorted, so the first skipped one is the weakest.
                 selected.weakest_remaining = selected.weakest_remaining.or(stripe.scheme);
             }
         }
@@ -160,21 +162,21 @@ pub(crate) async fn find_weak_stripes(
     let goal = session.scheme();
     // Assume a cluster that is large enough for the goal, so that data with the goal's scheme is never weak.
     let node_count = session.cluster().members().ring().len().max(goal.n());
-    // New stripes may be signed with a stronger scheme than the goal. In a cluster of two, 1+1 is signed as 1+2, so
-    // that repair can add a third copy once a third node joins.
+    // The headers of new stripes may name a stronger scheme than the goal. In a cluster of two, a 1+1 stripe's header
+    // says 1+2, so that repair can add a third copy once a third node joins.
     let header_scheme = session.scheme_choice().header_scheme(goal);
 
     let max_width = selection.max_width(goal);
     let mut scan =
         SchemeScan { goal, node_count, max_width, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
-    let mut visit_stripe = |id, live_bytes, facts: Option<StripeHeaderFields>| {
-        scan.add(ScannedStripe { id, scheme: facts.map(|facts| facts.scheme), live_bytes });
+    let mut visit_stripe = |id, live_bytes, header: Option<StripeHeaderFields>| {
+        scan.add(ScannedStripe { id, scheme: header.map(|header| header.scheme), live_bytes });
     };
     session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
     let unreadable_parts = needed.unreadable.len() as u64;
     drop(needed);
 
-    // A stripe that is signed with exactly the goal is not weak and stays, so the goal then remains the weakest scheme.
+    // Recoded stripes get `header_scheme`. An old stripe whose header names the goal is not weak, so it stays as it is.
     let weakest_after_full_recode = if scan.has_goal_stripe { goal } else { header_scheme };
     let mut weak = scan.select(selection);
     weak.unreadable_parts += unreadable_parts;

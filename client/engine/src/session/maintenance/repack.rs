@@ -1,5 +1,5 @@
 //! Moves the live contents of selected stripes into new stripes with the current scheme. Prune, recode and repair use
-//! it.
+//! it. The entry point is `repack_stripes`.
 //!
 //! A repack has two phases, which alternate:
 //!
@@ -100,7 +100,7 @@ struct ChunkCopier {
     /// The fingerprints of the chunks that could not be read.
     failed: HashSet<u128>,
     /// The new locations since the last checkpoint, by the fingerprint of the chunk reference.
-    locations: HashMap<u128, PendingPointer>,
+    new_locations: HashMap<u128, PendingPointer>,
     /// The stripes that chunks were copied out of since the last checkpoint.
     source_stripes: HashSet<StripeId>,
     /// The totals so far.
@@ -157,7 +157,7 @@ impl ChunkCopier {
     }
 
     fn record_copy(&mut self, chunk: &ChunkRef, old_location: &Pointer, copy: PendingPointer, progress: &Progress) {
-        self.locations.insert(chunk_fingerprint(chunk, CHUNK_DEPTH), copy);
+        self.new_locations.insert(chunk_fingerprint(chunk, CHUNK_DEPTH), copy);
         let is_object = false;
         self.copied.add(old_location, is_object);
         self.source_stripes.insert(old_location.stripe);
@@ -173,9 +173,9 @@ impl ChunkCopier {
         progress: &Progress,
     ) -> Result<(), SessionError> {
         self.drain_to(0, &mut writer.upload, progress).await?;
-        let locations = std::mem::take(&mut self.locations);
+        let new_locations = std::mem::take(&mut self.new_locations);
         let source_stripes = std::mem::take(&mut self.source_stripes);
-        let new_location = |chunk: &ChunkRef| locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
+        let new_location = |chunk: &ChunkRef| new_locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
         repoint_trees(writer, job, &new_location, &|stripe| source_stripes.contains(stripe), progress).await?;
         writer.try_checkpoint(progress).await
     }
@@ -198,7 +198,7 @@ struct TreeRepointer<'a> {
     unreadable: UnreadableParts,
     /// When repointing pauses for a checkpoint, provided that an object has been stored.
     pause_at: Instant,
-    has_made_progress: bool,
+    has_stored_object: bool,
 }
 
 impl NodeStore for TreeRepointer<'_> {
@@ -211,7 +211,7 @@ impl NodeStore for TreeRepointer<'_> {
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        self.has_made_progress = true;
+        self.has_stored_object = true;
         self.upload.store(object).await
     }
 }
@@ -234,7 +234,7 @@ impl Relocate for TreeRepointer<'_> {
 
     // Whether to pause for a checkpoint.
     fn is_round_full(&self) -> bool {
-        self.has_made_progress && Instant::now() >= self.pause_at
+        self.has_stored_object && Instant::now() >= self.pause_at
     }
 
     // Counts an unreadable object, which stays where it is.
@@ -264,9 +264,9 @@ pub(super) fn repack_stripes<'a>(
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<RepackReport, SessionError>> {
     Box::pin(async move {
-        // A repack frees the old copy of all that it stores, so the quota must not block it. It reads the trees many
-        // times, so it caches them in the catalog.
+        // A repack frees the old copy of all that it stores, so the quota must not block it.
         writer.upload.ignore_quota();
+        // It reads the trees many times, so it caches them in the catalog.
         writer.upload.enable_catalog_recording();
         writer.upload.enable_catalog_reads();
         if job.stripes.is_empty() && job.lost.is_empty() {
@@ -276,8 +276,8 @@ pub(super) fn repack_stripes<'a>(
         let mut copier = ChunkCopier { reusable_stripes, ..ChunkCopier::default() };
 
         let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
-        // Repoint to the remaining copies. After a complete run, also move all tree nodes and chunk lists out of the
-        // stripes.
+        // Repoint to the copies since the last checkpoint. If all chunks were copied, also move all objects out of the
+        // job's stripes.
         let is_affected = |stripe: &StripeId| {
             if is_complete {
                 job.stripes.contains(stripe) || job.lost.contains(stripe)
@@ -285,7 +285,7 @@ pub(super) fn repack_stripes<'a>(
                 copier.source_stripes.contains(stripe)
             }
         };
-        let new_location = |chunk: &ChunkRef| copier.locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
+        let new_location = |chunk: &ChunkRef| copier.new_locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
         let unreadable = repoint_trees(writer, &job, &new_location, &is_affected, progress).await?;
         Ok(RepackReport {
             unreadable: copier.report.unreadable + unreadable.count,
@@ -332,7 +332,7 @@ async fn copy_all(
         if writer.session.now_ms() >= job.until_ms {
             is_complete = false;
         } else if writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
-            || copier.locations.len() >= MAX_NEW_LOCATIONS_PER_CHECKPOINT
+            || copier.new_locations.len() >= MAX_NEW_LOCATIONS_PER_CHECKPOINT
         {
             copier.checkpoint(writer, job, progress).await?;
         }
@@ -364,13 +364,17 @@ pub(super) async fn repoint_trees(
             unaffected_subtrees,
             unreadable: UnreadableParts::default(),
             pause_at,
-            has_made_progress: false,
+            has_stored_object: false,
         };
+
+        // Rewrite both trees, until they are done or it is time to pause.
         let mut rewritten_nodes = Relocated::new();
         let new_files = tree::relocate(&mut repointer, reader.keys(), &files, &mut rewritten_nodes).await?;
         let new_snapshots = tree::relocate(&mut repointer, reader.keys(), &snapshots, &mut rewritten_nodes).await?;
         let has_paused = repointer.is_round_full();
         let unreadable = repointer.unreadable;
+
+        // A rewrite changes the trees' locations, but not their ids.
         let location_of = |root: &Root| root.as_ref().map(|root| root.pointer);
         if location_of(&new_files) != location_of(&files) || location_of(&new_snapshots) != location_of(&snapshots) {
             writer.working.files = new_files;

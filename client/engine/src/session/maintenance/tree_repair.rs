@@ -6,7 +6,7 @@
 //! duplicate keeps its pointer, because the disk that held it may come back.
 //!
 //! A *duplicate* is a chunk with the same id in an intact stripe. A chunk without one can also be uploaded from a
-//! *copy*, a replica of the vault in a local folder.
+//! *copy*, a replica of the vault in a local folder. The entry points are `repair` and `repair_from_copy`.
 //!
 //! A *survey* computes the *footprint* of trees: the byte ranges that they reference in each stripe. A *checkpoint* is
 //! an intermediate commit.
@@ -101,15 +101,15 @@ impl DuplicateSearch {
     }
 
     /// Queues a chunk for verification if it has the id of a lost chunk.
-    fn consider(&mut self, chunk: ChunkRef) {
+    fn queue_if_candidate(&mut self, chunk: ChunkRef) {
         if self.missing_ids.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
             self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(READ_WINDOW);
             self.unverified.push(chunk);
         }
     }
 
-    /// Reads the queued candidates. Their ids cannot be trusted, because any guest can write a reference that has the
-    /// right id but points to other bytes.
+    /// Reads the queued candidates, and records the locations of the intact ones. A matching id is not enough, because
+    /// any guest can write a reference that has the right id but points to other bytes.
     async fn verify(&mut self, session: &Session, progress: &Progress) {
         let candidates = std::mem::take(&mut self.unverified);
         self.unverified_bytes = 0;
@@ -161,6 +161,8 @@ pub(crate) fn repair_from_copy<'a>(
         writer.session.require_prune_right()?;
         // Cache the rewritten tree nodes in the catalog.
         writer.upload.enable_catalog_recording();
+
+        // Find the lost stripes.
         let (mut reader, trees) = writer.stored_trees(progress).await?;
         // Read tree nodes from the catalog even if the cluster has lost them.
         reader.source = MetadataSource::Salvage;
@@ -172,13 +174,14 @@ pub(crate) fn repair_from_copy<'a>(
         let lost_bytes = bytes_among(&footprint, &lost);
         progress.total.store(lost_bytes, Ordering::Relaxed);
 
-        // The writer too must read lost tree nodes from the catalog, but only while it repairs.
+        // Repair the trees and commit. The writer too must read lost tree nodes from the catalog, but only meanwhile.
         writer.upload.metadata_source = MetadataSource::Salvage;
         let replaced = replace_lost_chunks(writer, &lost, &reader, trees, copied, progress).await;
         writer.upload.metadata_source = MetadataSource::Catalog;
         replaced?;
         writer.checkpoint(progress).await?;
 
+        // Measure what is still damaged.
         let (_, trees) = writer.stored_trees(progress).await?;
         let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
         let damaged = damaged_trees(writer, &lost, &reader).await?;
@@ -245,7 +248,7 @@ async fn repoint_to_duplicates(
         if let Visit::Chunk(_, chunk) = visit
             && chunk.pointer.sealed().is_ok_and(|location| !lost.contains(&location.stripe))
         {
-            search.consider(chunk);
+            search.queue_if_candidate(chunk);
         }
         if search.unverified_bytes >= READ_WINDOW {
             search.verify(&writer.session, progress).await;

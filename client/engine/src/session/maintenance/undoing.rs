@@ -8,8 +8,7 @@
 //! state and adds the new entries instead. The reason is that a tree's id hashes its contents but not their locations
 //! in stripes, so a thief's tree may look unchanged while its pointers lead nowhere.
 //!
-//! Past states come from the *commit log*, the earlier heads that the nodes keep. An undo to Wednesday with
-//! `deleted_since_ms` on Monday restores the files that existed on Wednesday, and also those deleted from Monday on.
+//! Past states come from the *commit log*, the earlier heads that the nodes keep. `run_undo` lists the steps.
 
 mod after_theft;
 mod availability;
@@ -42,7 +41,8 @@ const MAX_NAME_ATTEMPTS: u32 = 1000;
 pub struct UndoOptions {
     /// The files that existed at this time are restored.
     pub(crate) restore_to_ms: u64,
-    /// All snapshots and files that were deleted after this time are restored too. Defaults to `restore_to_ms`.
+    /// All snapshots and files that were deleted after this time are restored too. Defaults to `restore_to_ms`. With
+    /// Monday here and Wednesday there, the undo restores Wednesday's files and those deleted from Monday on.
     pub deleted_since_ms: Option<u64>,
     /// Whether files that have changed since `restore_to_ms` get their old contents back.
     pub(crate) revert: bool,
@@ -135,8 +135,11 @@ async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> 
     let old_state = log.state_at(restore_to_ms).await?;
     let mut report = UndoReport { state_ms: old_state.committed_ms, ..UndoReport::default() };
     let mode = UndoMode::choose(options, log, &old_state);
+
+    // Open the writer, on the old state or on the newest one.
     let (writer, newest_state) = if mode == UndoMode::RebuildFromOld {
         let (writer, newest_state) = writer_from_old_state(session, log, restore_to_ms).await?;
+        // A newest state that cannot be read is reported, and treated as empty.
         report.unreadable += u64::from(newest_state.as_ref().is_none_or(State::lacks_commits));
         (writer, newest_state.unwrap_or_else(|| State { root: None, snapshots: None, ..old_state.clone() }))
     } else {
@@ -144,6 +147,8 @@ async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> 
         let newest_state = writer.base().clone();
         (writer, newest_state)
     };
+
+    // Restore the snapshots, then the old state's files, and then the files that only other past states have.
     let mut run = UndoRun { session, writer, availability: AvailabilityCache::new(session), mode, report };
     let deleted_since_ms = options.deleted_since_ms.unwrap_or(restore_to_ms).clamp(first_ms, restore_to_ms);
     let states = states_since(log, deleted_since_ms).await;
@@ -168,6 +173,8 @@ impl UndoRun<'_> {
         let new_reader = self.session.reader(newest_state);
         // Query all stripes of the tree in one batch. The answers are cached for the checks of single files below.
         _ = self.availability.has_tree(&old_reader, &old_state.root).await;
+
+        // Handle single files at once, and collect the file groups for afterwards.
         let mut differences = old_reader.differences(&new_reader);
         let mut groups = BTreeSet::new();
         while let Some(difference) = self.next_difference(&mut differences).await? {
@@ -175,8 +182,8 @@ impl UndoRun<'_> {
                 groups.insert(group);
                 continue;
             }
-            let Difference { key, left, right } = difference;
-            match (left, right) {
+            let Difference { key, left: old_entry, right: new_entry } = difference;
+            match (old_entry, new_entry) {
                 // The writer has the old entries, so it must add the new ones.
                 (None, Some(new)) if self.mode == UndoMode::RebuildFromOld => {
                     _ = self.add_if_available(&new_reader, &key, new).await?
@@ -228,11 +235,13 @@ impl UndoRun<'_> {
             self.report.changed += 1;
             return Ok(());
         }
-        if self.mode != UndoMode::RebuildFromOld && !self.check_available(old_reader, &old).await {
+        // Only the version that the writer lacks is checked. If the old one is unavailable, the file stays as it is. If
+        // the new one is, it is left out.
+        let writer_has_new = self.mode != UndoMode::RebuildFromOld;
+        if writer_has_new && !self.check_available(old_reader, &old).await {
             return Ok(());
         }
-        // The newer version is always kept, unless it is distrusted and unreadable.
-        let keeps_new = self.mode != UndoMode::RebuildFromOld || self.check_available(new_reader, &new).await;
+        let keeps_new = writer_has_new || self.check_available(new_reader, &new).await;
         self.writer.put_entry(key.clone(), old).await?;
         self.report.reverted += 1;
         if keeps_new {
@@ -297,6 +306,7 @@ impl UndoRun<'_> {
     async fn put_under_free_name(&mut self, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
         let mut name = key.clone();
         for number in 1..=MAX_NAME_ATTEMPTS {
+            // Each arm either finishes, or yields the next name to try.
             let suffix = if number > 1 { format!(" {number}") } else { String::new() };
             name = match self.writer.get(&name).await? {
                 Some(existing) if self.session.snapshot_list().same_content(&existing, &entry) => return Ok(false),
@@ -319,8 +329,8 @@ impl UndoRun<'_> {
     async fn commit(mut self) -> Result<UndoReport, SessionError> {
         // The last live set may omit the restored stripes, so the commit must make the nodes keep them.
         self.writer.working.needs_holds = true;
-        // In a vault with a grace period, a thief may have published that live set, so it is replaced. That takes a
-        // prune, which is unsafe if the state may lack commits.
+        // If the vault has a grace period, that live set is also replaced, because a thief may have published it. That
+        // takes a prune, which is unsafe if the state may lack commits.
         let has_grace_period = !self.session.access().lock_status().grace_period.is_zero();
         let may_lack_commits = self.writer.base.may_have_lost_commits || self.writer.base.lacks_commits();
         if !has_grace_period || may_lack_commits {

@@ -85,9 +85,10 @@ impl<'a> Devices<'a> {
 }
 
 impl SnapshotList<'_> {
-    /// Returns whether a snapshot counts as the user's own when the latest one is chosen. For a guest, its own
-    /// snapshots count, and for any other device, all that no guest has made (see `trusts`). So do those of a nightly
-    /// device that is still valid or was merely retired.
+    /// Returns whether a snapshot counts as the user's own when the latest one is chosen. These count:
+    ///
+    /// - The snapshots that this device `trusts`: on a guest, its own, and elsewhere, all that no guest has made.
+    /// - The snapshots of a nightly device that is still valid or was merely retired.
     #[must_use]
     pub fn counts_as_own(self, snapshot: &ListedSnapshot) -> bool {
         if self.trusts(snapshot) {
@@ -106,7 +107,8 @@ impl SnapshotList<'_> {
         let table = self.session.cluster().members().table();
         let vault = self.session.vault_id();
         let has_vault_policy = table.vault_states().vault_policy(&vault).is_some();
-        let is_by_revoked_guest = snapshot.guest.is_some_and(|guest| table.vault_states().has_revoked(vault, guest));
-        has_vault_policy && is_by_revoked_guest && self.counts_as_own(snapshot)
+        let is_by_refused_guest = snapshot.guest.is_some_and(|guest| table.vault_states().has_revoked(vault, guest));
+        // `counts_as_own` leaves out the guests that were revoked rather than retired.
+        has_vault_policy && is_by_refused_guest && self.counts_as_own(snapshot)
     }
 }

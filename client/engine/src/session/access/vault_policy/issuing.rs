@@ -3,7 +3,9 @@
 //! A policy consists of its *terms* (the key epoch and the deletion grace period) and its *roster* (the devices, and
 //! which of them get the current keys). Policies are ordered by *rank*: the epoch, and then a serial number. As in
 //! Paxos, an issuer first has a quorum of head replicas promise a rank to it, and then publishes the policy. It is
-//! outbid, and tries again, if another issuer has been promised as much or more.
+//! outbid, and tries again, if another issuer has been promised the same rank or a higher one.
+//!
+//! The entry point is `amend_policy`. Each attempt calls `draft`, `try_reserve` and `try_publish`.
 
 use std::time::Duration;
 
@@ -84,14 +86,15 @@ impl VaultAccess<'_> {
                 roster.admit(secret, &device.name, &key, device.cert);
             }
         }
+
         let non_guest_heads = heads.heads.iter().filter(|head| !head.is_from_guest());
         let newest_live_set = non_guest_heads.map(|head| head.live_set).max().unwrap_or(0);
         // Live sets up to `exempt_up_to` get no grace period. If the vault never had a policy, its earlier prunes had
         // none and stay exempt. If it had one that is now lost, they may be in their grace period, so none is exempt.
         let has_had_policy = self.session.inner.keys.newest_epoch().epoch > 0;
         let exempt_up_to = if has_had_policy { 0 } else { newest_live_set };
-        // The upper 32 bits of a live set's number are the lowest serial number of a policy that allows that live set.
-        // Start from there, so that the new policy allows the vault's newest live set.
+        // A policy allows a live set only if its serial number is at least the upper 32 bits of the live set's number.
+        // Start from those bits, so that the new policy allows the vault's newest live set.
         let serial_number = PolicyTerms::policy_number_of_live_set(newest_live_set);
         Ok((PolicyTerms { exempt_up_to, number: serial_number, ..PolicyTerms::default() }, roster))
     }
@@ -105,7 +108,7 @@ struct PolicyDraft {
     roster: Roster,
     is_new_epoch: bool,
     /// The signed request for the draft's rank.
-    promise: PrepareRequest,
+    prepare: PrepareRequest,
 }
 
 /// The state that the attempts of one `amend_policy` call share.
@@ -128,8 +131,10 @@ impl PolicyIssuer<'_> {
         };
         change(&mut terms, &mut roster);
 
-        // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys, so
-        // start a new one. A vault's first policy also starts one.
+        // A new epoch, with new keys, starts in these cases:
+        // - This is the vault's first policy.
+        // - Heads name a later epoch whose policy is lost, so it is unknown who has that epoch's keys.
+        // - A device is being revoked, or a revoked device has the current keys.
         let newest_epoch = session.inner.keys.newest_epoch().epoch;
         let lacks_newest_policy = terms.epoch == 0 || terms.epoch < newest_epoch;
         let is_new_epoch = lacks_newest_policy || !self.revocations.is_empty() || self.has_revoked_key_holder(&roster);
@@ -139,21 +144,19 @@ impl PolicyIssuer<'_> {
         if terms.epoch > LAST_EPOCH {
             return Err(SessionError::NoEpochLeft);
         }
-        let promise = terms.sign_prepare(&self.secret.signing());
-        Ok(PolicyDraft { base, terms, roster, is_new_epoch, promise })
+        let prepare = terms.sign_prepare(&self.secret.signing());
+        Ok(PolicyDraft { base, terms, roster, is_new_epoch, prepare })
     }
 
     /// Has a quorum promise the draft's rank. Returns false if the draft was outbid or is out of date.
     async fn try_reserve(&mut self, draft: &PolicyDraft) -> Result<bool, SessionError> {
-        // Replicas refuse if they have promised `conflict_rank` or more. For a new epoch, that is the epoch's lowest
-        // rank. An epoch's keys depend only on the secret and its number, so two attempts with one epoch would hand out
-        // the same keys.
-        let conflict_rank = if draft.is_new_epoch { lowest_rank_of(draft.terms.epoch) } else { draft.promise.rank };
-        self.highest_rank_seen = draft.promise.rank;
-        if !self
-            .wins_vote(PolicyRound::Reserve { promise: &draft.promise, lowest_conflicting_rank: conflict_rank })
-            .await?
-        {
+        // A replica refuses if it has promised the draft's rank or a higher one. If the draft starts an epoch, it
+        // refuses if it has promised any rank of that epoch. An epoch's keys depend only on the secret and the epoch's
+        // number, so two attempts to start the same epoch would hand out the same keys.
+        let lowest_conflicting_rank =
+            if draft.is_new_epoch { lowest_rank_of(draft.terms.epoch) } else { draft.prepare.rank };
+        self.highest_rank_seen = draft.prepare.rank;
+        if !self.wins_vote(PolicyRound::Reserve { promise: &draft.prepare, lowest_conflicting_rank }).await? {
             return Ok(false);
         }
         // The vote may have brought a new revocation or a newer policy.
@@ -164,7 +167,7 @@ impl PolicyIssuer<'_> {
     /// Encrypts the keys for the devices that are still valid, and publishes the policy with the revocations. Returns
     /// false if another issuer's policy has won.
     async fn try_publish(&mut self, draft: PolicyDraft) -> Result<bool, SessionError> {
-        let PolicyDraft { mut terms, mut roster, promise, .. } = draft;
+        let PolicyDraft { mut terms, mut roster, prepare, .. } = draft;
         let members = self.session.cluster().members();
         let revocations = self.revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
         members.merge(&wire::Table { revocations, ..Default::default() });
@@ -183,7 +186,7 @@ impl PolicyIssuer<'_> {
         let vault_policy = terms.sign(&self.secret.signing()).map_err(unwritable("the list of devices"))?;
         members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
         self.session.connection().save_members();
-        Ok(self.wins_vote(PolicyRound::Publish(&promise)).await? && self.is_newest_policy(Some(&vault_policy)))
+        Ok(self.wins_vote(PolicyRound::Publish(&prepare)).await? && self.is_newest_policy(Some(&vault_policy)))
     }
 
     /// Runs a voting round, and returns whether it was carried. If not, remembers the rank that has outbid it.

@@ -27,7 +27,8 @@ impl VaultFolder {
 
     /// Returns whether this device may prune and needs no passphrase for that.
     pub fn can_prune_unattended(&self) -> Result<bool, SessionError> {
-        // Without a passphrase, `None` means that the key file has the secret of the vault, which gives every right.
+        // `None` means that the key file has the vault's secret, which gives every right, or that it has a passphrase,
+        // which is ruled out below.
         let has_right = cert_if_no_passphrase_or_secret(self)?.is_none_or(|cert| cert.rights().contains(Rights::PRUNE));
         Ok(has_right && self.needs_passphrase()? == Some(false))
     }

@@ -28,19 +28,21 @@ impl CopyUpdate<'_> {
         wanted: BTreeSet<StripeId>,
         mut unneeded: BTreeSet<StripeId>,
     ) -> Result<Vec<StripeId>, CopyUpdateError> {
-        let mut bytes = STRIPE_FILE_OVERHEAD;
+        let mut needed_bytes = STRIPE_FILE_OVERHEAD;
         let mut headers = self.session.liveness().headers(wanted.into_iter().collect());
         while let Some((_, header)) = headers.next().await {
-            bytes += u64::from(header.map_err(SessionError::from)?.data_len) + STRIPE_FILE_OVERHEAD;
+            needed_bytes += u64::from(header.map_err(SessionError::from)?.data_len) + STRIPE_FILE_OVERHEAD;
         }
         let vault = self.session.folder().clone();
         self.run_on_disk(PASS_TIMEOUT, move |copy| {
-            if let lacking @ 1.. = copy.missing_space_after_deleting(bytes, unneeded.iter())? {
+            let lacking = copy.missing_space_after_deleting(needed_bytes, unneeded.iter())?;
+            if lacking > 0 {
                 return Err(CopyError::TooSmall(copy.path().into(), lacking));
             }
             // `u64::MAX` expires all superseded states, however recent they are.
             let mut deleted = copy.expire(u64::MAX, &unneeded)?;
-            if copy.missing_space_after_deleting(bytes, [].iter())? > 0 {
+            let still_lacks_space = copy.missing_space_after_deleting(needed_bytes, [].iter())? > 0;
+            if still_lacks_space {
                 RegisteredCopies::record_incomplete(&vault, copy.path())
                     .map_err(|why| CopyError::Io(vault.path().into(), why))?;
                 for stripe in &deleted {

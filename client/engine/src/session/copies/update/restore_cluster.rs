@@ -45,8 +45,8 @@ pub(super) fn merge_heads(session: &Session, cluster_heads: &[SignedHead], copy_
     MergedHeads { newest, copy_only }
 }
 
-/// Restores what the cluster has lost of a copy's last state. Returns true if that included heads. Returns false if at
-/// most stripes were restored, or if the cluster has a newer state, in which case nothing is done.
+/// Restores the stripes and heads that the cluster has lost of a copy's last state, and returns whether any head was
+/// restored. Does nothing if the cluster has lost no head and has a newer state.
 pub(crate) async fn restore_cluster_from(session: &Session, copy: &CopyFolder) -> Result<bool, CopyUpdateError> {
     let update = CopyUpdate { session, copy, progress: &Progress::default() };
     let last_state = update.run_on_disk(STRIPE_TIMEOUT, |copy| copy.last_state(ANY_TIME)).await?.unwrap_or_default();
@@ -81,8 +81,7 @@ impl CopyUpdate<'_> {
     }
 
     /// Like `merge_heads`, but fails if a head that only the copy has belongs to a revoked device. The nodes would not
-    /// accept that head, and a state without it would drop its backups. `CopyError::ClusterRefusesNewerState` means
-    /// that the copy has backups which the cluster lacks and does not take.
+    /// accept that head, and a state without it would drop its backups.
     pub(super) fn merge_copy_heads(
         &self,
         cluster_heads: &[SignedHead],
@@ -97,11 +96,10 @@ impl CopyUpdate<'_> {
         Ok(merged)
     }
 
-    /// Uploads the `needed` stripes that the cluster has lost. Then writes the `copy_only_heads`, or fails if there are
-    /// any and a stripe was rejected. `live_set` is the number of the newest live set.
+    /// Uploads the `needed` stripes that the cluster has lost, and then writes the `copy_only_heads`. `live_set` is the
+    /// number of the newest live set.
     ///
-    /// Does nothing if more than `ALWAYS_CHECKED_STRIPES` are needed, no head is lost, and the nodes report no lost
-    /// data.
+    /// A stripe that the nodes reject is counted in `report`. It is an error only if there are heads to write.
     pub(super) async fn restore_to_cluster(
         &self,
         needed: BTreeSet<StripeId>,
@@ -110,6 +108,7 @@ impl CopyUpdate<'_> {
         report: &mut CopyUpdateReport,
     ) -> Result<(), CopyUpdateError> {
         let cluster = self.session.cluster();
+        // Check the stripes if a head is lost, if they are few, or if the nodes report lost data.
         let should_check = !copy_only_heads.is_empty()
             || needed.len() <= ALWAYS_CHECKED_STRIPES
             || cluster.auditor().has_lost_data(self.session.vault_id()).await;

@@ -1,17 +1,16 @@
-//! Merges the heads of guests. A guest's commit *offers* snapshots, and the other devices (the *owners*) *adopt* them
-//! by copying their entries into the vault's snapshot tree. A guest may only add snapshots or replace its own
-//! incomplete ones. Adopting a snapshot twice changes nothing, and a forgotten one is never adopted again (see
-//! `tombstones.rs`).
+//! Merges the heads of guests; the entry point is `merge_guest`. A guest's commit *offers* snapshots, and the other
+//! devices (the *owners*) *adopt* them by copying their entries into the vault's snapshot tree. A guest may only add
+//! snapshots or replace its own incomplete ones. Adopting a snapshot twice changes nothing, and a forgotten one is
+//! never adopted again. Layout: FORMAT.md, "Guests".
 //!
-//! Suppose that a guest makes the commits 1, 2 and 3, and that 2 cannot be read. An owner adopts the snapshots of 1 and
-//! 3, but adds only 1 to its version vector. The replicas then know that 2 is not merged, so they keep the guest's
-//! heads and refuse every prune, which would delete the data of 2. A head that they keep although the guest has
-//! replaced it is a *former head*. Layout: FORMAT.md, "Guests".
+//! **Unreadable commits.** Suppose that a guest makes the commits 1, 2 and 3, and that 2 cannot be read. An owner
+//! adopts the snapshots of 1 and 3, but adds only 1 to its version vector. The replicas then know that 2 is *unmerged*.
+//! They refuse every prune, which would delete the data of 2, and keep the guest's *former heads*: those that the guest
+//! has replaced by newer ones.
 //!
-//! A guest's clock is not trusted, so each adopted snapshot gets a `not_before_ms`, the earliest time at which it can
-//! have been made. That is normally the time of the owner's last commit. If an owner commits on Monday and cannot read
-//! the snapshot, it stores the bound in a *waiting record*. Adopting the snapshot on Friday then still uses Monday's
-//! bound.
+//! **Dates.** A guest's clock is not trusted, so each adopted snapshot gets a `not_before_ms`, the earliest time at
+//! which it can have been made. That is normally the time of the owner's last commit. An owner that cannot read the
+//! snapshot saves that time in a *waiting record*, so that its further commits do not move the bound forward.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -100,7 +99,7 @@ impl VaultHistory<'_> {
         heads: &[&SignedHead],
         newest: &SignedHead,
     ) -> Result<GuestOffer, SessionError> {
-        // The guest's slot in the version vector says up to which of its commits this state has merged them.
+        // The guest's slot in the version vector has the counter of its last commit that this state has merged.
         let merged_counter = newest.device.guest_number().map_or(0, |slot| merged.vector.get(slot));
         let mut offer = GuestOffer::read(&*store, &self.session.inner.keys, heads, merged_counter).await;
         // Treat a revoked device's unknown format as damage, which the owner can abandon. A thief could otherwise
@@ -114,6 +113,7 @@ impl VaultHistory<'_> {
         }
         match self.adopt(store, merged, newest.device.device(), &offer).await {
             Ok(snapshots) => merged.snapshots = snapshots,
+            // A part of the vault's own snapshot tree is lost, so all of the guest's commits stay unmerged.
             Err(error) if is_loss(&error) => {
                 let entry_count = offer.snapshots.len() as u64;
                 let oldest_commit = CommitLink::to(heads[0]);
@@ -129,8 +129,11 @@ impl VaultHistory<'_> {
         Ok(offer)
     }
 
-    /// Returns the state's snapshot tree with the offered snapshots added that it has never had, and without the
-    /// incomplete ones that they replace. For a writer, it also adds or removes the guest's waiting record.
+    /// Returns the state's snapshot tree with these changes:
+    ///
+    /// - The offered snapshots are added, unless the tree has them or they were forgotten.
+    /// - The incomplete snapshots that they replace are removed.
+    /// - If the state is for a writer, the guest's waiting record is added or removed.
     async fn adopt<S: NodeStore + Send>(
         self,
         store: &mut S,
@@ -160,7 +163,7 @@ impl VaultHistory<'_> {
                 changes.insert(key.clone(), Some(entry));
             }
         }
-        // Add the waiting record when snapshots go missing, and remove it once none is missing.
+        // A guest has a waiting record exactly as long as any of its commits is unmerged.
         let is_waiting = !offer.unmerged.is_empty();
         if merged.is_for_writer && waiting.is_some() != is_waiting {
             changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(earliest_ms)));
@@ -171,8 +174,8 @@ impl VaultHistory<'_> {
     /// Like `former_heads`, but reuses the last answer for a while if the heads are the same.
     pub(in crate::session) async fn cached_former_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_valid = |last: &&FormerHeads| last.heads == heads && last.fetched_at.elapsed() < FORMER_HEADS_TTL;
-        let last = self.session.inner.former_heads.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
-        match last {
+        let cached = self.session.inner.former_heads.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
+        match cached {
             Some(former) => former,
             None => self.former_heads(heads).await,
         }
@@ -206,11 +209,11 @@ fn include_readable_heads(merged: &mut MergedState, heads: &[&SignedHead], offer
     }
 }
 
-/// Returns the `not_before_ms` of an adopted snapshot, which keeps retention from believing a forged date. It is
-/// `earliest_ms`, or the guest's own bound if that is later, though the guest's bound counts only up to `now_ms`.
+/// Returns the `not_before_ms` of an adopted snapshot, which keeps retention from believing a forged date. It is the
+/// later of `earliest_ms` and the bound that the guest claims, which is capped at `now_ms`.
 ///
-/// A thief could date snapshots on each of the coming days, and they would then displace genuine ones as those days
-/// arrive. So a date in the future is never believed, not even later.
+/// A snapshot that is dated in the future gets `NEVER`, so that its date is never believed. A thief could otherwise
+/// date snapshots on each of the coming days, and they would displace genuine ones as those days arrive.
 fn earliest_credible_time(snapshot: &Snapshot, earliest_ms: u64, now_ms: u64) -> u64 {
     if snapshot.is_dated_in_future(now_ms) { NEVER } else { earliest_ms.max(snapshot.not_before_ms.min(now_ms)) }
 }
@@ -276,6 +279,7 @@ impl MergedState {
         let is_lost =
             |commit: &mut UnmergedCommit| commit.may_be_abandoned() && lost.iter().any(|lost| lost.link == commit.link);
         let mut abandoned: Vec<UnmergedCommit> = self.unmerged_guests.extract_if(.., is_lost).collect();
+        // A guest that still has other unmerged commits keeps its place in the version vector, and its waiting record.
         abandoned.retain(|commit| self.unmerged_guests.iter().all(|remaining| remaining.device != commit.device));
         for commit in &abandoned {
             self.vector.join(&commit.newest_vector);
@@ -286,9 +290,8 @@ impl MergedState {
     /// Returns the changes that reset the waiting records of guests whose snapshots could not be adopted because a part
     /// of the snapshot tree is lost. Call it when that part is dropped.
     ///
-    /// It is unknown how long they have waited. A waiting record with the time 0 sets no lower bound, so their
-    /// snapshots keep their own times. With the last commit's time as the bound, retention would treat them all as
-    /// snapshots of one day.
+    /// The records get the time 0, which sets no lower bound, because it is unknown how long the snapshots have waited.
+    /// With the last commit's time as their bound, retention would treat them all as snapshots of one day.
     pub(in crate::session) fn reset_waiting_records(&self) -> Vec<TreeChange> {
         let blocked =
             self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::OwnerTreeUnreadable);

@@ -192,9 +192,11 @@ impl GuestOffer {
         if heads.len() > 1 {
             prefetch_all(store, keys, heads).await;
         }
+
+        // Read each head's commit, and the commits that it links to.
         let mut offer = Self::default();
-        // The tree nodes of completely read commits. Later commits share most of them, and need not read them again.
-        let mut read_nodes = HashSet::new();
+        // The tree nodes of the commits that were read completely. Later commits share most of them, and skip them.
+        let mut skipped_nodes = HashSet::new();
         let mut visited = BTreeSet::new();
         for head in heads {
             let mut to_visit = vec![CommitLink::to(head)];
@@ -202,14 +204,15 @@ impl GuestOffer {
                 if !visited.insert(link.clone()) {
                     continue;
                 }
-                let mut contents = CommitContents::read(store, keys, newest.device.device(), &link, &read_nodes).await;
+                let mut contents =
+                    CommitContents::read(store, keys, newest.device.device(), &link, &skipped_nodes).await;
                 to_visit.extend(offer.add_links(&mut contents, merged_counter, link.counter));
                 offer.add_snapshots(&mut contents);
                 if let Some(missing) = contents.missing {
                     offer.unmerged.push(UnmergedCommit::new(newest, link, missing.count, missing.cause));
                     continue;
                 }
-                read_nodes.extend(contents.nodes);
+                skipped_nodes.extend(contents.nodes);
                 let is_only_head = heads.len() == 1 && link == CommitLink::to(head);
                 if is_only_head {
                     offer.tree = contents.tree;
@@ -220,9 +223,8 @@ impl GuestOffer {
         offer
     }
 
-    /// Moves a commit's links into the offer, and returns the new ones. A link counts only if it leads to a commit
-    /// after `merged_counter` and before this one, whose counter is `commit_counter`. Links beyond the limit are
-    /// recorded as missing in `contents`.
+    /// Moves the links of the commit with `commit_counter` into the offer, and returns the new ones. Links beyond
+    /// `MAX_LINKS` are recorded as missing in `contents`.
     fn add_links(
         &mut self,
         contents: &mut CommitContents,
@@ -231,7 +233,8 @@ impl GuestOffer {
     ) -> Vec<CommitLink> {
         let mut new_links = Vec::new();
         for link in std::mem::take(&mut contents.links) {
-            if link.counter <= merged_counter || link.counter >= commit_counter {
+            let is_to_earlier_unmerged_commit = merged_counter < link.counter && link.counter < commit_counter;
+            if !is_to_earlier_unmerged_commit {
                 continue;
             }
             if self.links.len() >= MAX_LINKS && !self.links.contains(&link) {
@@ -257,8 +260,10 @@ impl GuestOffer {
 
     /// Drops each incomplete snapshot for which there is a later snapshot of the same host and paths.
     fn drop_replaced(&mut self) {
-        // `not_before_ms` corrects the time of a guest whose clock is behind. Of two snapshots with the same time, a
-        // complete one is the later, and then the one whose backup had run longer.
+        // The later of two snapshots is, in this order:
+        // 1. the one with the later time, which `not_before_ms` corrects if the guest's clock is behind,
+        // 2. the complete one,
+        // 3. the one whose backup had run longer.
         let recency =
             |snapshot: &Snapshot| (snapshot.time_ms.max(snapshot.not_before_ms), snapshot.complete, snapshot.took_ms);
         let host_and_paths = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.paths.clone());
@@ -298,13 +303,13 @@ fn over_limit_cause() -> UnmergedCause {
 }
 
 impl CommitContents {
-    /// Reads a commit's entries, apart from those below the `read_nodes` tree nodes.
+    /// Reads a commit's entries, apart from those below the `skipped_nodes` tree nodes.
     async fn read<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
         device: DeviceId,
         link: &CommitLink,
-        read_nodes: &HashSet<ChunkId>,
+        skipped_nodes: &HashSet<ChunkId>,
     ) -> Self {
         let mut contents = Self::default();
         let root = match RootPointer::decrypt(keys, &link.encrypted_commit_pointer) {
@@ -313,7 +318,7 @@ impl CommitContents {
                 contents.record_missing(1, UnmergedCause::NewerFormat(source));
                 return contents;
             }
-            // No program writes such a root, and it leads to nothing that could be lost.
+            // No program writes such a pointer, and it leads to nothing that could be lost.
             Err(error) => {
                 tracing::warn!(device = %device.short(), %error, "skipping a device's malformed head");
                 return contents;
@@ -323,10 +328,12 @@ impl CommitContents {
             Ok(commit) => contents.tree = commit.snapshots,
             Err(error) => contents.record_missing(1, UnmergedCause::from_error(error, root.pointer.into())),
         }
+
+        // The tree has the guest's snapshots under its prefix, and links under another.
         let mut walk = Walk::new(keys, &contents.tree);
         let snapshot_prefix = guest_key_prefix(&device);
         for _ in 0..MAX_ENTRIES_READ {
-            match walk.next_new(store, |node| read_nodes.contains(&node.id)).await {
+            match walk.next_new(store, |node| skipped_nodes.contains(&node.id)).await {
                 Ok(None) => return contents,
                 Ok(Some(TreeItem::Subtree(_, node))) => _ = contents.nodes.insert(node.id),
                 Ok(Some(TreeItem::Entry(key, entry))) if key.starts_with(&snapshot_prefix) => {
@@ -340,6 +347,7 @@ impl CommitContents {
                 }
             }
         }
+        // The limit was reached before the end of the tree.
         contents.record_missing(1, over_limit_cause());
         contents
     }

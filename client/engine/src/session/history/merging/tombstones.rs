@@ -98,8 +98,8 @@ async fn expire_oldest<S: NodeStore>(
 /// Removes from `merged`, the merge of two trees, the snapshots that one side has added while the other has forgotten
 /// them.
 ///
-/// Only a tombstone that one side lacks counts, and the diff yields exactly those. One that both sides have removes
-/// nothing, because Potluck 0.2.0 leaves it when it brings a snapshot back.
+/// Only the tombstones that one side lacks count, and the diff yields exactly those. A tombstone that both sides have
+/// is ignored, because Potluck 0.2.0 restores a forgotten snapshot without removing its tombstone.
 pub(super) async fn remove_forgotten<S: NodeStore + Send>(
     store: &mut S,
     vault_keys: &VaultKeys,
@@ -109,11 +109,11 @@ pub(super) async fn remove_forgotten<S: NodeStore + Send>(
     let mut diff = Diff::new(vault_keys, ours, theirs);
     let mut removals = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
-        if let Some(key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
-            && key.starts_with(GUEST_PREFIX.as_bytes())
-            && has_tombstone(&*store, vault_keys, merged, key).await?
+        if let Some(snapshot_key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
+            && snapshot_key.starts_with(GUEST_PREFIX.as_bytes())
+            && has_tombstone(&*store, vault_keys, merged, snapshot_key).await?
         {
-            removals.push((Bytes::copy_from_slice(key), None));
+            removals.push((Bytes::copy_from_slice(snapshot_key), None));
         }
     }
     tree::apply(store, vault_keys, merged, removals).await

@@ -3,6 +3,7 @@
 //! An honest client never publishes such a live set, but a thief who has a device's key could, in order to destroy the
 //! backups. The nodes delete the omitted stripes only after the vault's deletion grace period. Until then the stripes
 //! are *endangered*, and the user can be warned in time.
+//!
 //! A tree node whose bytes are invalid is counted too, because it hides which stripes are needed below it.
 
 use std::collections::BTreeSet;

@@ -56,8 +56,8 @@ impl Maintenance<'_> {
     /// Walks the commit history breadth first, and collects the snapshots that `state` no longer lists.
     async fn search_forgotten(self, state: &State, depth: SearchDepth) -> Result<Vec<ListedSnapshot>, SessionError> {
         let is_thorough = depth == SearchDepth::Thorough;
-        // The quick search reads through the catalog. Each commit would otherwise cost a round trip, and a gateway
-        // makes many.
+        // A `Recent` search reads through the catalog. Each commit would otherwise cost a round trip, and a gateway
+        // makes many commits.
         let reader = if is_thorough { self.session.reader(state) } else { self.session.catalog_reader() };
         let keys = &self.session.inner.keys;
         let (current, _) = self.session.snapshot_list().readable(state).await?;
@@ -71,6 +71,7 @@ impl Maintenance<'_> {
         let mut visited_trees = BTreeSet::new();
         let mut forgotten = Vec::new();
         while let Some(commit) = queue.pop_front() {
+            // Collect the commit's snapshots that neither `state` nor a commit visited earlier lists.
             let tree_id = commit.snapshots.as_ref().map(|root| root.id);
             if visited_trees.insert(tree_id) {
                 let earlier = State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() };
@@ -78,6 +79,7 @@ impl Maintenance<'_> {
                     forgotten.extend(unseen.into_iter().filter(|listed| seen_snapshots.insert(listed.identity())));
                 }
             }
+            // Queue its parents, except for those that cannot be read.
             let is_recent = commit.time_ms >= recent_since_ms;
             for parent in &commit.parents {
                 if depth.continues(visited_commits.len(), is_recent)
@@ -130,6 +132,8 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
         // The vault has never been pruned.
         return Ok(());
     }
+
+    // Find the snapshot's stripes.
     let reader = session.catalog_reader();
     let files = vec![(TreeLabel::Files, forgotten.snapshot.files.clone())];
     let mut needed = session.liveness().survey_trees(&reader, files.clone()).await;
@@ -144,6 +148,7 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
         return Err(SessionError::SnapshotDataGone { snapshot, bytes: 0, example: None, away: absent_node_count });
     }
 
+    // Place holds on those that the last live set omits.
     let live_set = session.liveness().load_live_set(live_set_id.hash).await?;
     let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.contains(stripe)).collect();
     let failed = hold_if_all_exist(session, unlisted, live_set_id.number).await?;

@@ -4,7 +4,8 @@
 //! backup may reuse a chunk of a snapshot that another device has just forgotten and pruned. Before it commits, such a
 //! writer places a *hold* on each stripe that it needs and that the live set omits, which makes the nodes keep it.
 //!
-//! A *gift* is a set of files that the user has shared with another member. Its stripes are needed too.
+//! The entry point is `Writer::hold_unlisted_stripes`. It covers the stripes of the trees, and those of *gifts*, which
+//! are files that the user has shared with another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +95,8 @@ impl StripeLiveness<'_> {
         let mut headers = self.headers(stripes);
         while let Some((stripe, header)) = headers.next().await {
             match header {
-                // `born` is the live set under which the stripe was written. With this one or a later one, it needs no
-                // hold.
+                // `born` is the newest live set that the stripe's writer knew. Only a later live set can delete the
+                // stripe, so it needs no hold.
                 Ok(header) if header.born >= live_set_number => {}
                 Ok(header) => _ = required_shards.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = failed.stripes.insert(stripe),
@@ -119,8 +120,10 @@ impl StripeLiveness<'_> {
             // An audit that names a live set is what places the hold.
             let auditor = self.session.inner.cluster.auditor();
             let audits = auditor.prove_and_protect(&unconfirmed, Some(live_set_number), &mut failed.silent_nodes).await;
-            unconfirmed
-                .retain(|stripe| audits.get(stripe).map_or(0, |audit| audit.shards.len()) < required_shards[stripe]);
+            unconfirmed.retain(|stripe| {
+                let proved_shards = audits.get(stripe).map_or(0, |audit| audit.shards.len());
+                proved_shards < required_shards[stripe]
+            });
             if unconfirmed.is_empty() {
                 break;
             }
@@ -130,8 +133,8 @@ impl StripeLiveness<'_> {
 }
 
 impl Writer {
-    /// Places holds so that the next commit's stripes survive the last prune's live set. This is needed when some of
-    /// them come from a state that was older than that live set.
+    /// Places holds on the stripes that the next commit needs and that the last prune's live set omits. There can be
+    /// such stripes if the commit has data from a state before that prune.
     pub(crate) async fn hold_unlisted_stripes(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let live_set_id = self.working.live_set;
         let has_been_pruned = live_set_id.number > 0;

@@ -79,8 +79,8 @@ impl SchemeChoice<'_> {
         if let Some(part) = needed.unreadable.pop() {
             return Err(part.error);
         }
-        let mut visit_stripe = |_, _, facts: Option<StripeHeaderFields>| {
-            weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
+        let mut visit_stripe = |_, _, header: Option<StripeHeaderFields>| {
+            weakest = weakest.into_iter().chain(header.map(|header| header.scheme)).min_by_key(|scheme| scheme.m());
         };
         self.session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
         Ok(weakest)

@@ -18,7 +18,7 @@ pub(super) async fn writer_from_old_state(
     time_ms: u64,
 ) -> Result<(Writer, Option<State>), SessionError> {
     let heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
-    // Opening the writer below resets this setting, so remember it.
+    // Opening the writer below treats the vault as empty, which resets this setting. It is restored afterwards.
     let weakest_scheme = session.inner.profile().weakest_scheme_in_use;
     let newest_state = session.history().state_of(&heads).await.ok();
     // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just
@@ -27,8 +27,9 @@ pub(super) async fn writer_from_old_state(
     if writer.base.head_count > 0 {
         return Err(SessionError::Contended { attempts: 1 });
     }
-    // Opening that writer treated the vault as empty, which reset the weakest scheme in this device's settings.
     session.change_settings(|settings| home::VaultSettings { weakest_scheme_in_use: weakest_scheme, ..settings })?;
+
+    // Give the writer the trees of the old state.
     let mut old = MergedState::default();
     session.history().merge(&mut writer.upload, &mut old, &log.heads_at(time_ms)?).await?;
     writer.working.files = old.files;

@@ -1,10 +1,11 @@
 //! The part of an *undo*, which restores a vault's earlier files, that handles file groups: SQLite databases and Git
 //! repositories, whose files (*members*) are valid only together. See `crate::file_group`.
 //!
-//! A group's *state* (a `GroupVersion`) is its members at one time. Normally the undo builds on the newest vault, and
-//! `restore_group` adds the `old` state, that of the chosen time. After a theft, the newest vault cannot be trusted.
-//! The undo then builds on the old vault, and `add_newer_group` adds the `newest` state. In both cases, `in_commit` is
-//! the state in the commit that is being built.
+//! A group's *state* (a `GroupVersion`) is its members at one time. Three states are compared: the `old` one at the
+//! chosen time, the `newest` one, and the one `in_commit`, in the commit that is being built.
+//!
+//! - Normally that commit starts from the newest vault, and `restore_group` adds the old state.
+//! - After a theft it starts from the old vault, and `add_newer_group` adds the newest state.
 //!
 //! A member is *significant* if changing it changes the group. Folders, Git's index and files that merely reading
 //! creates, such as lock files, are not. A group's *root* is the path of its database file or Git folder.
@@ -34,7 +35,7 @@ pub(super) enum IfChanged {
     Ignore,
 }
 
-/// What to do with a group whose significant members differ between the old and the current state.
+/// What to do with a group whose significant members differ between the old state and the current one (`in_commit`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupAction {
     /// Put the old state back, because the group is gone, or is a repository that has only lost members. The report
@@ -61,8 +62,8 @@ impl GroupAction {
         match if_changed {
             IfChanged::Revert => Self::Revert,
             IfChanged::CopyOldStateBeside => {
-                // A member may be missing for a harmless reason, or because it was deleted, as may happen to a
-                // database's `-wal` file. A copy of the old state loses nothing in either case.
+                // A member, such as a database's `-wal` file, may have vanished in normal use or been deleted by
+                // mistake. The two cannot be told apart, and a copy of the old state does no harm.
                 Self::KeepCurrent { may_have_lost_data: only_lacks_members || (is_repository && missing_count > 0) }
             }
             IfChanged::Ignore => Self::Ignore,
@@ -120,6 +121,8 @@ impl UndoRun<'_> {
         if !group_exists(&old) {
             return Ok(());
         }
+
+        // Decide whether the old state is needed.
         let missing_count = differing.iter().filter(|key| in_commit.significant_at(key).is_none()).count();
         let action = GroupAction::choose(&in_commit, differing.len(), missing_count, if_changed);
         if let GroupAction::KeepCurrent { may_have_lost_data } = action {
@@ -132,8 +135,10 @@ impl UndoRun<'_> {
             return Ok(());
         }
 
+        // Put the old state in place of the current one, or beside it.
         let readable = self.readable_part(old_reader, &old).await;
-        if readable.members.len() != old.members.len() {
+        let is_incomplete = readable.members.len() != old.members.len();
+        if is_incomplete {
             return self.salvage_beside(&readable, &in_commit).await;
         }
         match action {
@@ -171,8 +176,8 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Adds a group's new state during an undo after a theft. That undo builds on the old vault instead of the newest
-    /// one, so its writer has the old state already. If that has the group too, the new state goes next to it.
+    /// Adds a group's newest state to a commit that started from the old vault. It gets the group's name only if the
+    /// group is new and can be read completely. Otherwise it goes beside the old state.
     pub(super) async fn add_newer_group(
         &mut self,
         group: &FileGroup,
@@ -194,10 +199,11 @@ impl UndoRun<'_> {
             return Ok(());
         }
         let readable = self.readable_part(newest_reader, &newest).await;
-        if in_commit.is_empty() && readable.members.len() == newest.members.len() {
+        let is_new_group = in_commit.is_empty();
+        if is_new_group && readable.members.len() == newest.members.len() {
             return self.replace_group(&in_commit, &readable).await;
         }
-        self.report.reverted += if in_commit.is_empty() { 0 } else { differing };
+        self.report.reverted += if is_new_group { 0 } else { differing };
         self.put_copy_beside(&readable, "newer").await.map(drop)
     }
 
@@ -229,16 +235,17 @@ impl UndoRun<'_> {
         })
     }
 
-    /// Gives `wanted` the group's name. The `in_commit` state is kept beside it, unless `wanted` includes it. Changes
-    /// nothing if there is no free name for `in_commit`. If the group's path is blocked, `wanted` goes beside it
-    /// instead.
+    /// Replaces the `in_commit` state of a group with `wanted`.
     async fn replace_group(&mut self, in_commit: &GroupVersion, wanted: &GroupVersion) -> Result<(), SessionError> {
-        if !self.is_subset(in_commit, wanted) && self.put_copy_beside(in_commit, "newer").await? == Placement::NoName {
+        // First keep a copy of `in_commit`, unless `wanted` includes it. Without a free name for that, change nothing.
+        let needs_copy = !self.is_subset(in_commit, wanted);
+        if needs_copy && self.put_copy_beside(in_commit, "newer").await? == Placement::NoName {
             return Ok(());
         }
         for key in in_commit.members.keys() {
             self.writer.remove_entry(key.clone()).await?;
         }
+        // If a file or a folder blocks the group's path, `wanted` goes beside it instead.
         if !self.put_group(wanted, wanted.group.root()).await? {
             self.put_copy_beside(wanted, "older").await?;
         }

@@ -42,6 +42,8 @@ impl UndoRun<'_> {
         newest_state: &State,
     ) -> Result<(), SessionError> {
         let mut search = self.begin_snapshot_search(old_state, newest_state).await?;
+
+        // Search the states of the commit log. One that a distrusted device committed after the old state is a thief's.
         let table = self.session.cluster().members().table();
         for state in states.iter().chain([newest_state]) {
             // A state is matched with its commit by their common time.
@@ -57,6 +59,8 @@ impl UndoRun<'_> {
             let thief = author.filter(is_thief);
             self.search_state(&mut search, state, thief).await?;
         }
+
+        // Restore what was found there, and then what only parent commits list.
         for mut listed in std::mem::take(&mut search.to_restore) {
             // A tag protects a snapshot from retention, so it must return with the snapshot.
             let later_tags = search.later_tags.remove(&listed.identity()).unwrap_or_default();
@@ -104,12 +108,13 @@ impl UndoRun<'_> {
     ) -> Result<(), SessionError> {
         for listed in self.readable_snapshots(state).await? {
             let identity = listed.identity();
+            // Collect the tags of a snapshot that an earlier state has supplied, but not those that a thief has set.
             if thief.is_none()
                 && let Some(tags) = search.later_tags.get_mut(&identity)
             {
                 tags.extend(listed.snapshot.tags.iter().cloned());
             }
-            // Do not restore intermediate incomplete snapshots: the backup itself has replaced them.
+            // An incomplete snapshot that only intermediate states list was replaced by its own backup, so skip it.
             let is_wanted = listed.snapshot.complete
                 || search.in_old_state.contains(&identity)
                 || search.in_newest_state.contains(&identity);
