@@ -145,7 +145,7 @@ pub struct Backup<'a> {
     pub stop: Arc<AtomicBool>,
 }
 
-/// A backup that has started. Other backups of the same paths wait until this is dropped.
+/// A backup that has started. Other backups of the same paths wait until this value is dropped.
 pub struct StartedBackup {
     _lock: Option<BackupLock>,
     started_at: Instant,
@@ -372,8 +372,10 @@ impl<'a> Backup<'a> {
         pass.rechecker.set_parent(parent, &pass.recorder.parent_gaps);
     }
 
-    /// Reads the source into the draft. If a part of the parent or of another earlier snapshot turns out to be lost, a
-    /// new pass retries once with the readable parts of them all, so that only the lost files are read again.
+    /// Reads the source into the draft, normally in one pass.
+    ///
+    /// That pass fails if the cluster has lost a part of the parent or of another earlier snapshot. A second pass then
+    /// starts from the readable parts of these snapshots, so that only the lost files are read again.
     async fn read_source<'p>(
         &'p self,
         pass: &mut BackupPass<'p>,
@@ -388,12 +390,13 @@ impl<'a> Backup<'a> {
         let parent_reader = self.session.reader(&writer.base().at(parent)).with_catalog();
         let result = pass.run(writer, in_progress, &parent_reader).await;
         drop(parent_reader);
-        let is_parent_damaged = matches!(&result, Err(StoreError::Session(error)) if is_loss(error));
+        let has_hit_lost_data = matches!(&result, Err(StoreError::Session(error)) if is_loss(error));
         // A stream cannot be read a second time.
-        if !is_parent_damaged || pass.has_opened_stream {
+        if !has_hit_lost_data || pass.has_opened_stream {
             return result;
         }
 
+        // Set up the second pass, without the lost parts.
         let (readable_part, lost_files) = losses::without_unreadable_parts(writer, parent).await?;
         reporter.report(Event::ParentDamaged { files: lost_files });
         *pass = BackupPass::new(self, reporter);

@@ -120,8 +120,10 @@ impl WalkFilter {
     pub(super) fn in_image(&self, path: &Path) -> Option<ImagePath> {
         self.images.iter().find_map(|FileSystemImage { folder, device, mount_point }| {
             let inside = path.strip_prefix(folder).ok()?;
+            // The path may exist only in the image, so its nearest existing ancestor shows which file system it is on.
             let nearest = path.ancestors().find_map(|above| lstat(above).ok())?;
-            (nearest.dev() == *device).then(|| ImagePath { path: mount_point.join(inside), original_device: *device })
+            let is_on_imaged_disk = nearest.dev() == *device;
+            is_on_imaged_disk.then(|| ImagePath { path: mount_point.join(inside), original_device: *device })
         })
     }
 
@@ -135,16 +137,16 @@ impl WalkFilter {
     /// whether it is a folder.
     pub(super) fn exclusion_marker(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let is_present = |name: &OsStr| names.iter().any(|(other, _)| other == name);
-        let mark = self.excludes.if_present.iter().find(|name| is_present(name));
-        let cache = OsStr::new(CACHE_TAG_FILE);
+        if let Some(marker) = self.excludes.if_present.iter().find(|name| is_present(name)) {
+            return Some(marker.clone());
+        }
+        let cache_tag = OsStr::new(CACHE_TAG_FILE);
         let is_named = || self.roots.contains(folder) || self.nested_named_paths.contains(folder);
-        let is_cache = || {
-            self.excludes.caches
-                && is_present(cache)
-                && !is_named()
-                && file_starts_with(&folder.join(cache), CACHE_TAG_SIGNATURE)
-        };
-        mark.cloned().or_else(|| is_cache().then(|| cache.into()))
+        let is_excluded_cache = self.excludes.caches
+            && is_present(cache_tag)
+            && !is_named()
+            && file_starts_with(&folder.join(cache_tag), CACHE_TAG_SIGNATURE);
+        is_excluded_cache.then(|| cache_tag.into())
     }
 }
 

@@ -188,7 +188,8 @@ impl Patterns {
         let nfc_path = paths::composed(folder.unwrap_or(key));
         for glob in self.globs.matches(OsStr::from_bytes(&nfc_path)) {
             let rule = &self.rules[self.rule_of_glob[glob]];
-            if folder.is_some() || !rule.reading.only_folders {
+            let is_folder = folder.is_some();
+            if is_folder || !rule.reading.only_folders {
                 rule.has_matched.store(true, Ordering::Relaxed);
                 if rule.is_active {
                     decision = Some(!rule.reading.is_exception);

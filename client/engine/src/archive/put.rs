@@ -190,8 +190,10 @@ impl PutRun<'_> {
         Ok(())
     }
 
-    /// Reports an error that concerns only one file as a left-out path, and returns any other error. A file that
-    /// clashes with a folder in the vault is fatal if the user named it, that is, if `is_in_named_folder` is false.
+    /// Reports an error that concerns only one file as a left-out path, and returns any other error.
+    ///
+    /// A clash between a file and a folder in the vault is skipped only inside a named folder. At the named path
+    /// itself, it fails the put.
     fn skip_file_error(
         &mut self,
         result: Result<(), SessionError>,
@@ -260,6 +262,7 @@ impl PutRun<'_> {
             return Ok(());
         }
 
+        // Skip an unchanged file, unless the cluster has lost some of its data.
         let old = if self.put.reread { None } else { writer.get(&key).await? };
         if let Some(old) = old.filter(|old| is_unchanged(Some(old), &local.metadata)) {
             if !dedup::needs_lost_data(writer, &old).await {
@@ -271,9 +274,9 @@ impl PutRun<'_> {
             self.reporter.report(Event::Lost { path: &local.path, nth: self.lost_file_count });
         }
 
-        match File::open(&local.path)
-            .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)))
-        {
+        let opened = File::open(&local.path)
+            .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)));
+        match opened {
             Ok(file) => {
                 // Search the file for the vault's secrets, unless the user has named it.
                 let file = file.with_secret_search((!local.is_named).then_some(self.secrets));

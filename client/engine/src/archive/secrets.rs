@@ -182,16 +182,18 @@ impl SecretFinder {
     /// Tries every 24 consecutive BIP-39 words of a run as a phrase, in every column layout.
     fn find_phrase_in_run(&self, candidates: &[&[u8]]) -> Option<SecretKind> {
         let listed: Vec<Option<&str>> = candidates.iter().map(|word| bip39_word(word)).collect();
-        let windows = listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT));
-        windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| decode_phrase(words, columns))).find_map(
-            |seed| {
+        for words in listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT)) {
+            for columns in COLUMNS {
+                let Some(seed) = decode_phrase(words, columns) else { continue };
                 if VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
-                    Some(SecretKind::RecoveryPhrase)
-                } else {
-                    self.is_cluster_key(&seed).then_some(SecretKind::ClusterKey)
+                    return Some(SecretKind::RecoveryPhrase);
                 }
-            },
-        )
+                if self.is_cluster_key(&seed) {
+                    return Some(SecretKind::ClusterKey);
+                }
+            }
+        }
+        None
     }
 }
 

@@ -134,9 +134,8 @@ impl<'a> OutwardLinkFinder<'a> {
     pub(super) fn target_outside(&mut self, link: &Path, read_path: &Path, previous_gaps: &Gaps) -> Option<PathBuf> {
         let relative_path = link.strip_prefix(self.root_of(link)?).ok()?;
         let is_hidden = relative_path.iter().any(|name| name.as_bytes().starts_with(b"."));
-        if is_hidden
-            && PROGRAM_LINK_WORDS.iter().any(|word| relative_path.to_string_lossy().to_lowercase().contains(word))
-        {
+        let path_contains = |word: &str| relative_path.to_string_lossy().to_lowercase().contains(word);
+        if is_hidden && PROGRAM_LINK_WORDS.into_iter().any(path_contains) {
             return None;
         }
         let literal_target = read_literal_target(link, read_path)?;
@@ -149,7 +148,7 @@ impl<'a> OutwardLinkFinder<'a> {
         match self.examine_target(link, literal_target.clone(), is_hidden, is_at_top) {
             TargetStatus::UserData(target) => self.leads_outside(link, &target).then_some(target),
             TargetStatus::NoUserData => was_gap.then_some(literal_target),
-            // A visible link becomes a gap, and a hidden one only stays one.
+            // In doubt, a visible link is a gap. A hidden link is a gap only if it was one before.
             TargetStatus::Unresponsive => (!is_hidden || was_gap).then_some(literal_target),
         }
     }
@@ -184,8 +183,8 @@ impl<'a> OutwardLinkFinder<'a> {
         status
     }
 
-    /// Adds the outward links at `path`, or up to `levels` below it, to `outward_links`. Each is paired with its
-    /// target.
+    /// Searches `path`, and up to `levels` levels of folders below it. Adds each outward link to `outward_links`, as
+    /// the pair (link, target).
     pub(super) fn search(&mut self, path: &Path, levels: usize, outward_links: &mut Vec<(PathBuf, PathBuf)>) {
         let Ok(metadata) = path.symlink_metadata() else { return };
         if self.excluded.matches(&key_of(path, metadata.is_dir())) {

@@ -34,12 +34,12 @@ impl BackupLock {
         reporter: &dyn Reporter,
     ) -> Result<Self, StoreError> {
         let path = folder.path().join(format!("backup-{}.lock", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
-        let mut since = None;
+        let mut waiting_since = None;
         loop {
             if let Some(lock) = lock(&path).map_err(|error| StoreError::Lock(path.clone(), error))? {
                 return Ok(Self { path, _lock: lock });
             }
-            let since = since.get_or_insert_with(|| {
+            let since = waiting_since.get_or_insert_with(|| {
                 reporter.report(Event::WaitingForLock);
                 Instant::now()
             });

@@ -126,8 +126,7 @@ impl MoveSource {
     }
 
     /// Returns whether the file was already in its folder when the snapshot was made. It has then not moved: the
-    /// snapshot lacks it for another reason, such as being unreadable. A move would have updated the change times of
-    /// both the file and the folder.
+    /// snapshot lacks it for another reason, such as being unreadable.
     async fn was_in_place(&self, found: &WalkEntry) -> bool {
         let Ok(Some(entry)) = self.reader.get(path::parent(&found.key)).await else { return false };
         let Ok(stored) = Attributes::of(&entry) else { return false };
@@ -135,7 +134,10 @@ impl MoveSource {
         let (folder_ctime_ns, folder_inode) = ctime_and_inode(&folder);
         let (file_ctime_ns, _) = ctime_and_inode(&found.metadata);
         let is_same_folder = stored.inode != 0 && stored.inode == folder_inode;
-        is_same_folder && (folder_ctime_ns == stored.ctime_ns || file_ctime_ns < stored.ctime_ns)
+        // A move updates the change times of both the file and its new folder, so either time can rule a move out.
+        let is_folder_unchanged = folder_ctime_ns == stored.ctime_ns;
+        let file_predates_stored_folder = file_ctime_ns < stored.ctime_ns;
+        is_same_folder && (is_folder_unchanged || file_predates_stored_folder)
     }
 
     /// Returns the entry that this file probably had under another path. The caller must confirm that by its contents.

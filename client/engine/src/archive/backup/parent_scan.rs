@@ -9,6 +9,9 @@
 //! - Its disk is *absent*, that is, not mounted.
 //! - Its disk may be an *outdated clone*. For example, the user has plugged in last year's copy of their photo disk,
 //!   which lacks this year's photos.
+//!
+//! For each path that the walk finds, the backup calls [`ParentScan::advance_to`], which returns the deleted entries
+//! before that path, and [`ParentScan::detect_absent_disk`].
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
@@ -125,7 +128,7 @@ pub(super) struct ParentScan<'r> {
     scan: EntryScan<'r>,
     /// The parent's next key and entry, which the walk has not reached yet.
     upcoming: Option<(Bytes, Entry)>,
-    /// Unreadable paths found since the last key. The parent's entries there are kept.
+    /// The paths that the walk has failed to read since the last `advance_to`. The parent's entries there are kept.
     pub(super) unreadable: PathSet,
     /// The backed-up paths that do not exist, and the mount points of absent disks. The parent's entries there are
     /// kept.
@@ -171,8 +174,7 @@ impl<'r> ParentScan<'r> {
             return Ok(true);
         }
         if let Some(old_entry) = old_entry
-            && was_mount_point(old_entry)
-            && self.is_upcoming_inside(&local.key)
+            && self.was_disk_with_files(&local.key, old_entry)
             && self.is_now_unmounted(local, old_entry)
         {
             self.mark_disk_absent(local.path.clone());
@@ -221,10 +223,10 @@ impl<'r> ParentScan<'r> {
         suffix.first().is_none_or(|byte| *byte <= b'/')
     }
 
-    /// Returns whether the parent's upcoming entry lies inside `folder`. Right after the scan has passed that folder,
-    /// this means that the folder had contents.
-    fn is_upcoming_inside(&self, folder: &[u8]) -> bool {
-        self.upcoming.as_ref().is_some_and(|(upcoming_key, _)| upcoming_key.starts_with(folder))
+    /// Returns whether `entry` is a mount point that has contents in the parent. It must be the entry that the scan has
+    /// just passed, at `key`: a folder's contents sort right after it, so only the upcoming entry is checked.
+    fn was_disk_with_files(&self, key: &[u8], entry: &Entry) -> bool {
+        was_mount_point(entry) && self.upcoming.as_ref().is_some_and(|(upcoming_key, _)| upcoming_key.starts_with(key))
     }
 
     /// Records that the disk at this mount point is absent, unless the user has declared it gone for good.
@@ -240,11 +242,11 @@ impl<'r> ParentScan<'r> {
     /// Handles a former mount point that the walk has not found. If it no longer exists, its disk is marked as absent,
     /// because desktops remove a mount point when its disk is unplugged. Nothing is marked if a pattern excludes the
     /// mount point, or a folder above it in `deleted_keys`.
-    fn check_removed_mount_point(&mut self, key: &Bytes, deleted_keys: &[Bytes]) {
+    fn mark_absent_if_removed(&mut self, key: &Bytes, deleted_keys: &[Bytes]) {
         let local_path = local_path_of(key);
-        let mut folders =
-            deleted_keys.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
-        if !folders.any(|folder| self.source.filter.patterns.matches(folder)) && is_removed(&local_path) {
+        let folders_above = deleted_keys.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above));
+        let is_excluded = folders_above.chain([key]).any(|folder| self.source.filter.patterns.matches(folder));
+        if !is_excluded && is_removed(&local_path) {
             self.mark_disk_absent(local_path);
         }
     }
@@ -272,8 +274,8 @@ impl<'r> ParentScan<'r> {
         let mut old_entry = None;
         let mut deleted_keys = Vec::new();
         let unreadable = std::mem::take(&mut self.unreadable);
-        while let Some((key, entry)) = self.upcoming.take_if(|(key, _)| target_key.is_none_or(|target| *key <= *target))
-        {
+        let is_up_to_target = |key: &Bytes| target_key.is_none_or(|target| *key <= *target);
+        while let Some((key, entry)) = self.upcoming.take_if(|(key, _)| is_up_to_target(key)) {
             self.upcoming = self.scan.next().await?;
             if target_key == Some(&key) {
                 old_entry = Some(entry);
@@ -283,10 +285,10 @@ impl<'r> ParentScan<'r> {
             if unreadable.covers(&key) {
                 continue;
             }
-            let was_disk_with_files = was_mount_point(&entry) && self.is_upcoming_inside(&key);
+
             // A folder above an absent path is kept anyway, and that absence has been recorded already.
-            if was_disk_with_files && !self.absent_paths.has_path_below(&key) {
-                self.check_removed_mount_point(&key, &deleted_keys);
+            if self.was_disk_with_files(&key, &entry) && !self.absent_paths.has_path_below(&key) {
+                self.mark_absent_if_removed(&key, &deleted_keys);
             }
             if !self.absent_paths.covers(&key) && !self.is_lacking_on_clone(&key) {
                 deleted_keys.push(key);

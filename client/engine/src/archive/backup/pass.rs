@@ -122,7 +122,7 @@ struct UploadedFile {
 enum JournalEntry {
     /// The journal belongs to the stored state of its database. It stays, even if the file has vanished since.
     Keep,
-    /// The journal was not stored, so nothing prevents the removal of its key from the draft.
+    /// The journal is no part of its database's stored state. Its key is removed like any other deleted path.
     AllowRemoval,
 }
 
@@ -251,8 +251,7 @@ impl<'a> BackupPass<'a> {
         Ok(self.store_folders(writer, snapshot, parent_reader).await?)
     }
 
-    /// Returns whether the parent's entry can be kept as it is. An entry whose extended attributes could not all be
-    /// stored is always rebuilt, so that every run warns about it.
+    /// Returns whether the parent's entry can be kept as it is, because the path's metadata is unchanged.
     fn is_entry_current(&self, old_entry: &Entry, local: &WalkEntry) -> bool {
         if self.backup.options.reread {
             return false;
@@ -260,14 +259,17 @@ impl<'a> BackupPass<'a> {
         let Some(attributes) = attributes_if_unchanged(old_entry, local) else { return false };
         // A folder that merely lies above the backed-up paths is marked as such in its entry.
         let has_same_role = attributes.is_ancestor_only == local.is_ancestor;
+        // An entry whose extended attributes could not all be stored is rebuilt, so that every run warns about it.
         has_same_role && !attributes.lacks_xattrs
     }
 
     /// Returns an entry of the parent or of a related snapshot that already has the file's content, judging by its
     /// metadata. Unlike with `is_entry_current`, the entry's attributes may still need rebuilding.
     async fn find_stored_content(&mut self, old_entry: Option<&Entry>, local: &WalkEntry) -> Option<Entry> {
+        if self.backup.options.reread {
+            return None;
+        }
         match old_entry {
-            _ if self.backup.options.reread => None,
             Some(old_entry) if attributes_if_unchanged(old_entry, local).is_some() => Some(old_entry.clone()),
             _ => self.related.find_unchanged(local).await,
         }
@@ -315,15 +317,19 @@ impl<'a> BackupPass<'a> {
             let mount_point = local_path_of(&key);
             let source = self.backup.source;
             let is_absent_disk = is_removed(&mount_point) && source.disk_may_return(&mount_point);
-            if is_absent_disk && !source.filter.patterns.matches_with_parents(&key) && !self.absent_paths.covers(&key) {
+            if !is_absent_disk {
+                continue;
+            }
+            let is_excluded = source.filter.patterns.matches_with_parents(&key);
+            if !is_excluded && !self.absent_paths.covers(&key) {
                 self.absent_paths.add(&mount_point);
                 self.recorder.record_absent_disk(&mount_point);
             }
         }
     }
 
-    /// Reports the absent disks that the scan of the parent has found.
-    fn report_absent_disks(&mut self, parent: &mut ParentScan<'_>) {
+    /// Records a gap for each absent disk that the scan of the parent has found since the last call.
+    fn record_new_absent_disks(&mut self, parent: &mut ParentScan<'_>) {
         for mount_point in parent.new_absent_disks.drain(..) {
             self.recorder.record_absent_disk(&mount_point);
         }
@@ -375,7 +381,7 @@ impl<'a> BackupPass<'a> {
                     self.recorder.record_unlistable(&path, error, is_named);
                 }
             }
-            self.report_absent_disks(&mut parent_scan);
+            self.record_new_absent_disks(&mut parent_scan);
             // Apply queued changes until no more files are being read than are allowed at once.
             self.apply_queue_down_to(writer, snapshot, self.backup.options.read_concurrency).await?;
             // Let the snapshot keep earlier versions of the paths that could not be stored, and record their gaps.
@@ -387,11 +393,11 @@ impl<'a> BackupPass<'a> {
             // The walk is complete, so the rest of the parent was deleted.
             let end_of_parent = None;
             self.remove_deleted(parent_scan.advance_to(end_of_parent).await?.deleted_keys);
-            self.report_absent_disks(&mut parent_scan);
+            self.record_new_absent_disks(&mut parent_scan);
             self.report_walk(&walk);
-            // Save which folders the default exclusions have left out, and record a gap for each new file at a path
-            // that `--erase` has excluded. The user may not intend these exclusions.
+            // Save which folders the default exclusions have left out.
             self.save_omissions(&walk);
+            // `--erase` excludes a path from future backups, but the user may want a new file there to be stored.
             self.record_recreated_erased_paths();
         }
         self.flush_queue(writer, snapshot).await?;

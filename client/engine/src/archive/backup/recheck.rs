@@ -1,17 +1,21 @@
 //! *Rechecks* files: compares them with their stored versions although their size and modification time are unchanged.
 //!
 //! Some programs preserve the modification time, some file systems have no change time, and disks corrupt data. So
-//! scheduled backups work through the unchanged files in *rounds*. A round visits each file once, in path order, and
-//! may take many days, since it gets only one *slice* of five minutes per day. Two rounds run side by side: a frequent
-//! one over the files whose edits the metadata may hide, and a monthly one over all others.
+//! [`Rechecker::recheck`] compares such a file in these cases:
 //!
-//! Every backup, scheduled or not, also compares such a file before storing it again: after a change of its other
-//! metadata, after a move, and with `--reread`.
+//! | the file | is compared |
+//! |---|---|
+//! | would be stored again: after a change of other metadata, or with `--reread` | entirely |
+//! | differed in an earlier backup, and so is a *suspect* or known to be damaged | first where it differed |
+//! | was backed up right after a write (see `SETTLE_TIME_MS`) | entirely, by the next scheduled backup |
+//! | is any other | when a *round* of the scheduled backups reaches it |
 //!
-//! A comparison hashes the local chunks, and downloads only a chunk that differs. A *suspect* is a file that has
-//! differed before. `old_entry` is a file's stored version, usually from the *parent*, the last snapshot of the same
-//! paths. A file's `key` is its path as a snapshot stores it. A damaged file is recorded as a gap, which is *open*
-//! until the user accepts it.
+//! A round visits each file once, in path order. It may take many days, since it gets only one *slice* of five minutes
+//! per day. Two rounds run side by side: a frequent one over the files whose edits the metadata may hide, and a monthly
+//! one over all others.
+//!
+//! A comparison hashes the local chunks, and downloads only a chunk that differs. `old_entry` is a file's stored
+//! version, usually from the *parent*, the last snapshot of the same paths.
 
 mod compare;
 mod damage;
@@ -84,7 +88,7 @@ pub(super) enum RecheckResult {
     Damaged,
 }
 
-/// A position within the files of a backup.
+/// A position within the files of a backup: a file's path as a snapshot stores it, and an offset in that file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct RoundPosition {
     key: Vec<u8>,
@@ -112,7 +116,11 @@ impl RecheckRound {
 
     /// Returns the offset from which a file should be compared now, or `None` if it is not due.
     fn due_offset(&self, key: &[u8]) -> Option<u64> {
-        let next = self.next.as_ref().filter(|next| !self.time_left.is_zero() && *next.key <= *key)?;
+        let next = self.next.as_ref()?;
+        let is_done_in_this_round = *key < *next.key;
+        if is_done_in_this_round || self.time_left.is_zero() {
+            return None;
+        }
         Some(if next.key == key { next.offset } else { 0 })
     }
 
@@ -131,8 +139,8 @@ struct RecheckRecord {
     /// When the last slice began.
     #[serde(rename = "sliced_ms")]
     last_slice_ms: Option<u64>,
-    /// The round over the files whose edits the metadata may hide: those on disks without a change time. Photos, videos
-    /// and documents are excepted, because programs rarely edit them without setting the modification time.
+    /// The round over the files on disks without a change time, where the metadata may hide an edit. It leaves photos,
+    /// videos and documents to the monthly round: programs rarely edit them without setting the modification time.
     #[serde(rename = "likely")]
     frequent_round: RecheckRound,
     /// The round over all other files.
@@ -191,9 +199,8 @@ impl<'a> Rechecker<'a> {
         let loaded_record: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
         let mut record = loaded_record.clone();
         let now_ms = backup.session.now_ms();
-        if backup.is_scheduled()
-            && loaded_record.last_slice_ms.is_none_or(|ms| now_ms.abs_diff(ms) >= SLICE_INTERVAL_MS)
-        {
+        let is_slice_due = loaded_record.last_slice_ms.is_none_or(|ms| now_ms.abs_diff(ms) >= SLICE_INTERVAL_MS);
+        if backup.is_scheduled() && is_slice_due {
             match record.last_slice_ms.replace(now_ms) {
                 // A first backup reads everything anyway.
                 None => record.monthly_round.begun_ms = now_ms,
@@ -207,7 +214,8 @@ impl<'a> Rechecker<'a> {
         Self { backup, loaded_record, record, hides_writes: BTreeMap::new(), damaged_in_parent: BTreeSet::new() }
     }
 
-    /// Takes over the parent's damaged files, and records the period whose files were not settled for that backup.
+    /// Loads the parent's list of damaged files. Also records a period of modification times: a file that was written
+    /// during the parent's backup, or shortly before it, was not settled when that backup read it.
     pub(super) fn set_parent(&mut self, parent: &Snapshot, parent_gaps: &Gaps) {
         // A damaged file that the user has accepted has no open gap, and counts as intact from then on.
         let damaged = parent_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
@@ -225,7 +233,7 @@ impl<'a> Rechecker<'a> {
         if has_walk_finished && self.backup.is_scheduled() {
             // This backup has compared the unsettled files on its way, so their periods are no longer needed.
             self.record.unsettled_ms.clear();
-            // A damaged file within these folders that no longer has a gap was deleted.
+            // Forget the damaged files in the backed-up folders that no longer have a gap. They were deleted.
             let folders = Vec::from_iter(self.backup.source.recorded_paths.iter().flat_map(path::dir));
             self.record.damaged.retain(|key, _| {
                 let is_inside = folders.iter().any(|folder| key.as_bytes().starts_with(folder));
@@ -245,15 +253,16 @@ impl<'a> Rechecker<'a> {
 
     /// Compares a file with its stored version, if that is due. `parent` reads the snapshot that has that version.
     pub(super) async fn recheck(&mut self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
-        if old_entry.kind != EntryKind::File
-            || old_entry.size == 0
-            || Attributes::changed_while_read(old_entry).is_some()
-        {
+        let is_comparable = old_entry.kind == EntryKind::File
+            && old_entry.size > 0
+            && Attributes::changed_while_read(old_entry).is_none();
+        if !is_comparable {
             return RecheckResult::Inconclusive;
         }
-        let name = String::from_utf8_lossy(&file.key);
-        let suspect_offset = self.record.suspects.remove(&*name);
-        if let Some(offset) = self.damaged_offset(&name, old_entry) {
+        let key = String::from_utf8_lossy(&file.key);
+        // The file stops being a suspect, unless it is recorded again below.
+        let suspect_offset = self.record.suspects.remove(&*key);
+        if let Some(offset) = self.damaged_offset(&key, old_entry) {
             return Box::pin(self.recheck_damaged(parent, file, old_entry, offset)).await;
         }
         if !has_same_size_and_mtime(old_entry, file) {
@@ -301,9 +310,9 @@ impl<'a> Rechecker<'a> {
                 return ComparisonPlan::IfRoundIsDue;
             }
         }
-        // Two cases remain. If the file would be stored again, say after a `chmod`, corrupt bytes must not replace the
-        // stored ones. If it was not settled when it was read, a late write must be found now, or it would later be
-        // taken for damage.
+        // Two cases remain, and both need a full comparison:
+        // - The file would be stored again, say after a `chmod`. Corrupt bytes must not replace the stored ones.
+        // - The file was not settled when it was read. A late write must be found now, or it would be taken for damage.
         if self.is_costly_to_compare(file) { ComparisonPlan::Nothing } else { ComparisonPlan::WholeFile }
     }
 
@@ -325,6 +334,7 @@ impl<'a> Rechecker<'a> {
             ChunkComparison::SameUntil(end) if *end == old_entry.size && !looks_unchanged => {
                 return RecheckResult::Same;
             }
+            // Only a part was compared, or the old entry stays anyway.
             ChunkComparison::SameUntil(_) => return RecheckResult::Inconclusive,
             ChunkComparison::BadSector(offset) => (*offset, RecheckResult::Damaged),
             ChunkComparison::Differs { offset, local } => {
@@ -382,17 +392,18 @@ impl<'a> Rechecker<'a> {
     /// Returns what the metadata reveals about writes since the file was stored.
     fn write_evidence(&self, file: &WalkEntry, old_entry: &Entry) -> WriteEvidence {
         // A program that preserves the modification time may have written since the walk examined the file.
-        let is_untouched = attributes_if_unchanged(old_entry, file).is_some()
+        let is_metadata_unchanged = attributes_if_unchanged(old_entry, file).is_some()
             && lstat(file.read_path()).is_ok_and(|now| ctime_and_inode(&now) == ctime_and_inode(&file.metadata));
         let old_owner = Attributes::of(old_entry).ok().and_then(|attributes| attributes.owner);
         let has_new_owner = old_owner.is_some() && old_owner != file.metadata.owner();
+        let has_new_mode = old_entry.mode != file.metadata.mode() & 0o7777;
         // A simulation test may override what the real file system can do.
         let ctime_shows_writes =
             || simulated::has_reliable_ctime(file.read_path()).unwrap_or_else(|| has_reliable_ctime(file.read_path()));
-        if has_new_owner || old_entry.mode != file.metadata.mode() & 0o7777 {
+        if has_new_owner || has_new_mode {
             // A `chown` or `chmod` sets the change time too, and so hides whether there was also a write.
             WriteEvidence::Unknown
-        } else if !is_untouched || !self.was_settled(old_entry) {
+        } else if !is_metadata_unchanged || !self.was_settled(old_entry) {
             WriteEvidence::Likely
         } else if ctime_shows_writes() && !self.is_costly_to_compare(file) {
             WriteEvidence::RuledOut
@@ -416,6 +427,7 @@ impl<'a> Rechecker<'a> {
             Err(error) if !is_loss(&error) && self.would_skip_as_unchanged(file, old_entry) => {
                 RecheckResult::Inconclusive
             }
+            // The difference cannot be classified, so both versions are kept.
             Err(_) => RecheckResult::Altered,
         }
     }
@@ -428,9 +440,9 @@ impl<'a> Rechecker<'a> {
         stored: &StoredChunk,
         local: &[u8],
     ) -> RecheckResult {
-        // The stored version is marked as altered, so it may be the damaged one, and the user may have put the intact
-        // one back.
-        if evidence != WriteEvidence::RuledOut && Provenance::of(old_entry).altered_ns == Some(old_entry.mtime_ns) {
+        // A stored version that is marked as altered may be the damaged one. The user may have put the intact one back.
+        let is_stored_version_altered = || Provenance::of(old_entry).altered_ns == Some(old_entry.mtime_ns);
+        if evidence != WriteEvidence::RuledOut && is_stored_version_altered() {
             return RecheckResult::Altered;
         }
         classify_difference(evidence, stored.looks_like_damage(local), &file.key)
@@ -465,6 +477,7 @@ impl<'a> Rechecker<'a> {
         let time_left = self.round(kind).time_left;
         let extent = CompareExtent::Timed { start, time_limit: time_left };
         let compared = Box::pin(compare(self.backup, parent, file, old_entry, extent)).await;
+        // The round continues where the comparison has stopped. After a difference or a failure, it skips the file.
         let offset = if let Some(ChunkComparison::SameUntil(end)) = compared { end } else { old_entry.size };
         let round = self.round(kind);
         round.time_left = time_left.saturating_sub(started_at.elapsed());

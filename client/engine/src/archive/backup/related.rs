@@ -205,10 +205,12 @@ impl RelatedSnapshots {
     /// Finds an entry that has the file's current content, judging by its metadata. A snapshot that cannot be read is
     /// dropped from the list.
     pub(super) async fn find_unchanged(&mut self, file: &WalkEntry) -> Option<Entry> {
-        for (index, RelatedSnapshot { reader, .. }) in
-            self.related.iter().enumerate().filter(|(_, snapshot)| snapshot.inherited_for_folder.is_none())
-        {
-            match reader.get(&file.key).await {
+        for (index, snapshot) in self.related.iter().enumerate() {
+            let is_of_replaced_computer = snapshot.inherited_for_folder.is_some();
+            if is_of_replaced_computer {
+                continue;
+            }
+            match snapshot.reader.get(&file.key).await {
                 Ok(Some(entry)) if attributes_if_unchanged(&entry, file).is_some() => return Some(entry),
                 Ok(_) => {}
                 Err(error) => {
@@ -224,11 +226,11 @@ impl RelatedSnapshots {
     /// Returns the snapshots whose version of a path is to be used instead of the parent's, the newest first. If the
     /// parent has the path, these are the complete snapshots that are newer than the parent. Otherwise any will do.
     pub(super) fn preferred_readers(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
-        let usable = self
-            .related
-            .iter()
-            .filter(|snapshot| snapshot.inherited_for_folder.as_ref().is_none_or(|folder| folder == key));
-        usable.filter(|snapshot| snapshot.outranks_parent || !is_in_parent).map(|snapshot| &snapshot.reader).collect()
+        let is_preferred = |snapshot: &&RelatedSnapshot| {
+            let applies_to_key = snapshot.inherited_for_folder.as_ref().is_none_or(|folder| folder == key);
+            applies_to_key && (snapshot.outranks_parent || !is_in_parent)
+        };
+        self.related.iter().filter(is_preferred).map(|snapshot| &snapshot.reader).collect()
     }
 
     /// Returns the first of the `preferred_readers` that has this key, with its entry.

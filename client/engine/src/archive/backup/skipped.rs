@@ -48,14 +48,15 @@ impl SkippedFiles {
     /// Saves the list of locked files, and reports the counts.
     pub(super) fn finish(&self, reporter: &dyn Reporter) {
         let Self { list, previously_locked, locked, placeholder_count } = self;
-        if locked != previously_locked
-            && let Err(error) =
-                durable::replace(list, String::from_iter(locked.iter().flat_map(|name| [name, "\n"])).as_bytes())
-        {
-            tracing::warn!(%error, "cannot note which files were in use");
+        if locked != previously_locked {
+            let lines = String::from_iter(locked.iter().flat_map(|name| [name, "\n"]));
+            if let Err(error) = durable::replace(list, lines.as_bytes()) {
+                tracing::warn!(%error, "cannot note which files were in use");
+            }
         }
-        if let files @ 1.. = locked.intersection(previously_locked).count() as u64 {
-            reporter.report(Event::StillInUse { files, list });
+        let still_locked_count = locked.intersection(previously_locked).count() as u64;
+        if still_locked_count > 0 {
+            reporter.report(Event::StillInUse { files: still_locked_count, list });
         }
         if *placeholder_count > 0 {
             reporter.report(Event::Placeholders(*placeholder_count));

@@ -305,23 +305,26 @@ fn link_target(link: &Path) -> Result<PathBuf, UnreadablePath> {
 /// Returns the paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
 fn recorded_paths(mut paths: Vec<&Path>) -> Vec<Bytes> {
     let depth = |path: &Path| path.ancestors().count();
+    // A path that exceeds the limit is replaced by the nearest folder above it that does not.
     for path in &mut paths {
         *path = path.ancestors().find(|path| path.as_os_str().len() <= PATH_LIMIT).unwrap_or(path);
     }
     loop {
         paths.sort();
         let deepest = paths.iter().map(|path| depth(path)).max().unwrap_or(0);
-        if deepest <= 1 || paths.iter().map(|path| path.as_os_str().len()).sum::<usize>() <= MAX_RECORDED_PATH_BYTES {
+        let total_len: usize = paths.iter().map(|path| path.as_os_str().len()).sum();
+        if deepest <= 1 || total_len <= MAX_RECORDED_PATH_BYTES {
             let mut recorded: Vec<Bytes> =
                 paths.into_iter().map(|path| Bytes::copy_from_slice(&names::stored(path))).collect();
             recorded.sort();
             recorded.dedup();
             return recorded;
         }
+        // Replace the deepest paths by their folders.
         for path in paths.iter_mut().filter(|path| depth(path) == deepest) {
             *path = path.parent().unwrap_or(path);
         }
-        // A folder's contents sort right after it.
+        // Drop the paths that now lie inside another one. A folder's contents sort right after it.
         paths.sort();
         paths.dedup_by(|path, folder| path.starts_with(folder));
     }

@@ -115,6 +115,7 @@ impl FileCopy {
             let change = self.copy_changed_blocks(source, stop)?;
             return Ok(if is_first_update { FileChange::Modified } else { change });
         }
+        // A reflink is not compared, but made anew if the metadata shows a change.
         if has_same_size_and_mtime {
             return Ok(FileChange::Nothing);
         }
@@ -132,14 +133,13 @@ impl FileCopy {
             if stop.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            copied_block.resize(self.length.saturating_sub(offset).min(source_block.len() as u64) as usize, 0);
+            // The copy may end before this block does.
+            let copied_len = self.length.saturating_sub(offset).min(source_block.len() as u64);
+            copied_block.resize(copied_len as usize, 0);
             self.file.read_exact_at(&mut copied_block, offset)?;
             if source_block != copied_block {
-                change = change.max(if source_block.starts_with(&copied_block) {
-                    FileChange::Growth
-                } else {
-                    FileChange::Modified
-                });
+                let has_only_grown = source_block.starts_with(&copied_block);
+                change = change.max(if has_only_grown { FileChange::Growth } else { FileChange::Modified });
                 self.file.write_all_at(&source_block, offset)?;
             }
             offset += source_block.len() as u64;

@@ -44,6 +44,7 @@ pub(super) fn attributes_if_unchanged(old: &Entry, found: &WalkEntry) -> Option<
     let metadata = &found.metadata;
     // Some file systems, such as FAT, assign new inode numbers at each mount.
     let is_renumbered = || {
+        // For a link, examine its folder, so as not to follow the link.
         let path = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
         renumbers(path)
     };

@@ -52,6 +52,7 @@ pub(super) fn readings(
     let mut valid_readings = Vec::new();
     let mut last_error = None;
     for spelling in spellings(pattern) {
+        // Each spelling has up to two readings: with literal brackets and braces, and with those as glob syntax.
         let as_literal = escaped(&spelling, "[]{}");
         // As in a shell, braces without a comma are always literal.
         let always_literal = if spelling.contains(',') { "" } else { "{}" };
@@ -126,8 +127,12 @@ fn to_snapshot_syntax(pattern: &str) -> String {
     format!("{negation}{}", paths::as_stored(path.as_ref()).display())
 }
 
-/// Returns the interpretations of a text's backslashes: literal, as in `mnt-my\x2ddisk`; separators, as in a list from
-/// Windows; or escapes. They are not separators if the text has a slash, or if one precedes a special character.
+/// Returns one glob text for each possible meaning of a text's backslashes, in this order:
+///
+/// 1. Literal characters, as in `mnt-my\x2ddisk`.
+/// 2. Path separators, as in a list from Windows. This requires that the text has no slash, and that no backslash
+///    precedes a special character.
+/// 3. Escapes.
 fn backslash_spellings(text: &str) -> Vec<String> {
     let begins_name = |part: &str| part.starts_with(|first: char| first.is_alphanumeric() || first == '_');
     let may_separate = !text.contains('/') && text.trim_end_matches('\\').split('\\').skip(1).all(begins_name);
@@ -166,8 +171,7 @@ pub(super) fn literal(text: &str) -> String {
     escaped(text, "*?[]{}\\")
 }
 
-/// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`). A word is
-/// a single letter or digit, or has at least three of them that are neither ends of ranges nor one alphabetical run.
+/// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
     // Consecutive characters, such as `abc` or `123`.
@@ -185,6 +189,7 @@ fn is_word(inside: &str) -> bool {
 /// Returns true for `[old] x` and `*[draft]*`, and false for `*.py[cod]`.
 fn has_word_in_brackets(pattern: &str) -> bool {
     pattern.match_indices('[').any(|(index, _)| {
+        // A bracket that continues a name, as in `*.py[cod]`, is a class. One after a backslash is escaped.
         let continues_name =
             pattern[..index].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
         !continues_name && pattern[index + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
@@ -234,7 +239,7 @@ fn join_parts(parts: &[&str]) -> String {
 }
 
 /// Returns the absolute paths that the first `prefix_len` parts of a pattern may mean: as written, and with links
-/// followed.
+/// followed. `parts` is the pattern, split at its slashes. The first part is its anchor: `~`, `.`, `..` or empty.
 fn absolute_prefixes(parts: &[&str], prefix_len: usize, folders: &[Bytes]) -> Vec<PathBuf> {
     let folders = Vec::from_iter(folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder))));
     let is_backed_up = |path: &Path| folders.iter().any(|folder| path.starts_with(folder));

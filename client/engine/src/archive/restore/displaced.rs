@@ -55,7 +55,7 @@ pub struct DisplacedFiles {
 pub struct Displacer {
     started_ms: u64,
     /// The number of components in the absolute path of the restored folder.
-    depth: usize,
+    restored_folder_depth: usize,
     /// The vault whose `status` lists the dated folder.
     vault: Option<VaultFolder>,
     is_dry_run: bool,
@@ -83,8 +83,8 @@ impl Displacer {
         let paths = Vec::from_iter(restored.iter().filter_map(|path| std::path::absolute(path).ok()));
         let holds_all = |folder: &&Path| paths.iter().all(|path| path.starts_with(folder));
         let common = paths.first().and_then(|first| first.ancestors().find(holds_all));
-        let depth = common.map_or(0, |folder| folder.components().count());
-        Self { started_ms, depth, vault, is_dry_run: false, state: Arc::default() }
+        let restored_folder_depth = common.map_or(0, |folder| folder.components().count());
+        Self { started_ms, restored_folder_depth, vault, is_dry_run: false, state: Arc::default() }
     }
 
     /// Sets whether files are only counted, and not moved.
@@ -130,11 +130,13 @@ impl Displacer {
         let size = existing_suffixes.iter().map(|suffix| TreeSize::of(&path_with_suffix(&local_path, suffix))).sum();
         let mut state = self.state.lock();
         let mut result = Err(ErrorKind::NotFound.into());
+        // Try to put the dated folder into each candidate, from the restored folder down to the file's own.
         for base in self.candidate_parents(&local_path) {
             result = self.preserve_in(&mut state, base, &local_path, &existing_suffixes);
             let may_work_deeper =
                 [ErrorKind::CrossesDevices, ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
-            if !result.as_ref().is_err_and(|error| may_work_deeper.contains(&error.kind())) {
+            let should_try_next = result.as_ref().is_err_and(|error| may_work_deeper.contains(&error.kind()));
+            if !should_try_next {
                 break;
             }
         }
@@ -154,13 +156,14 @@ impl Displacer {
         Ok(())
     }
 
-    /// Returns the candidate parents of the dated folder for `local_path`, the outermost first. They are its own
-    /// folder, and the folders above that are on the same file system and not above the restored folder.
+    /// Returns the folders in which the dated folder for `local_path` may be created, the outermost first. They lead
+    /// from the restored folder down to the file's own folder, but start lower if the file is on another file system.
     fn candidate_parents<'p>(&self, local_path: &'p Path) -> Vec<&'p Path> {
         let Some(parent) = local_path.parent() else { return Vec::new() };
         let device = |folder: &Path| stat(folder).map(|metadata| metadata.dev()).ok();
         let own_device = device(parent);
-        let is_suitable = |folder: &&Path| folder.components().count() >= self.depth && device(folder) == own_device;
+        let is_suitable =
+            |folder: &&Path| folder.components().count() >= self.restored_folder_depth && device(folder) == own_device;
         let mut candidate_parents = vec![parent];
         candidate_parents.extend(parent.ancestors().skip(1).take_while(is_suitable));
         candidate_parents.reverse();
@@ -194,7 +197,7 @@ impl Displacer {
             state.folders.insert(base.into(), folder);
         } else {
             for parent in parents {
-                // This fails for a folder that has files.
+                // Remove the folders that were created in vain. This fails for a folder that has files.
                 let _ = fs::remove_dir(parent);
             }
         }
@@ -244,7 +247,8 @@ fn create_folder_like(folder: &Path, original: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the folders that lead from the dated `folder` to the `relative` path.
+/// Creates the folders that lead from the dated `folder` to the `relative` path. Each gets the owner of its original
+/// below `base`.
 fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()> {
     let mut parent = PathBuf::new();
     for name in relative.parent().into_iter().flatten() {
@@ -257,8 +261,8 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Links or renames a file and those beside it to names that are free, or none of them. Each of the `existing_suffixes`
-/// is added to both paths. Returns the file's new path, which has a number if `destination` is taken.
+/// Links or renames `local_path` + suffix to `destination` + suffix, for each of the `existing_suffixes`. If one fails,
+/// the others are undone. Returns the file's new path, which has a number if `destination` is taken.
 fn link_or_rename_all(local_path: &Path, destination: &Path, existing_suffixes: &[&str]) -> io::Result<PathBuf> {
     let is_free = |name: &PathBuf| {
         existing_suffixes.iter().all(|suffix| path_with_suffix(name, suffix).symlink_metadata().is_err())

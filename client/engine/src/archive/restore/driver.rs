@@ -1,8 +1,11 @@
 //! Drives a restore: scans the selected part of the tree, and creates its entries in a safe order.
 //!
-//! One scan of the selection restores everything that can be read. Files that need offline nodes are *waiting*, and are
-//! retried as those nodes come back, if need be with another scan. Then follow the Git repositories that replace local
-//! ones, the symbolic links, and the metadata of folders.
+//! [`RestoreDriver::restore_all`] has these phases:
+//!
+//! 1. One scan of the selection restores everything that can be read.
+//! 2. The files that need offline nodes, called *waiting*, are retried as those nodes come back.
+//! 3. The Git repositories that differ from local ones replace those.
+//! 4. The symbolic links are created, and the folders get their metadata.
 //!
 //! A *key* is a path as the snapshot's tree stores it. A local file whose contents the vault lacks is *displaced*: it
 //! is moved into a dated folder instead of being overwritten. A SQLite journal is a file beside a database, and is
@@ -23,7 +26,7 @@ use potluck_proto::sync::Mutex;
 
 use self::repositories::{CurrentRepository, EntryHandling};
 use super::displaced::{DisplacedFiles, Displacer};
-use super::files::{FileRestorer, PrepareOutcome};
+use super::files::{CreationOutcome, FileRestorer};
 use super::journal::RestoreJournal;
 use super::queue::{FetchQueue, RestoreItem};
 use super::renamer::WaitFor;
@@ -210,9 +213,9 @@ impl<'a> RestoreDriver<'a> {
     }
 
     /// Creates the only entry of a restore.
-    async fn create_sole_entry(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+    async fn create_sole_entry(&mut self, item: &RestoreItem) -> Result<CreationOutcome, FileError> {
         if self.handle_repository_entry(&item.key, &item.entry, Wanted::Yes).await? == EntryHandling::Handled {
-            return Ok(PrepareOutcome::Done);
+            return Ok(CreationOutcome::Done);
         }
         self.check_lone_journal(item).await?;
         // On a full disk, this deletes the local version first if the options allow that.
@@ -252,7 +255,7 @@ impl<'a> RestoreDriver<'a> {
     /// Builds the restore's error. If the disk is full while replaced files are being kept, the error says so.
     fn build_error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
         let source = match source {
-            FileError::Write(path, error) if is_full(&error) && self.file_restorer.is_keeping_both => {
+            FileError::Write(path, error) if is_full(&error) && self.file_restorer.is_keeping_replaced_files => {
                 FileError::NoSpaceForBoth(path, error)
             }
             source => source,
@@ -303,7 +306,7 @@ impl<'a> RestoreDriver<'a> {
 
     /// Scans the whole selection once, and restores all that can be read.
     async fn scan_once(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
-        // Keep the counts of what earlier scans have created. This scan counts the rest again.
+        // A retry may scan again. Keep the counts of what earlier scans have created, and reset everything else.
         let RestoreStats { files: created_earlier, bytes, replaced, .. } = self.file_restorer.stats;
         self.file_restorer.stats = RestoreStats { files: created_earlier, bytes, replaced, ..RestoreStats::default() };
         self.deferred = DeferredWork::default();
@@ -338,6 +341,7 @@ impl<'a> RestoreDriver<'a> {
     /// done only with the option `preserve_all`. A named folder is itself recorded as an ancestor, until the scan finds
     /// it selected.
     async fn record_ancestors(&mut self, key: &Bytes, entry: &Entry) -> Result<(), FileError> {
+        // The ancestors of `a/b/c/` are `a/` and `a/b/`.
         let ancestors = (0..key.len() - 1)
             .filter(|index| self.options.preserve_all && key[*index] == b'/')
             .map(|slash| key.slice(..=slash));
@@ -367,13 +371,18 @@ impl<'a> RestoreDriver<'a> {
         if self.keys_restored_with_database.remove(&key) {
             return Ok(());
         }
+        // Even an unselected entry is passed on, because a Git repository is replaced as a whole.
         match self.handle_repository_entry(&key, &entry, wanted).await {
-            Ok(EntryHandling::RestoreNormally) if wanted != Wanted::No => {}
-            Ok(_) => return Ok(()),
+            Ok(EntryHandling::RestoreNormally) => {}
+            Ok(EntryHandling::Handled) => return Ok(()),
             Err(error) => return self.leave_out(&key, error),
         }
+        if wanted == Wanted::No {
+            return Ok(());
+        }
 
-        let local_path = if (entry.kind == EntryKind::Dir) == key.ends_with(b"/") {
+        let key_matches_kind = (entry.kind == EntryKind::Dir) == key.ends_with(b"/");
+        let local_path = if key_matches_kind {
             self.prepare_local_path(&key).await
         } else {
             Err(FileError::Unsupported("its path does not match its kind".into()))
@@ -392,11 +401,9 @@ impl<'a> RestoreDriver<'a> {
             self.reporter.report(Event::XattrsMissing { key: &item.key, nth: self.file_restorer.stats.lacking_xattrs });
         }
 
-        // The comparison of its Git repository has shown that the file is already in place.
-        if item.entry.kind == EntryKind::File
-            && self.was_found_in_repository(&item)
-            && self.file_restorer.link_group(&item.entry).is_none()
-        {
+        // A file in a Git repository may have been compared already. A hard-linked one still takes the usual way.
+        let is_known_in_place = item.entry.kind == EntryKind::File && self.was_found_in_repository(&item);
+        if is_known_in_place && self.file_restorer.link_group(&item.entry).is_none() {
             let accepted = self.file_restorer.accept_existing(&item).await;
             self.record_outcome(item, accepted)?;
             // Count the files that have become durable meanwhile. This waits only if the batch being synced is full.
@@ -417,19 +424,22 @@ impl<'a> RestoreDriver<'a> {
     fn record_outcome(
         &mut self,
         item: RestoreItem,
-        result: Result<PrepareOutcome, FileError>,
+        result: Result<CreationOutcome, FileError>,
     ) -> Result<(), FileError> {
         match result {
-            Ok(PrepareOutcome::LocalFileKept) => {
+            Ok(CreationOutcome::LocalFileKept) => {
                 if let Some(occupied_keys) = self.occupied_keys {
                     occupied_keys.lock().insert(Bytes::copy_from_slice(&item.key));
                 }
             }
-            Ok(PrepareOutcome::Done | PrepareOutcome::NeedsContent) => {}
-            Err(FileError::Session(error)) if needs_offline_nodes(&error) => match self.deferred.waiting.len() {
-                ..MAX_WAITING_FILES => self.deferred.waiting.push((item, error)),
-                _ => self.deferred.overflow_count += 1,
-            },
+            Ok(CreationOutcome::Done | CreationOutcome::NeedsContent) => {}
+            Err(FileError::Session(error)) if needs_offline_nodes(&error) => {
+                if self.deferred.waiting.len() < MAX_WAITING_FILES {
+                    self.deferred.waiting.push((item, error));
+                } else {
+                    self.deferred.overflow_count += 1;
+                }
+            }
             Err(error) => self.leave_out(&item.key, error)?,
         }
         Ok(())
@@ -477,12 +487,11 @@ impl<'a> RestoreDriver<'a> {
     ) -> Result<ResolvedPath, FileError> {
         let FileInTheWay { key: folder_key, local_path: file } = blocking_file;
         let existing = file.symlink_metadata().map_err(write_error(&file))?;
-        // The file is moved aside unless the vault has its contents. The check records its result in the replace
-        // policy, where `displace_if_needed` finds it.
+        // The file is moved aside unless the vault has its contents.
         let file_key = folder_key.slice(..folder_key.len() - 1);
-        self.file_restorer.check_may_overwrite(&file_key, &file, &existing).await;
+        self.file_restorer.allow_overwrite_if_stored(&file_key, &file, &existing).await;
         let moved_to = self.file_restorer.replace_policy().displace_if_needed(&file).map_err(write_error(&file))?;
-        // A dry run only pretends to move the file.
+        // If the file was not moved, the second `resolve` deletes it. A dry run only pretends to move it.
         let is_still_there = moved_to.is_none() || self.options.dry_run;
         if is_still_there {
             self.target.allow_removing(file.clone());

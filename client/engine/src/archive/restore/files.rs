@@ -8,12 +8,13 @@
 //!    syncs and renames files in batches.
 //! 3. `collect_finished` counts the files that the `Renamer` has finished.
 //!
-//! The `ReplacePolicy` decides what happens to a different local file. By default (`Safely`) it is overwritten if the
-//! vault has its contents, and is otherwise *moved aside* into a dated folder. `All` overwrites any file, and `Only`
-//! replaces just the files that a recovery lists, or none with the option `keep`.
+//! The `ReplacePolicy` decides what happens to a local file that differs from the entry:
 //!
-//! A *gift* is a file or folder that another member has shared. A *placeholder* is a local file whose content is only
-//! in a cloud service.
+//! | policy | used | the local file is |
+//! |---|---|---|
+//! | `Safely` | by default | overwritten if the vault has its contents, and otherwise *moved aside* into a dated folder |
+//! | `All` | with the option `overwrite` | overwritten |
+//! | `Only` | with the option `keep` | kept, unless the recovery of a lost computer has listed it |
 
 mod comparison;
 mod download;
@@ -46,14 +47,14 @@ use crate::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 /// Files up to this many bytes are always downloaded whole. Larger ones reuse chunks of a local or partial version.
 pub(super) const SMALL_FILE_LIMIT: u64 = 16 << 20;
 
-/// The result of `create_unless_download_needed`, and of the functions that build on it.
+/// How far the creation of an entry has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PrepareOutcome {
-    /// The entry exists now, and needs nothing more.
+pub(super) enum CreationOutcome {
+    /// The entry exists now, or the `Renamer` has it. The caller need do nothing more.
     Done,
     /// A different local file is at its path, and is kept.
     LocalFileKept,
-    /// It is a file whose bytes have to be written.
+    /// It is a regular file, and the caller must download it.
     NeedsContent,
 }
 
@@ -67,8 +68,8 @@ enum LocalContent {
 /// The file system's number and the inode, which all hard links to one file share.
 type HardLinkId = (u64, u64);
 
-/// A file that the `Renamer` could not give its final name, with the error or with `PrepareOutcome::LocalFileKept`.
-type UnfinishedFile = (RestoreItem, Result<PrepareOutcome, FileError>);
+/// A file that the `Renamer` could not give its final name, with the error or with `CreationOutcome::LocalFileKept`.
+type UnfinishedFile = (RestoreItem, Result<CreationOutcome, FileError>);
 
 /// Creates the non-folder entries of one restore.
 pub(super) struct FileRestorer<'a> {
@@ -81,7 +82,7 @@ pub(super) struct FileRestorer<'a> {
     /// The downloaded beginnings of large files whose remainder this restore could not read, by target path. A retry
     /// reuses them.
     failed_downloads: HashMap<PathBuf, fs::File>,
-    /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
+    /// Bytes that were reported as progress, but whose download then failed.
     overcounted_bytes: u64,
     /// The temporary files that earlier, interrupted restores have left on the disk.
     leftovers: StaleTempFiles,
@@ -89,8 +90,9 @@ pub(super) struct FileRestorer<'a> {
     /// Checks whether the vault has the contents of a local file, which may then be overwritten.
     versions: StoredVersions<'a>,
     /// At least one replaced local file is moved aside, and so still takes disk space.
-    pub(super) is_keeping_both: bool,
-    /// The journal of finished files. It is `None` in a dry run, and when restoring a single small file.
+    pub(super) is_keeping_replaced_files: bool,
+    /// Records the finished files, so that an interrupted restore can resume. It is `None` in a dry run, and when
+    /// restoring a single small file.
     pub(super) journal: Option<RestoreJournal>,
 }
 
@@ -114,7 +116,7 @@ impl<'a> FileRestorer<'a> {
             leftovers: StaleTempFiles::default(),
             renamer: Renamer::new(policy),
             versions,
-            is_keeping_both: false,
+            is_keeping_replaced_files: false,
             journal,
         }
     }
@@ -124,7 +126,7 @@ impl<'a> FileRestorer<'a> {
         self.renamer = Renamer::new(ReplacePolicy::Only(replaceable));
     }
 
-    /// Reports progress.
+    /// Reports progress. Progress cannot go backwards, so any `overcounted_bytes` are deducted from these `bytes`.
     fn report_progress(&mut self, bytes: u64) {
         self.reporter.report(Event::Advanced(bytes.saturating_sub(self.overcounted_bytes)));
         self.overcounted_bytes = self.overcounted_bytes.saturating_sub(bytes);
@@ -134,12 +136,12 @@ impl<'a> FileRestorer<'a> {
         &self.renamer.policy
     }
 
-    /// Checks whether the vault has the contents of a local file that is about to be replaced, and records that in the
-    /// replace policy. The file may then be overwritten, unless it changes again. `existing` is the file's metadata
-    /// from before the check.
+    /// Looks for the contents of a local file in the vault. If they are there, this adds the file to the replace
+    /// policy's list of files that may be overwritten. That permission lapses if the file changes again, so `existing`
+    /// must be the file's metadata from before this call.
     ///
     /// Returns whether the file may be overwritten. If not, it must be moved aside.
-    pub(super) async fn check_may_overwrite(
+    pub(super) async fn allow_overwrite_if_stored(
         &mut self,
         key: &Bytes,
         local_path: &Path,
@@ -150,13 +152,13 @@ impl<'a> FileRestorer<'a> {
         if !existing.is_file() {
             return true;
         }
-        // Reading a cloud's placeholder would download it.
+        // A placeholder's content is only in a cloud service. Comparing it would download it.
         let is_stored = !existing.is_placeholder()
             && Box::pin(self.versions.have_contents_of(key, local_path, existing.len())).await;
         if is_stored {
             stored.add(local_path, existing);
         }
-        self.is_keeping_both |= !is_stored;
+        self.is_keeping_replaced_files |= !is_stored;
         is_stored
     }
 
@@ -202,7 +204,7 @@ impl<'a> FileRestorer<'a> {
         is_deleted
     }
 
-    /// Returns the file system number and the inode that all hard links to a file share, if it has any.
+    /// Returns the id that all hard links to a file share, or `None` if the file has only one name.
     pub(super) fn link_group(&self, entry: &Entry) -> Option<HardLinkId> {
         let attributes = self.attributes(entry).ok()?;
         Some((attributes.hard_link_file_system?, attributes.inode))
@@ -221,8 +223,8 @@ impl<'a> FileRestorer<'a> {
         self.renamer.is_idle()
     }
 
-    /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
-    /// Call it after each file.
+    /// Takes the `Renamer`'s results, and counts the files that are now durable. Returns only the other files: those
+    /// that failed, or whose path has a local file that is kept. Call it after each file.
     pub(super) async fn collect_finished(&mut self, wait_for: WaitFor) -> Result<Vec<UnfinishedFile>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
         let mut unfinished = Vec::new();
@@ -231,7 +233,7 @@ impl<'a> FileRestorer<'a> {
                 Err(error) => unfinished.push((item, Err(error))),
                 Ok(RenameOutcome::LocalFileKept) => {
                     self.stats.kept += 1;
-                    unfinished.push((item, Ok(PrepareOutcome::LocalFileKept)));
+                    unfinished.push((item, Ok(CreationOutcome::LocalFileKept)));
                 }
                 Ok(outcome) => self.count_renamed(item, &outcome),
             }
@@ -258,29 +260,32 @@ impl<'a> FileRestorer<'a> {
         }
     }
 
+    /// Returns whether the journal records this file as restored, and the file has not changed since.
     fn was_finished(&self, entry: &Entry, local_path: &Path) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.has(entry, local_path))
     }
 
     /// Creates a non-folder entry, and waits until it is durable. No other file may be waiting to be renamed.
-    pub(super) async fn create_and_wait(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        let mut prepared = self.create_unless_download_needed(item).await?;
-        if prepared == PrepareOutcome::NeedsContent {
+    pub(super) async fn create_and_wait(&mut self, item: &RestoreItem) -> Result<CreationOutcome, FileError> {
+        let mut outcome = self.create_unless_download_needed(item).await?;
+        if outcome == CreationOutcome::NeedsContent {
             self.download_and_queue(item, None).await?;
-            prepared = PrepareOutcome::Done;
+            outcome = CreationOutcome::Done;
         }
+        // This entry is the `Renamer`'s only file, so any unfinished file is this one.
         match self.collect_finished(WaitFor::AllFiles).await?.pop() {
             Some((_, failed_or_kept)) => failed_or_kept,
-            None => Ok(prepared),
+            None => Ok(outcome),
         }
     }
 
-    /// Creates a non-folder entry, except that it downloads no file content.
+    /// Creates a non-folder entry, or accepts a matching local one. For a regular file that must be downloaded, this
+    /// writes nothing and returns `NeedsContent`.
     pub(super) async fn create_unless_download_needed(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
-    ) -> Result<PrepareOutcome, FileError> {
-        let Some(existing) = self.clear_path(local_path)? else {
+    ) -> Result<CreationOutcome, FileError> {
+        let Some(existing) = self.remove_empty_folder_and_stat(local_path)? else {
             return self.link_or_create(item, LocalContent::Missing).await;
         };
         if self.matches_entry(entry, local_path).await? {
@@ -288,26 +293,36 @@ impl<'a> FileRestorer<'a> {
         }
         if !self.replace_policy().allows(local_path) {
             self.count_kept(entry);
-            return Ok(PrepareOutcome::LocalFileKept);
+            return Ok(CreationOutcome::LocalFileKept);
         }
+        self.replace_local_file(item, &existing).await
+    }
 
-        // The result is recorded in the replace policy, which later decides whether to move the file aside.
-        self.check_may_overwrite(&item.key, local_path, &existing).await;
-        // A regular file displaces the local one later, when it is renamed.
+    /// Creates an entry in place of a different local file, whose metadata is `existing`.
+    ///
+    /// For a file that must be downloaded, this only prepares the replacement and returns `NeedsContent`. The `Renamer`
+    /// moves the local file aside later, once the download is complete.
+    async fn replace_local_file(
+        &mut self,
+        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+        existing: &fs::Metadata,
+    ) -> Result<CreationOutcome, FileError> {
+        self.allow_overwrite_if_stored(&item.key, local_path, existing).await;
         let mut moved_to = None;
-        if self.is_created_directly(entry) {
+        if self.is_created_without_download(entry) {
             moved_to = self.replace_policy().displace_if_needed(local_path).map_err(write_error(local_path))?;
         }
-        let prepared = self.link_or_create(item, LocalContent::Missing).await?;
-        if prepared == PrepareOutcome::Done || moved_to.is_some() {
+        let outcome = self.link_or_create(item, LocalContent::Missing).await?;
+        let is_local_file_gone = outcome == CreationOutcome::Done || moved_to.is_some();
+        if is_local_file_gone {
             self.count_replaced(local_path, moved_to.as_deref());
         }
-        Ok(prepared)
+        Ok(outcome)
     }
 
     /// Removes an empty folder at `local_path`, and fails if something is there that must not be replaced. Returns the
     /// metadata of the file that is still there, if any.
-    fn clear_path(&self, local_path: &Path) -> Result<Option<fs::Metadata>, FileError> {
+    fn remove_empty_folder_and_stat(&self, local_path: &Path) -> Result<Option<fs::Metadata>, FileError> {
         let Ok(existing) = fs::symlink_metadata(local_path) else { return Ok(None) };
         if existing.is_dir() {
             // The option `keep` forbids replacing anything.
@@ -320,7 +335,8 @@ impl<'a> FileRestorer<'a> {
             }
             return Ok(None);
         }
-        if !self.options.preserve_all && !existing.is_file() && !existing.is_symlink() {
+        let is_special_file = !existing.is_file() && !existing.is_symlink();
+        if is_special_file && !self.options.preserve_all {
             let problem = "is a device or a pipe and was not replaced: choose another target";
             return Err(FileError::InTheWay(local_path.into(), problem));
         }
@@ -328,12 +344,12 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Finishes an entry whose content the caller has already found on the disk.
-    pub(super) async fn accept_existing(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+    pub(super) async fn accept_existing(&mut self, item: &RestoreItem) -> Result<CreationOutcome, FileError> {
         self.link_or_create(item, LocalContent::Present).await
     }
 
-    /// Returns whether `link_or_create` creates this entry immediately, without a temporary file.
-    fn is_created_directly(&self, entry: &Entry) -> bool {
+    /// Returns whether `link_or_create` creates this entry at once, without a download. A dry run pretends to.
+    fn is_created_without_download(&self, entry: &Entry) -> bool {
         match entry.kind {
             EntryKind::File => self.options.dry_run || self.restored_hard_link(entry).is_some(),
             EntryKind::Symlink => true,
@@ -347,70 +363,69 @@ impl<'a> FileRestorer<'a> {
     /// Returns the path at which another hard link to this file has been restored.
     fn restored_hard_link(&self, entry: &Entry) -> Option<&Path> {
         let (link_path, first_entry) = self.first_link_paths.get(&self.link_group(entry)?)?;
-        (first_entry.identity() == entry.identity()).then_some(link_path)
+        let has_same_content = first_entry.identity() == entry.identity();
+        has_same_content.then_some(link_path)
     }
 
-    /// Creates an entry, as a hard link if another of its names exists. If its `content` is already there, this only
-    /// finishes it. For a regular file that must be downloaded, it only returns `NeedsContent`.
+    /// Brings an entry into place: as a hard link if another of its names has been restored, and otherwise on its own.
+    /// `content` says whether the local path already has the entry's content.
     async fn link_or_create(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
         content: LocalContent,
-    ) -> Result<PrepareOutcome, FileError> {
-        let has_content = content == LocalContent::Present;
+    ) -> Result<CreationOutcome, FileError> {
         if self.options.dry_run {
-            if has_content {
+            if content == LocalContent::Present {
                 self.stats.already_in_place += 1;
             } else {
                 self.stats.files += 1;
                 self.stats.bytes += entry.size;
             }
-            return Ok(PrepareOutcome::Done);
+            return Ok(CreationOutcome::Done);
         }
 
         // Fail now if the entry's attributes cannot be decoded.
         self.attributes(entry)?;
-        let group = self.link_group(entry);
-        if let Some(link_path) = self.restored_hard_link(entry) {
-            let was_linked = has_content && is_same_file(link_path, local_path);
-            // If the file system has no hard links, this falls through and restores a copy.
-            if was_linked || replace_with_hard_link(link_path, local_path).is_ok() {
-                if was_linked {
-                    self.stats.already_in_place += 1;
-                } else {
-                    self.stats.files += 1;
-                }
-                self.report_progress(entry.size);
-                return Ok(PrepareOutcome::Done);
-            }
+        if self.try_restore_as_hard_link(entry, local_path, content) {
+            return Ok(CreationOutcome::Done);
         }
 
-        if entry.kind == EntryKind::File && !has_content {
-            return Ok(PrepareOutcome::NeedsContent);
-        }
-        self.create_without_hard_link(item, content).await?;
-        if let Some(group) = group {
-            self.first_link_paths.insert(group, (local_path.clone(), entry.clone()));
-        }
-        Ok(PrepareOutcome::Done)
-    }
-
-    /// Creates a symbolic link or a special file. If the entry's `content` is already there, this only sets its
-    /// metadata.
-    async fn create_without_hard_link(
-        &mut self,
-        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
-        content: LocalContent,
-    ) -> Result<(), FileError> {
-        match entry.kind {
-            EntryKind::File => self.sync_existing_file(item),
-            _ if content == LocalContent::Present => {
+        match (entry.kind, content) {
+            (EntryKind::File, LocalContent::Missing) => return Ok(CreationOutcome::NeedsContent),
+            (EntryKind::File, LocalContent::Present) => self.sync_existing_file(item)?,
+            (_, LocalContent::Missing) => self.create_symlink_or_special(entry, local_path).await?,
+            (_, LocalContent::Present) => {
                 self.stats.already_in_place += 1;
                 if self.options.preserve_all {
                     self.set_metadata(local_path, entry);
                 }
-                Ok(())
             }
+        }
+        if let Some(group) = self.link_group(entry) {
+            self.first_link_paths.insert(group, (local_path.clone(), entry.clone()));
+        }
+        Ok(CreationOutcome::Done)
+    }
+
+    /// Makes `local_path` a hard link to another name of the same file, and counts it. Returns false if no other name
+    /// has been restored, or if linking fails, as on a file system without hard links.
+    fn try_restore_as_hard_link(&mut self, entry: &Entry, local_path: &Path, content: LocalContent) -> bool {
+        let Some(link_path) = self.restored_hard_link(entry) else { return false };
+        let is_already_linked = content == LocalContent::Present && is_same_file(link_path, local_path);
+        if is_already_linked {
+            self.stats.already_in_place += 1;
+        } else if replace_with_hard_link(link_path, local_path).is_ok() {
+            self.stats.files += 1;
+        } else {
+            return false;
+        }
+        self.report_progress(entry.size);
+        true
+    }
+
+    /// Creates a symbolic link or, with the option `preserve_all`, a special file. Fails for any other entry.
+    async fn create_symlink_or_special(&mut self, entry: &Entry, local_path: &Path) -> Result<(), FileError> {
+        match entry.kind {
             EntryKind::Symlink => self.create_symlink(entry, local_path).await,
             EntryKind::Fifo | EntryKind::Socket | EntryKind::CharDevice | EntryKind::BlockDevice
                 if self.options.preserve_all =>
@@ -424,21 +439,24 @@ impl<'a> FileRestorer<'a> {
         }
     }
 
-    /// Finishes a file whose content is already there. It is synced, because whoever wrote it may not have done that.
+    /// Sets the metadata of a file whose content is already there, and queues the file for a sync. Whoever wrote it
+    /// may not have synced it.
     fn sync_existing_file(
         &mut self,
         item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<(), FileError> {
         self.report_progress(entry.size);
-        // A gift was matched only by size and time, so the file may be the user's own, and is left untouched.
-        if !self.was_finished(entry, local_path) && !self.reader.is_of_gift() {
-            // Opening a cloud's placeholder would download it.
-            let is_here = fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_placeholder());
-            let file = is_here.then(|| open_to_sync(local_path));
+        // A file that another member has shared (a gift) is matched only by its size and time. The local file may be
+        // the user's own, so it must not be touched.
+        let is_left_untouched = self.was_finished(entry, local_path) || self.reader.is_of_gift();
+        if !is_left_untouched {
+            // A placeholder's content is only in a cloud service. Opening it would download it.
+            let may_open = fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_placeholder());
+            let file = may_open.then(|| open_to_sync(local_path));
             self.set_metadata(local_path, entry);
             // A file that cannot be opened is not recorded as finished, so the next run compares it again.
             if let Some(Ok(file)) = file {
-                // Without a temporary name, the renaming thread only syncs the file.
+                // Without a temporary name, the `Renamer` only syncs the file. `collect_finished` then counts it.
                 let temporary_name = None;
                 return self.renamer.add(item.clone(), file, temporary_name).map_err(write_error(local_path));
             }

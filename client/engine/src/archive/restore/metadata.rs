@@ -40,7 +40,8 @@ impl MetadataErrors {
             self.record("times", final_path, set_mtime(path, ns));
         }
         // Without an owner, mode 0 means that none was recorded.
-        if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != EntryKind::Symlink {
+        let has_mode = attributes.owner.is_some() || entry.mode != 0;
+        if has_mode && entry.kind != EntryKind::Symlink {
             self.record("permissions", final_path, set_mode(path, entry.mode & mask));
         }
         if let Some(flags) = Attributes::flags(entry) {

@@ -97,8 +97,8 @@ impl FetchQueue {
             stream: None,
             streamed_count: 0,
             bytes_left: 0,
-            stripe: None,
-            failed_stripe: None,
+            current_rank: None,
+            failed_rank: None,
         }
     }
 
@@ -162,6 +162,7 @@ impl StripeChains {
         let mut ranks = vec![None; self.successors.len()];
         let mut rank = 0;
         for start in 0..ranks.len() {
+            // Follow the chain of successors, until it ends or reaches a stripe that has a rank.
             let mut next = Some(start);
             while let Some(stripe) = next.filter(|stripe| ranks[*stripe].is_none()) {
                 ranks[stripe] = Some(rank);
@@ -183,19 +184,20 @@ pub(super) struct OrderedFiles {
     /// The bytes of the current file that are still in the stream.
     bytes_left: u64,
     /// The rank of the current file's stripe.
-    stripe: Option<usize>,
+    current_rank: Option<usize>,
     /// The rank of the last stripe at which the stream failed.
-    failed_stripe: Option<usize>,
+    failed_rank: Option<usize>,
 }
 
 impl OrderedFiles {
     /// Returns the next file. Its bytes come from `next_bytes`.
     pub(super) async fn next_file(&mut self) -> Option<RestoreItem> {
         self.skip_rest_of_file().await;
-        self.stripe = self.items.front()?.position.map(|position| position.stripe_rank);
-        // Start an empty stream if there is none. The other files of a stripe at which the stream has failed get no
-        // stream. The caller then fetches them separately, so that each gets its own error.
-        if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed_stripe {
+        self.current_rank = self.items.front()?.position.map(|position| position.stripe_rank);
+        // After a failure, the stream restarts only at the next stripe. The caller fetches the remaining files of the
+        // failed stripe separately, so that each gets its own error.
+        let may_stream = self.current_rank.is_some() && self.current_rank != self.failed_rank;
+        if self.stream.is_none() && may_stream {
             self.stream = Some(self.reader.stream_all([]));
             self.streamed_count = 0;
         }
@@ -237,7 +239,7 @@ impl OrderedFiles {
         let bytes = stream.next_bytes_of_file(&mut self.bytes_left).await.ok();
         if bytes.is_none() {
             self.stream = None;
-            self.failed_stripe = self.stripe;
+            self.failed_rank = self.current_rank;
         }
         bytes
     }

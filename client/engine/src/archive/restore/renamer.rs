@@ -132,6 +132,7 @@ fn rename_all(files: Vec<(RestoreItem, Option<TempName>)>, policy: &ReplacePolic
         };
         outcomes.push((item, outcome));
     }
+    // Overwrite the preserved files, once their new names are durable.
     for PendingReplacement { item, temp_name, displacer, moved_to } in replacements {
         let outcome = moved_to.and_then(|moved_to| {
             displacer.sync()?;
@@ -162,7 +163,7 @@ fn replace(
 ) -> io::Result<RenameOutcome> {
     let moved_to = match preserved {
         Some(link) if is_same_file(local_path, &link) => Some(link),
-        // An editor may have saved a new file under this name meanwhile.
+        // Any file at this path is not preserved yet. An editor may have saved a new one meanwhile.
         preserved => policy.displace_if_needed(local_path)?.or(preserved),
     };
     temp_name.rename(local_path)?;
@@ -272,6 +273,7 @@ impl Renamer {
             self.open_batch.change(|batch| batch.is_urgent = !batch.files.is_empty());
         }
         let mut outcomes = Vec::new();
+        // Take all results that are ready. Wait for more while files are outstanding, or the open batch is full.
         while !worker.results.is_empty()
             || (waits_for_all && outcomes.len() < self.pending_count)
             || self.open_batch.batch.lock().is_full()

@@ -85,7 +85,8 @@ fn leading_run(bytes: &[u8], offset: u64) -> (usize, bool) {
     if is_zeros(bytes) {
         return (bytes.len(), true);
     }
-    let (first, rest) = bytes.split_at(bytes.len().min(MIN_HOLE_LEN - (offset % MIN_HOLE_LEN as u64) as usize));
+    let len_to_block_end = MIN_HOLE_LEN - (offset % MIN_HOLE_LEN as u64) as usize;
+    let (first, rest) = bytes.split_at(bytes.len().min(len_to_block_end));
     let is_hole = is_zeros(first);
     let alike = rest.chunks(MIN_HOLE_LEN).take_while(|block| is_zeros(block) == is_hole);
     (first.len() + alike.map(<[u8]>::len).sum::<usize>(), is_hole)

@@ -5,6 +5,8 @@
 //! each folder is examined once. No path leads through a link, and no two keys get the same path. The folders of this
 //! computer's vaults and nodes, which hold its secret keys, are never overwritten.
 //!
+//! A restore calls `begin`, then `resolve` for each key, and at the end `finish`, which sets the folders' metadata.
+//!
 //! The *root* is the folder of the snapshot that becomes the target. *Markers* are the files that identify a vault's or
 //! a node's folder.
 
@@ -229,6 +231,7 @@ impl TargetTree {
         if name.len() > NAME_LIMIT && folder.local_path.join(&name).symlink_metadata().is_err_and(is_too_long) {
             name = shortened(&name);
         }
+        // Number the name while the file system treats it as equal to an earlier one, such as `A.jpg` and `a.jpg`.
         loop {
             let similar_names = folder.names.entry(folded(&name)).or_default();
             let is_taken = !similar_names.is_empty()
@@ -357,12 +360,13 @@ impl TargetTree {
         syncer.sync_with_ancestors(&self.root.local_path).map_err(write_error(&self.root.local_path))
     }
 
-    /// Removes and returns the next folder that the restore has written into, children before parents.
+    /// Removes and returns the next folder that the restore has written into, children before parents. It skips a
+    /// folder whose path now leads through a link.
     fn pop_innermost(&mut self) -> Option<(PathBuf, PendingFolder)> {
         loop {
             let (_, mut folder) = self.folders.pop_last()?;
-            if let Some(local_path) =
-                folder.local_path.take().filter(|local_path| self.check_folder(local_path).is_ok())
+            if let Some(local_path) = folder.local_path.take()
+                && self.check_folder(&local_path).is_ok()
             {
                 return Some((local_path, folder));
             }
@@ -396,7 +400,9 @@ impl PendingFolder {
 
     /// Sets the metadata of an ancestor that this restore has created. Errors are ignored, as it was not selected.
     fn set_metadata_if_created(&self, local_path: &Path, preserve_all: bool) {
-        if let Some(entry) = self.entry.as_ref().filter(|_| self.was_created) {
+        if self.was_created
+            && let Some(entry) = &self.entry
+        {
             MetadataErrors::default().set_metadata(local_path, local_path, entry, preserve_all);
         }
     }

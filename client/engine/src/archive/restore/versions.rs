@@ -63,6 +63,7 @@ impl<'a> StoredVersions<'a> {
                 if version.kind != EntryKind::File || version.size != size {
                     continue;
                 }
+                // Many snapshots have the same version, which is compared only once.
                 if !compared.insert(version.content_id(reader.keys())) {
                     continue;
                 }

@@ -1,10 +1,14 @@
 //! Decides what a backup does with one local path: skip it, keep its entry, reuse stored content, or read it.
 //!
+//! [`process_path`] takes three steps:
+//!
+//! 1. `screen_location` and `screen_file` skip the paths that must not be read.
+//! 2. `plan_entry` finds out whether the vault already has the content.
+//! 3. `store_path` carries the plan out.
+//!
 //! The new snapshot is a *draft* that starts as a copy of the *parent*, the last snapshot of the same paths. So a path
-//! that is skipped keeps its `old_entry`, which is its entry in the parent. A *related* snapshot is one of other,
-//! overlapping paths. A *key* is a path as a snapshot's tree stores it. An entry's *provenance* says which disk it came
-//! from, and whether the file may be damaged. A path that cannot be stored is recorded as a *gap*, and is reported
-//! unless the user has accepted that gap.
+//! that is skipped keeps its `old_entry`, which is its entry in the parent. A *key* is a path as a snapshot's tree
+//! stores it.
 
 use std::io;
 
@@ -55,7 +59,7 @@ enum EntryPlan {
 /// The decision about one path.
 struct PathPlan {
     entry: EntryPlan,
-    /// The path's metadata equals that of its old entry, whatever else requires a new entry.
+    /// The path's metadata equals that of its old entry. It may still get a new entry, such as for the setup record.
     has_same_metadata: bool,
 }
 
@@ -135,7 +139,7 @@ async fn screen_location(
     let is_in_parent = old_entry.is_some();
     let may_be_unmounted =
         is_folder && !local.is_mount_point && pass.related.had_mounted_files(&path.key, is_in_parent).await;
-    // A related snapshot had a disk here, and the walk saw none. Confirm that with the system.
+    // A snapshot of other, overlapping paths had a disk here, and the walk saw none. Confirm that with the system.
     if may_be_unmounted && !is_mount_point(&local.path) {
         parent.mark_disk_absent(local.path.clone());
     }
@@ -192,23 +196,25 @@ async fn plan_entry(
     parent_reader: &Reader,
     path: &mut PathToStore,
 ) -> Option<PathPlan> {
-    // This may compare the file with its stored version. The result of a comparison overrides the metadata, except
-    // that a confirmed content needs no new entry if the old one can stay.
+    // This call may compare the file's bytes with its stored version.
     let content_source =
         pass.choose_content_source(writer, parent_reader, &mut path.local, path.old_entry.as_ref()).await;
     let has_same_metadata = path.old_entry.as_ref().is_some_and(|entry| pass.is_entry_current(entry, &path.local));
     let can_keep_old = has_same_metadata && has_same_setup_and_provenance(path);
     let by_metadata = if can_keep_old { EntryPlan::KeepOld } else { plan_new_entry(pass, path).await };
+    // The result of a comparison overrides the plan by metadata.
     let plan = match content_source {
-        ContentSource::Stored(entry) if !can_keep_old => EntryPlan::ReuseContent(entry),
-        ContentSource::Stored(_) | ContentSource::ByMetadata => by_metadata,
+        ContentSource::ByMetadata => by_metadata,
+        ContentSource::Stored(_) if can_keep_old => EntryPlan::KeepOld,
+        ContentSource::Stored(entry) => EntryPlan::ReuseContent(entry),
         ContentSource::Disk => EntryPlan::FromDisk,
         ContentSource::IntactVersion => return None,
     };
     Some(PathPlan { entry: reread_if_lost(pass, writer, path, plan).await, has_same_metadata })
 }
 
-/// Returns whether the old entry already has the setup record and the provenance that a new entry would get.
+/// Returns whether the old entry already has the setup record and the provenance that a new entry would get. The
+/// *provenance* says which disk a path came from, and whether the file may be damaged.
 fn has_same_setup_and_provenance(path: &PathToStore) -> bool {
     let Some(old_entry) = &path.old_entry else { return false };
     let has_same_setup =
@@ -246,7 +252,8 @@ async fn reread_if_lost(
     plan
 }
 
-/// Carries out the plan, unless the path is a changed database, contains a secret, or does not fit into the vault.
+/// Carries out the plan, with three exceptions. A changed SQLite database is stored with its journals instead. A file
+/// that contains one of the vault's secrets is withheld. A file that does not fit into the vault becomes a gap.
 async fn store_path(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
@@ -332,7 +339,8 @@ fn queue_without_reading(pass: &mut BackupPass<'_>, path: PathToStore, plan: Pat
 
 /// Records a gap for a path that cannot be read. If it was merely deleted after the walk found it, it is removed.
 fn record_read_error(pass: &mut BackupPass<'_>, path: PathToStore, error: io::Error) {
-    if !pass.deletion_check.was_deleted(&path.local.path, path.local.origin, &error) {
+    let was_deleted = pass.deletion_check.was_deleted(&path.local.path, path.local.origin, &error);
+    if !was_deleted {
         pass.recorder.record_unreadable(&path.local, error, path.old_entry.as_ref());
     } else if path.old_entry.is_some() {
         pass.remove_deleted(vec![path.key]);

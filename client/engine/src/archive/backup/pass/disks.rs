@@ -67,11 +67,11 @@ struct FileCensus {
 }
 
 impl FileCensus {
-    /// Counts the files below `folder`, and stops once `enough` of them have matched in size.
-    async fn count(reader: &Reader, folder: &[u8], enough: u64) -> Result<Self, SessionError> {
+    /// Counts the files below `folder`, and stops once `max_matches` of them have matched in size.
+    async fn count(reader: &Reader, folder: &[u8], max_matches: u64) -> Result<Self, SessionError> {
         let mut census = Self::default();
         let mut scan = reader.scan(Bytes::copy_from_slice(folder));
-        while census.with_same_size < enough
+        while census.with_same_size < max_matches
             && let Some((key, entry)) = scan.next().await?
         {
             tokio::task::consume_budget().await;
@@ -100,8 +100,9 @@ impl FileCensus {
     }
 
     /// Returns the gap for a disk if no identity was recorded, or `None` if its files suggest that it is the same one.
-    /// Here the files are the only evidence, so far more of them must be missing. A disk with very few stored files
-    /// is never judged different: it may hold a dump that has a new name each day.
+    ///
+    /// The files are the only evidence here, so the disk counts as replaced only if over three quarters of them are
+    /// missing. A disk with very few stored files never does: it may hold a dump that has a new name each day.
     fn gap_without_identity(&self) -> Option<GapKind> {
         let is_proven_same = self.with_same_size >= MATCHES_FOR_PROOF;
         let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_DIVISOR * self.with_same_name < self.stored;
@@ -188,10 +189,11 @@ pub(super) async fn check_disk_identity(
     };
     let Some(gap_kind) = gap_kind else { return Ok(DiskAction::Read) };
 
-    // The files that a clone lacks can be kept only if the draft already has them, that is, if the parent has this
-    // folder. Otherwise this backup skips the clone, and copies the old disk's entries from the related snapshot. The
+    // A clone is read only if the parent has this folder, because the files that the clone lacks are kept from the
+    // parent. Otherwise this backup skips the clone, and copies the old disk's entries from the other snapshot. The
     // next backup then finds them in its parent, and reads the clone.
-    let action = if gap_kind == GapKind::Cloned && old_entry.is_some() {
+    let is_in_parent = old_entry.is_some();
+    let action = if gap_kind == GapKind::Cloned && is_in_parent {
         // Keep the old identity, so that the next backup detects the clone again.
         folder.provenance.disk = old_identity;
         record_clone(pass, parent, folder);

@@ -36,7 +36,7 @@ pub(in crate::archive::backup) async fn count_changes(
         }
     }
     pass.recorder.stats.gone += parent.advance_to(None).await?.deleted_keys.len() as u64;
-    pass.report_absent_disks(&mut parent);
+    pass.record_new_absent_disks(&mut parent);
     pass.report_walk(&walk);
     // Gaps are part of a snapshot, and a dry run makes none.
     pass.recorder.stats.gaps = Gaps::default();

@@ -191,9 +191,8 @@ impl<'a> GapRecorder<'a> {
         for server in walk.database_servers.iter().filter(|server| server.has_run(now_ms)) {
             self.record_path_gap(GapKind::Database, &server.path);
         }
-        // `--erase` on another computer has removed files from the parent, and has recorded that as gaps. The user
-        // has asked for that removal, so there is nothing to accept, but may not have seen the gaps on this computer
-        // yet. So keep them as remarks.
+        // These gaps mark the files that `--erase` on another computer has removed from the parent. The user asked for
+        // that, so they need no decision. They stay as remarks, so that this computer shows them once.
         for erased in self.parent_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
@@ -258,7 +257,7 @@ impl<'a> GapRecorder<'a> {
             return;
         }
         let kind = if is_locked { GapKind::Locked } else { GapKind::Unreadable };
-        if !self.queue_gap(kind, &file.path, Some(file.size())).is_unaccepted() {
+        if self.queue_gap(kind, &file.path, Some(file.size())) == GapStatus::Accepted {
             return;
         }
         let was_locked_in_last_backup = is_locked && old_entry.is_some() && self.skipped.record_locked(&file.path);

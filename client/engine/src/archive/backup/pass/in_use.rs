@@ -122,7 +122,8 @@ pub(super) async fn store_database(
     }
 
     for member in &group.members {
-        if current_metadata(&member.file).is_some() && !pass.try_reserve_space(&member.file, writer, parent).await? {
+        let exists = current_metadata(&member.file).is_some();
+        if exists && !pass.try_reserve_space(&member.file, writer, parent).await? {
             pass.recorder.record_no_space(file);
             return Ok(DatabaseOutcome::Handled);
         }
@@ -134,8 +135,10 @@ pub(super) async fn store_database(
     Ok(DatabaseOutcome::Handled)
 }
 
-/// Makes the walk skip the group's journals, and keeps those that belong to the new snapshot from counting as deleted.
-/// If the group will not be stored, it is unchanged, so each journal that the parent has is still current.
+/// Makes the walk skip the group's journals, and keeps their entries from counting as deleted:
+///
+/// - If the group will be stored, `store_group` sets or removes the entries of all its journals.
+/// - Otherwise the group is unchanged. The journals that the parent has stay, and count as unchanged.
 fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_store_group: bool) {
     for journal in group.journals() {
         let is_in_snapshot = will_store_group || journal.old_entry.is_some();
@@ -147,9 +150,11 @@ fn mark_journals_handled(pass: &mut BackupPass<'_>, group: &DatabaseGroup, will_
     }
 }
 
-/// Looks up the journals of a possible `database`, on the disk and in the parent. Returns `None` if the user has
-/// excluded a file that has a journal's name but is no journal. The caller then treats `database` as an ordinary file,
-/// so that the exclusion applies. A real journal is never excluded, because its database would be invalid without it.
+/// Looks up the journals of a possible `database`, on the disk and in the parent.
+///
+/// A real journal is included even if a pattern excludes it, because its database would be invalid without it. But an
+/// excluded file may have a journal's name and other contents. This then returns `None`, so that the caller treats
+/// `database` as an ordinary file, and the exclusion applies.
 async fn find_journals(
     pass: &mut BackupPass<'_>,
     writer: &mut Writer,
@@ -162,7 +167,8 @@ async fn find_journals(
     for suffix in JOURNAL_SUFFIXES {
         let mut journal = database.with_suffix(suffix);
         let is_excluded = pass.backup.source.filter.patterns.matches(&journal.key);
-        if is_excluded && !is_missing_or_empty(journal.read_path()) && !databases::is_journal(journal.read_path()) {
+        let may_be_journal = || is_missing_or_empty(journal.read_path()) || databases::is_journal(journal.read_path());
+        if is_excluded && !may_be_journal() {
             return Ok(None);
         }
         let old_entry = parent.get(&journal.key).await?;
@@ -171,12 +177,13 @@ async fn find_journals(
         if let Some(metadata) = metadata {
             journal.metadata = metadata;
         }
-        group.are_journals_stored &= match &old_entry {
+        let is_stored_as_it_is = match &old_entry {
             Some(entry) => {
                 exists && pass.is_entry_current(entry, &journal) && !dedup::needs_lost_data(writer, entry).await
             }
             None => !exists,
         };
+        group.are_journals_stored &= is_stored_as_it_is;
         group.has_journals |= exists || old_entry.is_some();
         group.members.push(GroupMember { file: journal, old_entry });
     }
@@ -251,6 +258,7 @@ async fn store_group(
         mark_changed_while_read(pass, main_file, &mut main_upload.entry);
     }
 
+    // Put the uploaded members into the draft, and remove those that no longer exist.
     for (GroupMember { file, old_entry }, upload) in members.into_iter().zip(uploads) {
         let key = Bytes::from(file.key);
         if let Some(upload) = upload {

@@ -1,10 +1,16 @@
 //! Detects exclusions that the user may not have intended, and records what the default exclusions have left out.
 //!
-//! A *gap* is a path that the snapshot should have but lacks. It is reported until the user *accepts* it. Two cases
-//! become gaps here: a folder that is *tagged* as a cache (by a `CACHEDIR.TAG` file) but contains the user's own files,
-//! and a new file at a path that is excluded because an earlier file there was erased with `--erase`. Weaker evidence
-//! causes only a *remark*: a gap that is accepted automatically, and shown once. The *parent* is the last snapshot of
-//! the same paths.
+//! Such an exclusion becomes a gap, which is reported until the user *accepts* it. A *remark* is a gap that is accepted
+//! automatically, and shown once. A folder is *tagged* as a cache if it has a `CACHEDIR.TAG` file.
+//!
+//! | excluded path | result |
+//! |---|---|
+//! | a tagged folder that was backed up before it got the tag | a gap; the stored files stay |
+//! | a tagged folder that looks like a user's project | a gap |
+//! | a tagged folder with photos or documents | a remark, in a scheduled backup |
+//! | a new file where an earlier one was erased with `--erase` | a gap |
+//!
+//! The *parent* is the last snapshot of the same paths.
 
 use std::path::Path;
 
@@ -164,9 +170,11 @@ impl BackupPass<'_> {
         }
         if looks_like_project(folder.read_path()) {
             self.recorder.record_path_gap(GapKind::Cache, &folder.path);
-        } else if self.backup.is_scheduled() && (had_remark || has_photo_or_document(folder.read_path(), SEARCH_DEPTH))
-        {
-            self.recorder.record_remark(GapKind::Cache, &folder.path);
+        } else if self.backup.is_scheduled() {
+            let may_have_user_files = had_remark || has_photo_or_document(folder.read_path(), SEARCH_DEPTH);
+            if may_have_user_files {
+                self.recorder.record_remark(GapKind::Cache, &folder.path);
+            }
         }
         Ok(TaggedFolder::Exclude)
     }
@@ -195,23 +203,26 @@ impl BackupPass<'_> {
         let last_scheduled = self.last_scheduled.as_ref().map(|backup| &backup.reader);
         let tag_key = [key, CACHE_TAG_FILE.as_bytes()].concat();
         for reader in [last_backup].into_iter().chain(last_scheduled) {
-            if reader.get(&tag_key).await?.is_none() && reader.size_below(key).await? > 0 {
+            let had_tag = reader.get(&tag_key).await?.is_some();
+            if !had_tag && reader.size_below(key).await? > 0 {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Records a gap for each path that is excluded because it was erased, but was created after it was erased. It may
-    /// be a new file, or the erased one as saved again by an editor. Only the user can know which.
+    /// Records a gap for each file or folder that has been created at an erased path. `--erase` has excluded that path
+    /// from backups. The file may be a new one, or the erased one as saved again by an editor. Only the user can know.
     pub(super) fn record_recreated_erased_paths(&mut self) {
         let source = self.backup.source;
         for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
             // `added_exclusions` has the local paths that `--erase` has excluded from future backups.
-            for path in
-                erased.added_exclusions.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root)))
-            {
+            for path in &erased.added_exclusions {
+                let is_in_this_backup = source.roots.iter().any(|root| path.starts_with(root));
+                if !is_in_this_backup {
+                    continue;
+                }
                 let Ok(metadata) = lstat(path) else { continue };
                 let key = key_of(path, metadata.is_dir());
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));

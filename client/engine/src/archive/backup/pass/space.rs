@@ -1,12 +1,16 @@
 //! Checks that a backup fits into the vault's quota and onto the nodes. If it does not, small files get priority.
 //!
-//! File sizes are only an upper bound, because of deduplication and compression. So if a backup seems too large, its
-//! files are chunked locally to *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates
-//! are cached in a local `JobJournal`, so a later attempt reads only the files that have changed. The *parent* is the
-//! last snapshot of the same paths.
+//! The backup calls `try_reserve_space` before it reads a file. The check gets more exact only as needed:
+//!
+//! 1. While the new files are small in total, nothing is checked.
+//! 2. A second walk adds up the sizes of all files that remain to be read. If they fit, the check is over.
+//! 3. Sizes are only an upper bound, because of deduplication and compression. So the files are chunked locally to
+//!    *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates are cached in a local
+//!    `JobJournal`, so a later attempt reads only the files that have changed.
+//! 4. If even the estimates do not fit, a [`SpaceBudget`] divides the free space among the files, the smallest first.
 //!
 //! The *reserve* is the last part of the free space, which only small files may use. A *size class* is a file size that
-//! is rounded up to four significant bits.
+//! is rounded up to four significant bits. The *parent* is the last snapshot of the same paths.
 
 use std::collections::BTreeMap;
 
@@ -94,12 +98,15 @@ struct SavedEstimate {
 }
 
 impl SavedEstimate {
-    /// Returns whether this estimate can replace a new one. It may omit shared chunks: of two equal files, the second
-    /// may be saved as 0 bytes. That is right for a sum, but too low if only the second file is uploaded. So a saved
-    /// estimate can prove that the file exceeds `limit`, or be part of a sum, but cannot prove that the file fits
-    /// alone.
+    /// Returns whether this estimate can be used instead of estimating the file again.
+    ///
+    /// A saved estimate cannot prove that a file fits on its own, because it may omit shared chunks. For example, the
+    /// second of two equal files may be saved as 0 bytes. That is right in a sum, but too low if only that file is
+    /// uploaded.
     fn is_reusable(self, limit: u64, shared_chunks: SharedChunks) -> bool {
-        self.bytes > limit || (self.is_whole_file && shared_chunks == SharedChunks::CountOnce)
+        let proves_too_large = self.bytes > limit;
+        let is_for_sum = shared_chunks == SharedChunks::CountOnce;
+        proves_too_large || (is_for_sum && self.is_whole_file)
     }
 
     fn encode(self) -> u64 {
@@ -143,8 +150,10 @@ impl SpaceBudget {
     fn allot(&mut self, size: u64) -> u64 {
         let mut available = self.free_bytes.saturating_sub(self.reserve);
         if size > self.first_unfitting_class {
+            // A larger file must leave space for the files of that class that are still to come.
             available = available.saturating_sub(self.held_back_bytes);
         } else {
+            // This file is in that class, so its space need no longer be held back.
             self.held_back_bytes = self.held_back_bytes.saturating_sub(size);
         }
         // Any file may add up to `SMALL_FILE_LIMIT` bytes, even from the reserve.
@@ -240,8 +249,8 @@ impl BackupPass<'_> {
         let sizes = self.sizes_to_read(first_key, parent).await?;
         let remaining_bytes = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
         let total_bytes = remaining_bytes.saturating_add(self.unchecked_bytes);
-        // The nodes are asked for their exact free space only if the backup may exceed it. It is the limit if it is
-        // lower than the quota's.
+        // The nodes are asked for their exact free space only if the backup may exceed it. `node_limit` is that space,
+        // if it is a tighter limit than the quota.
         let node_limit =
             session.capacity().free_file_bytes_unless_ample(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
         let free_bytes = node_limit.unwrap_or(free.in_quota).saturating_sub(self.unchecked_bytes);
@@ -292,7 +301,7 @@ impl BackupPass<'_> {
         parent: &Reader,
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
-        // An interrupted run may have recorded a total size that fits.
+        // An interrupted run may have found that files of at least this total size fit.
         let fitting_size_id = cache.key_for(&[b"fits"]);
         if cache.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
             return Ok(false);
@@ -307,9 +316,10 @@ impl BackupPass<'_> {
                     self.estimate_file(&file, free_bytes - estimate, writer, cache, SharedChunks::CountOnce).await?;
             }
         }
-        // The cache reaches the disk only during a long estimate. A short one is cheap to repeat.
+        // Only a long estimate has saved the cache on the way, and is worth saving now. A short one is cheap to repeat.
         if cache.has_saved() {
-            // The upload will make the estimates obsolete. Record that it fits, so that a resumed run skips this step.
+            // The upload will make the files' estimates obsolete. Replace them by a record that this total size fits,
+            // so that a resumed run skips this step.
             if estimate <= free_bytes && !self.is_stopped() {
                 cache.clear();
                 cache.set(fitting_size_id, &total_size.to_le_bytes());

@@ -12,6 +12,7 @@
 //! The *parent* is the last snapshot of the same paths, and the new snapshot starts as a copy of it. *Related*
 //! snapshots are this computer's snapshots of other, overlapping paths.
 
+use super::gaps::GapStatus;
 use super::{BackupPass, QueuedChange};
 use crate::archive::backup::recheck::RecheckResult;
 use crate::archive::backup::stat::has_same_size_and_mtime;
@@ -64,9 +65,10 @@ impl BackupPass<'_> {
         if !file.metadata.is_file() {
             return ContentSource::ByMetadata;
         }
+        // Find the last version. It is the parent's, unless the file differs from that and another snapshot has one.
         let version_from_other_snapshot = match old_entry {
             Some(entry) if has_same_size_and_mtime(entry, file) => None,
-            _ => Box::pin(find_outside_parent(self, parent, file, old_entry)).await,
+            _ => Box::pin(find_other_version(self, parent, file, old_entry)).await,
         };
         let last_version = match &version_from_other_snapshot {
             Some((reader, entry)) => Some(LastVersion { reader, entry, is_in_parent: false }),
@@ -83,6 +85,7 @@ impl BackupPass<'_> {
             return apply_recheck(self, file, moved.result, &moved.former_entry, is_in_parent);
         }
 
+        // The file has not moved, so compare it with its last version.
         let Some(LastVersion { reader, entry, is_in_parent }) = last_version else { return ContentSource::ByMetadata };
         let is_stored_data_lost = matches_last_version && dedup::needs_lost_data(writer, entry).await;
         let result = if is_stored_data_lost {
@@ -139,8 +142,7 @@ fn apply_recheck(
         RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::ByMetadata,
         RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
         RecheckResult::Damaged => {
-            if !pass.recorder.record_damaged(file).is_unaccepted() {
-                // The user has accepted the damaged file.
+            if pass.recorder.record_damaged(file) == GapStatus::Accepted {
                 return ContentSource::Disk;
             }
             if !is_in_parent {
@@ -158,9 +160,12 @@ async fn recheck_moved(pass: &mut BackupPass<'_>, file: &WalkEntry) -> Option<Mo
     Some(MovedFile { former_entry, result })
 }
 
-/// Returns the file's version in a related snapshot, or else the intact version of a known damaged file that has moved
-/// here. Such a file is recognised by the hash of its damaged chunk, so this works even if its inode has changed.
-async fn find_outside_parent(
+/// Returns a version of the file other than the parent's entry at its path, with a reader of that version's snapshot:
+///
+/// 1. its version in a related snapshot, or else
+/// 2. the intact version of a known damaged file that has moved here. Such a file is recognised by the hash of its
+///    damaged chunk, even if its inode has changed. The damage is then recorded for the new path too.
+async fn find_other_version(
     pass: &mut BackupPass<'_>,
     parent: &Reader,
     file: &WalkEntry,

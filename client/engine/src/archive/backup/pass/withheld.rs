@@ -41,9 +41,10 @@ const SHEET_HEADING: &str = "# Potluck ";
 /// Returns whether a word is something that a sheet has besides the recovery words: the number of such a word, a node's
 /// `key@address`, or a device token. A word of only punctuation arrives here empty, and counts too.
 fn is_sheet_field(word: &str) -> bool {
-    let is_number = word.is_empty() || word.parse().is_ok_and(|number: usize| word.len() <= 2 && number <= WORD_COUNT);
+    let is_word_number = word.parse().is_ok_and(|number: usize| word.len() <= 2 && number <= WORD_COUNT);
     let key = word.split('@').next().unwrap_or_default();
-    is_number || (key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    let is_key = key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    word.is_empty() || is_word_number || is_key
 }
 
 /// What a word in a file with a secret can be.
@@ -125,9 +126,10 @@ impl WithheldFile {
 }
 
 impl BackupPass<'_> {
-    /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly. A
-    /// version that cannot be read now may be the only copy of the other text. It counts as having no secret, so that
-    /// it is kept as the stand-in.
+    /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly.
+    ///
+    /// A version that cannot be read now counts as having no secret, and so is kept as the stand-in. It may be the only
+    /// copy of the file's other text.
     async fn stored_version_has_secret(&self, reader: &Reader, entry: &Entry) -> bool {
         if !SEARCHED_FILE_SIZES.contains(&entry.size) {
             return false;

@@ -33,13 +33,14 @@ pub(super) enum WriteEvidence {
 /// Classifies a difference in the file with the path `key`. It `looks_like_damage` if it is in a place where no
 /// metadata editor writes.
 pub(super) fn classify_difference(evidence: WriteEvidence, looks_like_damage: bool, key: &[u8]) -> RecheckResult {
+    let file_system_root = b"";
     match evidence {
         WriteEvidence::RuledOut => RecheckResult::Damaged,
         WriteEvidence::Likely if !looks_like_damage => RecheckResult::Edited,
         // An encrypted container legitimately changes in this way, but a photo never does.
         _ if looks_like_damage && is_photo_or_document(path::name(key)) => RecheckResult::Damaged,
         // Nobody misses the earlier version of a file in a cache or the trash.
-        _ if is_expendable(key, b"") => RecheckResult::Edited,
+        _ if is_expendable(key, file_system_root) => RecheckResult::Edited,
         _ => RecheckResult::Altered,
     }
 }
@@ -52,7 +53,8 @@ pub(super) fn is_amid_compressed_data(bytes: &[u8], offset: usize) -> bool {
     sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= MIN_DISTINCT_BYTES)
 }
 
-/// Returns whether the `local` bytes may be a damaged copy of the `stored` ones. A lost sector reads as zeros.
+/// Returns whether the `local` bytes may be a damaged copy of the `stored` ones: at most half of them differ. Zeros do
+/// not count as differences, because a lost sector reads as zeros.
 pub(super) fn is_mostly_same(stored: &[u8], local: &[u8]) -> bool {
     let differing = stored.iter().zip(local).filter(|(old, new)| old != new && **new != 0).count();
     2 * differing <= local.len()

@@ -10,7 +10,7 @@
 
 use super::{RestoreDriver, is_disk_full};
 use crate::archive::error::FileError;
-use crate::archive::restore::files::PrepareOutcome;
+use crate::archive::restore::files::CreationOutcome;
 use crate::archive::restore::queue::{OrderedFiles, RestoreItem};
 use crate::archive::restore::renamer::WaitFor;
 use crate::archive::restore::target_tree::makes_folder_look_in_use;
@@ -28,9 +28,9 @@ enum LinkRole {
 impl RestoreDriver<'_> {
     /// Creates an entry now, or queues it.
     pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
-        // A restore refuses to write into a folder that has the files of a vault or a node. So when it restores a
-        // backup of such a folder, one file makes the folder look like that. Finish all earlier files before that one,
-        // because after a crash the next restore would refuse to write them.
+        // A restore refuses to write into a folder that a vault or a node uses, and recognises one by a marker file.
+        // If this item is such a marker, finish all earlier files first. Otherwise a crash could leave the marker
+        // without them, and the next restore would refuse to write them.
         if makes_folder_look_in_use(&item.local_path) {
             self.flush_queue().await?;
         }
@@ -38,8 +38,7 @@ impl RestoreDriver<'_> {
         // the look-up and reports the error.
         let companions = self.find_companions(&item).await;
         let has_no_companions = companions.as_ref().is_ok_and(Vec::is_empty);
-        // The companions are restored with their database, so the scan must skip them. The list also has those that
-        // the snapshot lacks, which have no entry.
+        // The companions that the snapshot has are restored with their database, so the scan must skip them.
         let stored_companions = companions.unwrap_or_default().into_iter().filter(|member| member.entry.is_some());
         self.keys_restored_with_database.extend(stored_companions.map(|member| member.key));
 
@@ -72,7 +71,7 @@ impl RestoreDriver<'_> {
     /// Restores a file without companions. It is queued unless it needs no download, or is better downloaded alone.
     async fn create_or_queue_file(&mut self, item: RestoreItem) -> Result<(), FileError> {
         let outcome = self.file_restorer.create_unless_download_needed(&item).await;
-        if !matches!(outcome, Ok(PrepareOutcome::NeedsContent)) {
+        if !matches!(outcome, Ok(CreationOutcome::NeedsContent)) {
             self.record_outcome(item, outcome)?;
             return self.record_finished_files(WaitFor::SpaceInBatch).await;
         }
@@ -103,9 +102,10 @@ impl RestoreDriver<'_> {
         Ok(())
     }
 
-    /// Downloads a file, from the stream that the download queue shares among its files, or else alone, and hands it to
-    /// the renaming thread. On a full disk, it tries to free space and then retries. With the option `overwrite`, that
-    /// may delete the local version of the file.
+    /// Downloads a file, and hands it to the renaming thread. A queued file is read from the queue's `shared_stream`.
+    ///
+    /// On a full disk, it retries up to twice: after the pending renames, and after deleting the file's local version.
+    /// The latter needs the option `overwrite`.
     async fn download(&mut self, item: RestoreItem, shared_stream: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let mut result = self.file_restorer.download_and_queue(&item, shared_stream).await;
         // A replaced file frees its space only when the new one is renamed over it.
@@ -116,7 +116,7 @@ impl RestoreDriver<'_> {
         if is_disk_full(&result) && self.file_restorer.delete_to_make_space(&item.local_path, item.entry.size) {
             result = self.file_restorer.download_and_queue(&item, None).await;
         }
-        self.record_outcome(item, result.map(|()| PrepareOutcome::Done))?;
+        self.record_outcome(item, result.map(|()| CreationOutcome::Done))?;
         self.record_finished_files(WaitFor::SpaceInBatch).await
     }
 
@@ -137,7 +137,7 @@ impl RestoreDriver<'_> {
     }
 
     /// Creates an entry together with its database journals. On a full disk, it tries to free space and then retries.
-    pub(super) async fn create_freeing_space(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+    pub(super) async fn create_freeing_space(&mut self, item: &RestoreItem) -> Result<CreationOutcome, FileError> {
         let result = Box::pin(self.create_with_companions(item)).await;
         if is_disk_full(&result) {
             let companions = self.find_companions(item).await?;

@@ -3,9 +3,13 @@
 //!
 //! A newer local journal would undo the restore, and the snapshot's journal would corrupt a newer local database. So
 //! all members are downloaded before any local one is replaced. The database file is removed first and renamed last:
-//! after a crash it may be missing, but it is never beside a journal from another moment. A *reader trace* is a file
-//! that SQLite creates even when it only reads, such as an empty journal. It does not count as a change; all other
-//! members are *significant*.
+//! after a crash it may be missing, but it is never beside a journal from another moment.
+//!
+//! A *reader trace* is a file that SQLite creates even when it only reads, such as an empty journal. It does not count
+//! as a change. All other members are *significant*.
+//!
+//! The entry point is `create_with_companions`. If no local member differs, it adds the missing ones. Otherwise it
+//! keeps or replaces the whole group.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -16,7 +20,7 @@ use bytes::Bytes;
 use super::RestoreDriver;
 use crate::archive::databases;
 use crate::archive::error::{FileError, write_error};
-use crate::archive::restore::files::PrepareOutcome;
+use crate::archive::restore::files::CreationOutcome;
 use crate::archive::restore::queue::RestoreItem;
 use crate::archive::restore::renamer::WaitFor;
 use crate::archive::syncer::Syncer;
@@ -84,21 +88,25 @@ impl RestoreDriver<'_> {
             });
         }
         let is_local = |suffix: &&str| local_file(&databases::path_with_suffix(&item.local_path, suffix)).is_some();
-        if companions.iter().all(|member| member.entry.is_none()) && !JOURNAL_SUFFIXES.iter().any(is_local) {
+        let has_stored_companion = companions.iter().any(|member| member.entry.is_some());
+        if !has_stored_companion && !JOURNAL_SUFFIXES.iter().any(is_local) {
             companions.clear();
         }
         Ok(companions)
     }
 
-    /// Refuses to change a journal of a local database that is not being restored with it.
+    /// Fails if `item` would change a companion of a local database. The item is restored without that database, and
+    /// would corrupt it.
     pub(super) async fn check_lone_journal(&self, item: &RestoreItem) -> Result<(), FileError> {
         let local_path = item.local_path.as_os_str().as_bytes();
         let database = COMPANION_SUFFIXES.iter().find_map(|suffix| local_path.strip_suffix(suffix.as_bytes()));
         // The recovery of a lost computer has already made this check for each database.
-        if !self.is_recovery
-            && database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))))
-            && !self.file_restorer.has_content(&item.entry, &item.local_path).await?
-        {
+        if self.is_recovery {
+            return Ok(());
+        }
+        let is_beside_database =
+            database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))));
+        if is_beside_database && !self.file_restorer.has_content(&item.entry, &item.local_path).await? {
             let problem = "belongs to a database, which is only restored together with its journals: name the \
                            database, or restore to another place";
             return Err(FileError::InTheWay(item.local_path.clone(), problem));
@@ -108,7 +116,7 @@ impl RestoreDriver<'_> {
 
     /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed, because
     /// this collects the renaming thread's results and would take that file's failure for its own.
-    pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+    pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<CreationOutcome, FileError> {
         let mut members = self.find_companions(item).await?;
         if members.is_empty() {
             return self.file_restorer.create_and_wait(item).await;
@@ -126,14 +134,16 @@ impl RestoreDriver<'_> {
         if comparison.differing.is_empty() {
             return self.add_missing_members(&group, &members, comparison.is_any_missing).await;
         }
-        if !comparison.differing.iter().all(|local_path| self.file_restorer.replace_policy().allows(local_path)) {
+        let may_replace_all =
+            comparison.differing.iter().all(|local_path| self.file_restorer.replace_policy().allows(local_path));
+        if !may_replace_all {
             for entry in members.iter().filter_map(|member| member.entry.as_ref()) {
                 self.file_restorer.count_kept(entry);
             }
-            return Ok(PrepareOutcome::LocalFileKept);
+            return Ok(CreationOutcome::LocalFileKept);
         }
         self.replace_database(&members, &comparison).await?;
-        Ok(PrepareOutcome::Done)
+        Ok(CreationOutcome::Done)
     }
 
     /// Compares each member with its local file.
@@ -195,24 +205,25 @@ impl RestoreDriver<'_> {
         group: &FileGroup,
         members: &[DatabaseMember],
         is_any_missing: bool,
-    ) -> Result<PrepareOutcome, FileError> {
+    ) -> Result<CreationOutcome, FileError> {
         for item in members.iter().filter_map(DatabaseMember::item) {
             let is_trace = group.is_reader_trace(&item.key, item.entry.size);
             let is_present = item.local_path.symlink_metadata().is_ok();
             // A local reader trace is as good as the stored one. A missing one is created only along with other
             // members, so that a restore does not touch a database that is already complete.
-            if is_trace && (is_present || !is_any_missing) {
+            let is_unneeded_trace = is_trace && (is_present || !is_any_missing);
+            if is_unneeded_trace {
                 self.file_restorer.count_already_in_place(&item.entry);
             } else if is_present {
                 self.file_restorer.accept_existing(&item).await?;
-            } else if self.file_restorer.create_and_wait(&item).await? == PrepareOutcome::LocalFileKept {
-                return Ok(PrepareOutcome::LocalFileKept);
+            } else if self.file_restorer.create_and_wait(&item).await? == CreationOutcome::LocalFileKept {
+                return Ok(CreationOutcome::LocalFileKept);
             }
         }
-        // The list has only the files that failed, or whose local file was kept.
+        // `collect_finished` returns only the files that failed, or whose local file was kept.
         match self.file_restorer.collect_finished(WaitFor::AllFiles).await?.pop() {
             Some((_, failed_or_kept)) => failed_or_kept,
-            None => Ok(PrepareOutcome::Done),
+            None => Ok(CreationOutcome::Done),
         }
     }
 
@@ -222,11 +233,11 @@ impl RestoreDriver<'_> {
         members: &[DatabaseMember],
         comparison: &DatabaseComparison<'_>,
     ) -> Result<(), FileError> {
-        // Local members are overwritten only if the vault has the contents of them all. Each check records its result
-        // in the replace policy, where `remove_database` finds it. If the vault lacks one member, all are moved into a
-        // dated folder, so the rest need no check.
+        // Local members are overwritten only if the vault has the contents of them all. If it lacks one, then
+        // `remove_database` moves all into a dated folder, so the rest need no check.
         for (member, existing) in &comparison.present {
-            let may_overwrite = self.file_restorer.check_may_overwrite(&member.key, &member.local_path, existing).await;
+            let may_overwrite =
+                self.file_restorer.allow_overwrite_if_stored(&member.key, &member.local_path, existing).await;
             if !may_overwrite {
                 break;
             }

@@ -73,16 +73,19 @@ impl RestoreDriver<'_> {
         if self.is_recovery {
             return Ok(EntryHandling::RestoreNormally);
         }
-        let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(EntryHandling::RestoreNormally) };
+        let Some(plan) = self.enter_and_plan_repository(key, entry, wanted).await? else {
+            return Ok(EntryHandling::RestoreNormally);
+        };
         let Some(repository) = &self.repository else { return Ok(EntryHandling::RestoreNormally) };
         // An old lock file would block Git, so a reader trace is added to a local repository only if the user named it.
         let is_unwanted_trace = repository.group.is_reader_trace(key, entry.size) && !self.named.contains(key);
-        if plan == RepositoryRestorePlan::Create || (plan == RepositoryRestorePlan::AddMissing && !is_unwanted_trace) {
+        let is_added_to_local = plan == RepositoryRestorePlan::AddMissing && !is_unwanted_trace;
+        if plan == RepositoryRestorePlan::Create || is_added_to_local {
             return Ok(EntryHandling::RestoreNormally);
         }
 
         // Nothing is written for this entry now. It is counted according to the plan, or is refused if it would mix
-        // two states. A replacement includes even the entries that are not selected.
+        // two states. Only selected files count, except in a replacement, which includes the unselected ones too.
         let is_counted =
             entry.kind != EntryKind::Dir && (wanted != Wanted::No || plan == RepositoryRestorePlan::Replace);
         if !is_counted {
@@ -99,7 +102,8 @@ impl RestoreDriver<'_> {
             RepositoryRestorePlan::AddMissing => self.file_restorer.count_already_in_place(entry),
             RepositoryRestorePlan::Keep => self.file_restorer.count_kept(entry),
             RepositoryRestorePlan::Refuse => {
-                if !self.is_member_in_place(key, entry).await? && !is_unwanted_trace {
+                let needs_no_write = self.is_member_in_place(key, entry).await? || is_unwanted_trace;
+                if !needs_no_write {
                     let problem = "the Git repository here differs from the stored one, and is only replaced as a \
 whole: name its whole folder, or restore to another place";
                     return Err(FileError::Unsupported(problem.into()));
@@ -127,13 +131,16 @@ whole: name its whole folder, or restore to another place";
         local.paths.contains_key(key) && group.is_significant(key, entry.size)
     }
 
-    /// Returns the outermost repository that contains a key. A bare one, which is a folder `NAME.git`, counts only if
-    /// the snapshot has a `HEAD` in it: replacing an ordinary folder as a whole would remove the local files that the
-    /// snapshot lacks. Such ordinary folders are remembered in `ordinary_folders`, to save the look-up for later keys.
+    /// Returns the outermost repository that contains a key.
+    ///
+    /// A folder `NAME.git` counts as a bare repository only if the snapshot has a `HEAD` in it. Otherwise it is an
+    /// ordinary folder, and replacing it as a whole would remove the local files that the snapshot lacks. Such folders
+    /// are remembered in `ordinary_folders`, to save the look-up for later keys.
     async fn repository_around(&mut self, key: &Bytes) -> Option<FileGroup> {
         self.ordinary_folders.retain(|folder| key.starts_with(folder));
         for group in FileGroup::repositories_around(key) {
-            if !group.is_bare() || self.repository.as_ref().is_some_and(|last| last.group == group) {
+            let is_current_repository = || self.repository.as_ref().is_some_and(|last| last.group == group);
+            if !group.is_bare() || is_current_repository() {
                 return Some(group);
             }
             if self.ordinary_folders.contains(group.root()) {
@@ -141,7 +148,8 @@ whole: name its whole folder, or restore to another place";
             }
             let head = [group.root(), REPOSITORY_HEAD.as_bytes()].concat();
             // If that part of the tree cannot be read, it may be a repository.
-            if !matches!(Box::pin(self.reader.get(&head)).await, Ok(None)) {
+            let surely_lacks_head = matches!(Box::pin(self.reader.get(&head)).await, Ok(None));
+            if !surely_lacks_head {
                 return Some(group);
             }
             self.ordinary_folders.push(group.root().clone());
@@ -149,9 +157,9 @@ whole: name its whole folder, or restore to another place";
         None
     }
 
-    /// Returns the plan for the repository that contains a key. It is `None` outside a repository, and before the first
-    /// selected member of one.
-    async fn plan_for(
+    /// Sets `self.repository` to the repository that contains a key, and returns its plan. The plan is made at the
+    /// first selected member. It is `None` before that member, and outside a repository.
+    async fn enter_and_plan_repository(
         &mut self,
         key: &Bytes,
         entry: &Entry,
@@ -261,11 +269,10 @@ whole: name its whole folder, or restore to another place";
         self.target.check_ancestors(local_path)?;
         let group = FileGroup::Repository(key.clone());
         let local = LocalRepository::list(&group, local_path);
-        // Each check records in the replace policy whether the vault has that local file. If the vault lacks one, the
-        // whole repository is moved aside, so the rest need no check.
+        // If the vault lacks one local member, the whole repository is moved aside, so the rest need no check.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
-            let may_overwrite = self.file_restorer.check_may_overwrite(key, member, &existing).await;
+            let may_overwrite = self.file_restorer.allow_overwrite_if_stored(key, member, &existing).await;
             if !may_overwrite {
                 break;
             }
@@ -281,7 +288,7 @@ whole: name its whole folder, or restore to another place";
         let staged = TempFolder::beside(local_path, "new");
         // Unless the user has allowed overwriting, the old repository takes space until the new one is complete. An
         // error about a full disk should mention that.
-        self.file_restorer.is_keeping_both |=
+        self.file_restorer.is_keeping_replaced_files |=
             matches!(self.file_restorer.replace_policy(), ReplacePolicy::Safely { .. });
         let stats = self.stage_repository(item, &local, &staged.path).await?;
 
