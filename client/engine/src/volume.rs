@@ -1,10 +1,15 @@
 //! A *volume* is the file system behind `potluck mount`, without the kernel interface. The FUSE front end
 //! (`client/src/mount`) and the simulator call it. It reports to the user only through events.
 //!
-//! Programs see the *view*. Its *overlay* lays the local changes over the *base*, a committed state of the vault. The
-//! *staging* is the journal on the local disk that keeps those changes until they are committed. The volume runs the
-//! view's operations, uploads staged changes, and follows other devices' commits. To *rebase* is to put the staged
-//! changes onto a newer base. A base is *pinned* if the local cache must keep its tree.
+//! ```text
+//! view      the inodes and names that programs see
+//! overlay   lays the staged changes over the base
+//! staging   the uncommitted (staged) changes, in a journal on the local disk
+//! base      a committed state of the vault
+//! ```
+//!
+//! `Volume::run` uploads the staged changes in the background, and follows other devices' commits by *rebasing*:
+//! putting the staged changes onto a newer base.
 //!
 //! An operation on the view is synchronous. If it needs something from the network, such as a tree node (a page of the
 //! vault's tree), it aborts with an `Interruption` that says what. `Volume::with_view` then fetches that, and runs the
@@ -89,7 +94,7 @@ pub struct Volume {
     upload_lock: tokio::sync::Mutex<CommittedPosition>,
     /// Held while the base is compared with a newer state and replaced.
     rebase_lock: tokio::sync::Mutex<()>,
-    /// Held while the staging rewrites one of the files beside its journal, which it needs to recover after a crash.
+    /// Held while the staging rewrites one of its state files, which lie beside the journal and serve crash recovery.
     state_file_lock: Arc<tokio::sync::Mutex<()>>,
     /// Requests an immediate upload, because the staging is filling up or holds a large amount of data.
     upload_requested: Notify,
@@ -97,8 +102,8 @@ pub struct Volume {
     write_admitted: Notify,
 }
 
-/// Whether any node answers and admits this device. It decides only which event the user gets, whereas `Connectivity`
-/// tracks whether a quorum answers.
+/// Whether any node answers and admits this device. The user is notified when that changes. How long operations wait is
+/// decided separately, by `Connectivity`, which needs a whole quorum to answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     Online,
@@ -159,6 +164,7 @@ impl Volume {
             upload_requested: Notify::new(),
             write_admitted: Notify::new(),
         });
+        // Keep this state's tree in the local cache, and put an earlier mount's staged changes onto it.
         volume.pin_base(state);
         Box::pin(volume.rebaser().resume_staging()).await;
         // Deal with the files that were still being written when an earlier mount ended. If this fails, they stay
@@ -328,8 +334,9 @@ impl Volume {
         };
         let Err(error) = load_result else { return Ok(()) };
         // During an outage, wait for the cluster, or else switch to the last state that is cached. Then start over.
-        if may_be_outage(&error) && (self.connectivity.wait_for_retry().await || self.fall_back_to_cached_state().await)
-        {
+        let can_start_over = may_be_outage(&error)
+            && (self.connectivity.wait_for_retry().await || self.fall_back_to_cached_state().await);
+        if can_start_over {
             *tree_nodes = TreeNodes::default();
             return Ok(());
         }

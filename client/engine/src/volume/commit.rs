@@ -4,10 +4,13 @@
 //!
 //! A changed file is a *draft*: a stored entry (its *origin*) plus the ranges written over it.
 //!
-//! Another device has changed a file too if the vault no longer has the version (content hash) that the change was
-//! based on. The mount's version then keeps the name, since a program may still be writing to it, and the vault's
-//! version is renamed to a conflict copy. But if the mount has only removed the file or changed its metadata, the other
-//! device's edit wins.
+//! Each change records the version (content hash) that it was based on. If the vault now has another version, a second
+//! device has edited the file too:
+//!
+//! | the mount has | result |
+//! |---|---|
+//! | changed the content | its version keeps the name, and the other is renamed to a *conflict copy* |
+//! | removed the file, or changed only metadata | the other device's edit wins |
 //!
 //! A change that cannot be stored now is *held*: it stays staged for a later commit. So do the changes that make no
 //! sense without it, such as the removal of a renamed file's old name.
@@ -49,13 +52,14 @@ use crate::vault::merge::Conflict;
 pub(super) struct PreparedCommit {
     /// The version that the commit gives each key; `None` for a removal.
     resulting_versions: BTreeMap<Bytes, Option<ContentVersion>>,
-    /// The versions that the vault does not have at their keys yet. They are saved before the commit, so that a retry
-    /// does not take them for another device's edits.
+    /// The new versions that this commit sends. They are noted on the local disk first, so that a retry after a crash
+    /// does not mistake them for another device's edits.
     pub(super) versions_to_record_as_sent: Vec<(Bytes, ContentVersion)>,
     pub(super) conflicts: Vec<Conflict>,
-    /// The keys whose changes are left out.
+    /// The keys whose changes are held: left out of this commit.
     pub(super) held_keys: BTreeSet<Bytes>,
-    /// The keys that are held for a reason of their own: they have failed, or the upload's `UploadScope` excludes them.
+    /// The keys that could not be stored: the attempt has failed, or the `UploadScope` allows no data to be sent. They
+    /// are held, along with the keys that depend on them.
     pub(super) failed_keys: BTreeSet<Bytes>,
     /// The drafts that stay staged, for example because they are still being written, but whose data is already
     /// uploaded.
@@ -100,7 +104,7 @@ struct CommitBuilder<'a> {
     session: &'a Session,
     writer: &'a mut Writer,
     /// The vault's current files, with the frozen folder moves applied but without the other frozen changes. After
-    /// `mv a b`, it has the key `b/x` for the file that its field `stored` has at `a/x`.
+    /// `mv a b`, `vault_tree` has a file at `b/x` that `vault_tree.stored` still has at `a/x`.
     vault_tree: MovedTree,
     frozen: &'a FrozenChanges,
     /// Whether data may be uploaded, and whether zeros may replace lost bytes.
@@ -177,6 +181,7 @@ impl PreparedCommit {
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
+        // The drafts that stay staged but whose data was uploaded are in hidden records instead of at their keys.
         for UploadedDraft { id, original_key, record_key } in self.uploaded_drafts {
             if let Some(entry) = UnpublishedUpload::get(session, &base.state, &record_key).await? {
                 let origin = DraftOrigin { key: original_key, live_set: base.state.live_set, entry };
@@ -212,8 +217,8 @@ impl CommitBuilder<'_> {
         for (key, change) in &self.frozen.changes {
             for draft in change.drafts() {
                 // An error can be ignored here, because `upload_and_plan` gets it again.
-                if matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None)) && draft.needs_origin()
-                {
+                let may_be_pruned = matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None));
+                if may_be_pruned && draft.needs_origin() {
                     pruned_entries.push(&draft.origin.entry);
                 }
             }
@@ -309,9 +314,8 @@ impl CommitBuilder<'_> {
         if self.scope == UploadScope::NoData {
             return Ok(None);
         }
-        // Splicing combines the written ranges with the origin's chunks. It refers to chunks that are alive (not
-        // pruned) as they are. It must salvage the others: read them from wherever they still are, and upload them
-        // again.
+        // Splice the written ranges into the origin's chunks. If those are alive (not pruned), the new entry refers
+        // to them. Otherwise they are salvaged: read from wherever they still are, and uploaded again.
         let origin_version = StoredVersion {
             entry: reusable_entry.as_ref().unwrap_or(&draft.origin.entry),
             is_alive: reusable_entry.is_some(),

@@ -115,12 +115,15 @@ impl Connectivity {
 
             let contact = self.contact();
             match contact.deadline() {
+                // Probe, but not beyond the end of the grace period.
                 Some(deadline) => _ = timeout_at(deadline, self.probe()).await,
                 // The last contact succeeded but is old, so its result says nothing about the present.
                 None if contact.is_up => self.probe().await,
+                // The outage has outlasted the grace period.
                 None => return false,
             }
 
+            // If the cluster answers, retry only after a reconnection. If it does not, pause and probe again.
             let contact = self.contact();
             if contact.is_up && contact.deadline().is_some() {
                 let just_reconnected =

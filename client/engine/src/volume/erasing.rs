@@ -120,6 +120,7 @@ impl Eraser<'_> {
     async fn names_in(&self, folder: u64, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<Bytes>, VolumeError> {
         let mut names = Vec::new();
         let mut offset = 0;
+        // List as the kernel would, in batches, until one brings no further entry.
         let with_attributes = false;
         let is_reply_full = false;
         let result = loop {

@@ -35,13 +35,14 @@ pub(super) struct PinnedBases {
 }
 
 impl PinnedBases {
-    /// Returns the base that the journal names, unless that is the mount's current base.
+    /// Returns the base that the journal on disk still names, if that may be older than the mount's current base.
     fn older_base_in_journal(&self, staging: &Staging, session: &Session) -> Option<Bytes> {
         let Some(oldest_pinned) = self.states.first() else {
             // This mount has just begun, so any changes are an earlier mount's. Empty heads stand for an unknown base.
             return Some(staging.base_of_leftover_changes(session).unwrap_or_default());
         };
-        // If the journal has grown since the last pinning, that change has recorded the current base in it.
+        // A change since the last pinning has recorded the current base in the journal. Without one, the journal still
+        // names the oldest pinned state.
         let is_journal_unchanged = staging.position() == self.journal_position;
         let has_changes = !staging.changes().is_empty();
         (has_changes && is_journal_unchanged).then(|| oldest_pinned.clone())

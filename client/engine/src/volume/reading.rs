@@ -104,6 +104,7 @@ impl OriginReader<'_> {
     async fn fetch_moved(&self, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
         let origin = self.origin;
         let base = self.volume.base();
+        // The cheap case: the vault still has the same file at the same path, with the chunks' new locations.
         if let Some(entry) = self.base_entry_with_same_bytes().await {
             return self.read_if_relocated(entry, offset, len).await;
         }

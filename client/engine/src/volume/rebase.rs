@@ -7,12 +7,12 @@
 //! `db`, which corrupts the database. So before the switch, the old `db` is *pinned*: staged exactly as the mount has
 //! shown it. The group then stays whole, and the commit keeps the other device's version as a conflict copy.
 //!
-//! The pins of a database that is open but unchanged are only kept in memory, and not committed. An ordinary file is a
-//! `FileGroup` with one member, so it cannot become inconsistent. It is pinned only if the rename of its folder would
-//! lose it, for example because another device has emptied that folder meanwhile (see `moves`).
+//! The pins of a database that is open but unchanged are only kept in memory, and not committed. An ordinary file is
+//! pinned only if the mount's rename of its folder would lose it (see `moves`).
 //!
-//! `plan_rebase` finds the pins, and `RebasePlan::apply` carries them out. A position is an offset in the log of staged
-//! changes, and serves as a logical clock.
+//! The entry points are `switch_base` after a poll, `rebase_after_commit` after an upload, and `resume_staging` when a
+//! mount starts. In each case `plan_rebase` finds the pins, and `RebasePlan::apply` carries them out. A *position* is
+//! an offset in the journal of staged changes, and serves as a logical clock.
 
 mod comparison;
 mod moves;
@@ -176,9 +176,13 @@ impl Rebaser<'_> {
             .staging
             .as_ref()
             .and_then(|staging| staging.base_of_leftover_changes(&self.volume.session));
-        if self.volume.view().overlay.changes().is_empty() || recorded_heads.as_ref() == Some(&opened_heads) {
+        let has_no_changes = self.volume.view().overlay.changes().is_empty();
+        let is_same_base = recorded_heads.as_ref() == Some(&opened_heads);
+        if has_no_changes || is_same_base {
             return self.volume.view().overlay.set_base(BaseState::clone(&opened_base));
         }
+
+        // Load the state that the changes were made on. It is `None` if it was not recorded or cannot be loaded.
         let old = match recorded_heads {
             Some(recorded_heads) => {
                 self.volume.session.offline().state_from_encoded_heads(&recorded_heads).await.unwrap_or_default()
@@ -218,7 +222,8 @@ impl Rebaser<'_> {
         }
         let plan =
             self.plan_rebase(OldBase::Known(&old_base.state), &new_base.state, ALL_CHANGES, if_unreadable).await?;
-        // A running upload has copied its changes without these pins, so do nothing. It switches bases when it ends.
+        // New pins would be missing from the changes that a running upload is committing. Leave the switch to that
+        // upload, which makes its own when it ends.
         let is_uploading = || self.volume.upload_lock.try_lock().is_err();
         if !plan.is_empty() && is_uploading() {
             return Ok(());
@@ -229,8 +234,10 @@ impl Rebaser<'_> {
         Ok(())
     }
 
-    /// Switches to the `base` that follows a commit, and drops the committed changes. `frozen` is the copy of the
-    /// changes that was committed, and `plan` comes from comparing the shown base with the new one.
+    /// Switches to the `base` that follows a commit, and drops the committed changes from the staging. Where the new
+    /// base has another device's version of a group that the mount still uses, the mount keeps its own.
+    ///
+    /// `frozen` is the copy of the changes that was committed, and `plan` comes from comparing the two bases.
     pub(super) fn rebase_after_commit(
         &self,
         frozen: FrozenChanges,
@@ -249,14 +256,15 @@ impl Rebaser<'_> {
         let contested = ContestedGroups::classify(&view, &frozen, &outcome, &plan);
         let (staging_plan, memory_plan) = contested.split(plan);
 
-        // 2. Stage the pins of the groups that stay staged, and treat those groups as if the commit had left them out.
+        // 2. Pin the contested groups that have further changes. `held_keys` keeps all their members staged, as if the
+        //    commit had left them out.
         staging_plan.apply(&mut view, self.volume.session.now_ms())?;
         outcome.held_keys.extend(staged_members(&view, &contested.to_keep_staged));
-        // 3. Drop the committed changes. The mount keeps showing those of open databases, from memory.
+        // 3. Drop the committed changes. Those of contested databases that are open move to memory instead.
         outcome.open_database_keys.extend(staged_members(&view, &contested.to_keep_in_memory));
         view.apply_commit(frozen, &outcome, base);
-        // 4. Add the pins of those databases, also in memory. This comes last, as `apply` would stage the pins of a
-        //    group with staged changes.
+        // 4. Pin those databases in memory. This must follow step 3, because `apply` keeps pins in memory only for a
+        //    group without staged changes.
         memory_plan.apply(&mut view, self.volume.session.now_ms())
     }
 }
@@ -307,9 +315,9 @@ async fn compare_groups(
 
 /// The groups for which the new base has, or may have, another device's version, while the mount still needs its own.
 struct ContestedGroups {
-    /// The groups with a change that is not committed yet. All their members stay staged.
+    /// The contested groups with a change that is not committed yet. All their members stay staged.
     to_keep_staged: BTreeSet<FileGroup>,
-    /// The other groups whose database is open.
+    /// The contested groups without such a change, but whose database is open.
     to_keep_in_memory: BTreeSet<FileGroup>,
 }
 

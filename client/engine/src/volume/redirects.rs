@@ -6,8 +6,17 @@
 //! shown at exactly one key, so another device's changes in a moved folder follow the move.
 //!
 //! For example, `mv a b` gives the redirects `a/ -> nothing` and `b/ -> a/`. A scan of the shown keys then passes
-//! through five *regions*, each of which is one range of stored keys: those before `a/`, the empty `a/`, those between
-//! `a/` and `b/`, `b/` (which is read from the stored `a/`), and those after `b/`.
+//! through five *regions*, each of which is read from one range of stored keys:
+//!
+//! | shown keys | read from |
+//! |---|---|
+//! | before `a/` | the same keys |
+//! | `a/…` | nothing |
+//! | between `a/` and `b/` | the same keys |
+//! | `b/…` | `a/…` |
+//! | after `b/` | the same keys |
+//!
+//! `Redirects` is that mapping, without I/O. `MovedTree` combines it with a reader of the vault.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -140,9 +149,9 @@ impl Redirects {
 
     /// Applies a move to the tree that `probe` searches. After an error, nothing has changed.
     ///
-    /// If another device has created a folder at the target, that folder is renamed to a conflict copy. If the source
-    /// is gone, another device has probably made the same move, so nothing happens. Where the occupancy is unknown, the
-    /// source counts as present and the target as free.
+    /// - If the source is gone, another device has probably made the same move, so nothing happens.
+    /// - If another device has created a folder at the target, that folder is first renamed to a conflict copy.
+    /// - If part of the tree is unreadable, the source counts as present and the target as free.
     pub(super) fn apply<E>(
         &mut self,
         folder_move: &FolderMove,
@@ -201,6 +210,7 @@ impl MovedTree {
             {
                 match self.stored.load_node(&mut loaded_nodes, &node).await {
                     Ok(()) => {}
+                    // The tree node is missing although every storage node answers.
                     Err(error) if is_loss(&error) && session.cluster().down_or_failed_nodes().is_empty() => {
                         lost_nodes.push(*node)
                     }

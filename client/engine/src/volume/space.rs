@@ -66,10 +66,11 @@ pub(super) struct SpaceEstimate {
     quota: Option<QuotaSpace>,
     /// The free space on the nodes' disks.
     node_space: u64,
-    /// The part of `node_space` that only stripes with fewer parity shards could use, because too few nodes have space.
-    /// Writes may use it, but `df` omits it.
+    /// The part of `node_space` that is on too few nodes for the full scheme, so that data stored there gets fewer
+    /// parity shards. Writes may use it, but `df` omits it.
     reduced_parity_bytes: u64,
-    /// When `node_space` was first estimated from the member table, which lags. `None` once the nodes have been asked.
+    /// Set while `node_space` is only the initial estimate from the member table, which lags: the time of that
+    /// estimate.
     initial_estimate_at: Option<Instant>,
 }
 
@@ -176,8 +177,9 @@ impl Volume {
         self.wait_for_memory().await;
         let started_at = Instant::now();
         let reason = loop {
-            // Check this first, so that an upload which ends between the two checks is not missed.
-            let is_stuck = self.space_monitor().is_stuck();
+            // Check this before `admit`. In the other order, an upload could free space between the two calls, and the
+            // write would fail on an outdated `StagingFull`.
+            let is_upload_stuck = self.space_monitor().is_upload_stuck();
             match self.space_monitor().admit(len)? {
                 Admission::Accepted => return Ok(()),
                 Admission::Throttled if started_at.elapsed() >= MAX_THROTTLE_DELAY => return Ok(()),
@@ -189,13 +191,13 @@ impl Volume {
                 }
                 // No upload will free space. But a checkpoint saves the list of changes, and deletes the log's unused
                 // files.
-                Admission::StagingFull if is_stuck && self.has_unused_journal_files() => {
+                Admission::StagingFull if is_upload_stuck && self.has_unused_journal_files() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
-                Admission::StagingFull if is_stuck && self.view().overlay.changes().is_empty() => {
+                Admission::StagingFull if is_upload_stuck && self.view().overlay.changes().is_empty() => {
                     break "the disk of the staging, in the vault's folder, is full: writing needs 42 MB free there";
                 }
-                Admission::StagingFull if is_stuck => {
+                Admission::StagingFull if is_upload_stuck => {
                     break "the staging or this machine's disk is full: 'potluck mount --status' tells what waits";
                 }
                 Admission::Throttled | Admission::StagingFull => tokio::time::sleep(SPACE_POLL_INTERVAL).await,
@@ -217,7 +219,7 @@ impl Volume {
     /// Waits while the staged changes use too much memory and an upload is about to free it. Operations without data
     /// only need this call, and so still work when the staging is full.
     pub async fn wait_for_memory(&self) {
-        while self.space_monitor().is_over_memory_limit() && !self.space_monitor().is_stuck() {
+        while self.space_monitor().is_over_memory_limit() && !self.space_monitor().is_upload_stuck() {
             self.upload_requested.notify_waiters();
             tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         }
@@ -303,6 +305,7 @@ impl SpaceMonitor<'_> {
         if used_after_write > limit {
             return Ok(Admission::StagingFull);
         }
+        // Until an upload has begun to read, there is no pace to keep to.
         let uploaded_bytes = self.volume.uploads.lock().bytes_read_if_running().unwrap_or(0);
         let paced_limit = limit / 2 + uploaded_bytes;
         let is_ahead_of_upload = uploaded_bytes > 0 && used_after_write > paced_limit;
@@ -317,7 +320,7 @@ impl SpaceMonitor<'_> {
     ///
     /// - Uploads have been failing for a while, and no retry has begun to read data.
     /// - No upload is running, and the last one has already tried every staged change.
-    fn is_stuck(&self) -> bool {
+    fn is_upload_stuck(&self) -> bool {
         let has_nothing_to_upload = self.volume.unattempted_position().is_none();
         let uploads = self.volume.uploads.lock();
         // If the last upload has failed only for some files, later uploads still commit the others.

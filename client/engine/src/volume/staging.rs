@@ -6,7 +6,8 @@
 //! after which the segments without file data that is still needed can be deleted.
 //!
 //! A *put* stages one change at a *key*, a path in the vault. It removes the key or stores a *draft* there: an entry of
-//! the vault plus the ranges written over it.
+//! the vault plus the ranges written over it. A new or truncated file is *unfinished* until it is closed. Its change
+//! then has two drafts: the old content, which commits publish, and the new one, which programs see.
 //!
 //! This file records changes; `requests` describes them. `freezing` copies them for an upload and drops them after its
 //! commit, and `recovery` reads them back when the folder is opened again. Slow disk work is returned as a closure (a
@@ -137,8 +138,8 @@ pub struct Staging {
     has_unsettled_commit: bool,
     /// The memory used by the changes that the last commit has left out.
     uncommittable_memory: usize,
-    /// Whether the journal names the current base, the vault's state that changes are made on. If not, the next frame
-    /// does.
+    /// Whether the journal has a record of the current base, the vault's state that changes are made on. If not, the
+    /// next frame includes one.
     has_base_record: bool,
     /// The changes as they were before a large file began to grow. They can be committed first, so that a saved
     /// document does not wait for a video. Every commit clears this.
@@ -148,8 +149,8 @@ pub struct Staging {
     /// The bytes at the journal's end that recovery could not replay.
     torn_bytes: u64,
     checkpoints: Arc<Checkpoints>,
-    /// A recovery or a failed write has skipped the positions just before this one. A replay would stop at that gap in
-    /// the journal, so no frame may be written until there is a checkpoint at or after this position.
+    /// The end of the last *gap*, a range of positions that a recovery or a failed write has skipped. A replay stops at
+    /// a gap, so no frame may be written until a checkpoint at or after this position lets the replay start beyond it.
     gap_end: u64,
 }
 
@@ -261,7 +262,8 @@ impl Staging {
     /// Edits `shown`, the draft that the mount shows at `key`. Stages the draft first if necessary.
     pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: DraftEdit<'_>, now_ms: u64) -> io::Result<()> {
         let mut puts = Vec::new();
-        if matches!(edit, DraftEdit::TruncateToRewrite(_)) && !self.unfinished().contains(&key) {
+        let becomes_unfinished = matches!(edit, DraftEdit::TruncateToRewrite(_)) && !self.unfinished().contains(&key);
+        if becomes_unfinished {
             // Keep the old content as the draft that commits publish, and edit a copy, which gets a new ID.
             let unfinished = Some(Arc::new(Draft { id: Draft::UNSTAGED_ID, ..Draft::clone(&shown) }));
             puts.push(StagedPut {
@@ -302,6 +304,7 @@ impl Staging {
         let mut records = Vec::with_capacity(puts.len() + 1);
         for StagedPut { key, previous_version, mut draft, mut unfinished } in puts {
             let staged_change = self.changes().get(&key);
+            // Keep the time at which the change was first staged, if it has one.
             let since_ms = match &unfinished {
                 Some(unfinished) => self.unfinished_since(unfinished),
                 None => staged_change.map(|change| change.since_ms),
@@ -336,7 +339,8 @@ impl Staging {
     fn append_or_keep_in_memory(&mut self, records: Vec<(Bytes, JournalRecord)>) -> io::Result<()> {
         let result = self.append(records.clone(), &[]);
         if result.is_err() {
-            // Skip the positions that the records' drafts have taken as their IDs. That leaves a gap.
+            // The records' drafts have taken their IDs from the unwritten frame's position. Skip those positions, so
+            // that later drafts get other IDs. That leaves a gap.
             let frame_position = self.journal.end;
             self.journal.resume_after(frame_position + records.len() as u64);
             self.gap_end = self.journal.end;

@@ -7,6 +7,8 @@
 //! mount's becomes a conflict copy. Each file of the view, changed or not, is a *draft*: an entry of the old vault (its
 //! origin) plus any ranges written over it.
 //!
+//! `Takeover::open` lists the differences, and `Takeover::commit` applies them.
+//!
 //! Content hashes (`ContentVersion`) depend on a vault's keys, so they are only compared within the old vault. Across
 //! the vaults, a file counts as unchanged if its size, times and attributes match, which a move preserves.
 //!
@@ -71,7 +73,7 @@ type Differences = BTreeMap<Bytes, Option<Arc<Draft>>>;
 pub struct Takeover {
     volume: Arc<Volume>,
     differences: Differences,
-    /// The base's entries at the keys of the differences. `contents` finds a renamed file's old path with them.
+    /// The base's entries that the mount has replaced or removed. They show a renamed file's old path.
     replaced_base_entries: BTreeMap<Bytes, Entry>,
 }
 
@@ -294,7 +296,8 @@ impl TakeoverPlan<'_> {
     async fn add_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let base = self.takeover.volume.base().reader.group_state(group).await?;
         let theirs = self.new_vault.group_state(group).await?;
-        if is_same_group(&base, &theirs) && self.is_based_on(&base) {
+        let is_unchanged_elsewhere = is_same_group(&base, &theirs) && self.is_based_on(&base);
+        if is_unchanged_elsewhere {
             let changes = group.members_in(&self.takeover.differences);
             self.changes_to_apply.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
             return Ok(());
@@ -317,15 +320,15 @@ impl TakeoverPlan<'_> {
         let group = &theirs.group;
         let members = drafts.iter().map(|(key, draft)| (key.clone(), entry_without_content(draft))).collect();
         let ours = GroupVersion { group: group.clone(), members };
-        // An earlier attempt has already stored the mount's version.
+        // If both are the same, an earlier attempt has already stored the mount's version.
         if is_same_group(&ours, theirs) {
             return Ok(());
         }
-        // The mount's version has no file that is worth keeping.
+        // Without a newest member, the mount's version has no file that is worth keeping.
         let Some((_, newest)) = ours.newest() else { return Ok(()) };
         let root =
             if theirs.is_empty() { Some(group.root().clone()) } else { self.conflict_copy_root(&ours, newest).await? };
-        // An earlier attempt has already made the conflict copy.
+        // `None` means that an earlier attempt has already made the conflict copy.
         let Some(root) = root else { return Ok(()) };
         // Leave out the files that mere reading has created.
         drafts.retain(|key, draft| !group.is_reader_trace(key, draft.size));
@@ -362,6 +365,7 @@ impl TakeoverPlan<'_> {
             if is_free(self.new_vault, self.new_vault.keys(), &self.new_vault.root, &root).await? {
                 return Ok(Some(root));
             }
+            // The name is taken, perhaps by an earlier attempt's copy of the same files.
             let copy = GroupVersion { group: ours.group.at(root.clone()), members: ours.copied_to(&root) };
             if is_same_group(&copy, &self.new_vault.group_state(&copy.group).await?) {
                 return Ok(None);

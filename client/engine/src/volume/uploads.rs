@@ -79,7 +79,7 @@ impl UploadStatus {
     }
 
     /// Estimates how many bytes of files the running upload has sent. On a slow link, reading is minutes ahead of
-    /// sending. So this is the bytes read, times the fraction of their shards' bytes that has been sent.
+    /// sending. If 100 MB were read and became 150 MB of shards, of which 30 MB were sent, the result is 20 MB.
     fn file_bytes_sent(&self, session: &Session) -> Option<u64> {
         let progress = self.running.upgrade()?;
         let scheme = session.scheme();
@@ -154,8 +154,8 @@ impl Volume {
         }
     }
 
-    /// Whether the last upload has stored `ino` although it has failed for other files. For a folder, none of those may
-    /// be inside it.
+    /// Whether the last upload was a partial failure that has nevertheless stored `ino`: neither that file nor, for a
+    /// folder, anything inside it is held.
     fn was_stored_despite_failure(&self, ino: u64) -> bool {
         let Some(key) = self.view().key(ino) else { return false };
         let is_folder = key.is_empty() || key.ends_with(b"/");
@@ -206,8 +206,8 @@ impl Volume {
 
     /// Like `staged_position`, but `None` if the last upload has already attempted every staged change.
     pub(super) fn unattempted_position(&self) -> Option<u64> {
-        let handled_position = self.uploads.lock().attempted_position;
-        self.staged_position().filter(|position| Some(*position) != handled_position)
+        let attempted_position = self.uploads.lock().attempted_position;
+        self.staged_position().filter(|position| Some(*position) != attempted_position)
     }
 
     /// Whether a checkpoint would free disk space.

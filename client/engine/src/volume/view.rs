@@ -66,8 +66,8 @@ struct OpenFile {
     is_in_snapshot: bool,
     /// The file was created write-only. It bypasses the kernel's page cache until it is closed.
     is_write_only: bool,
-    /// The file is a database that was open for writing together with a journal, or is such a journal. Other files are
-    /// left out of commits from a truncation until they are closed, but this one is not.
+    /// The file is a database that was open for writing together with a journal, or is such a journal. Truncating an
+    /// ordinary file keeps it out of commits until it is closed. That does not apply to these files.
     is_database: bool,
 }
 
@@ -86,8 +86,9 @@ pub struct View {
     open_files: HashMap<u64, OpenFile>,
     /// The positions of directory listings, by handle.
     cursors: HashMap<u64, ListCursor>,
-    /// How many more folders get a full first reply to `readdirplus`, instead of a short one. Attributes make a listing
-    /// slower, but save a lookup for each name. So `lookup` resets this to `FULL_LISTINGS_AFTER_LOOKUP`.
+    /// How many more folders get a full first reply to `readdirplus` (a listing with attributes) instead of a short
+    /// one. Attributes make a listing slower, and pay off only if the program would look up each name. So `lookup`
+    /// refills this budget.
     long_readdirplus_budget: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
     root: Arc<Draft>,
@@ -204,6 +205,7 @@ impl View {
         let stored_draft = outcome.drafts.get(&draft.id).cloned();
         match &stored_draft {
             Some(stored_draft) => inode.version = stored_draft.original_version,
+            // All folders have the same version, so the inode stays valid.
             None if draft.original_version == ContentVersion::FOLDER => {}
             // The vault has another device's version under this name.
             None => self.inodes.detach_name(ino, NameStatus::Superseded),

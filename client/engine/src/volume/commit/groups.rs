@@ -44,8 +44,8 @@ impl CommitBuilder<'_> {
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
         // Every file has a `FileGroup`, since any name could be a database's. Only a name such as `db-wal` suggests a
         // real group, whereas `db` alone does not.
-        let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_indicated_by_name(key));
-        for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied_group)) {
+        let group_suggested_by_name = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_indicated_by_name(key));
+        for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(group_suggested_by_name)) {
             match self.decide_group(&group).await {
                 Ok(Some(outcome)) => _ = self.group_outcomes.insert(group, outcome),
                 Ok(None) => {}
@@ -104,10 +104,11 @@ impl CommitBuilder<'_> {
         stored: Option<&Entry>,
     ) -> bool {
         let stored = stored.map(ContentVersion::of);
-        let significant =
+        // A version that is not significant, such as an empty journal, counts as no file.
+        let if_significant =
             |version: Option<ContentVersion>| version.filter(|version| version.is_significant_in(group, key));
-        significant(stored) != significant(change.base_version)
-            && !self.frozen.has_sent(key, stored.unwrap_or(ContentVersion::ABSENT))
+        let differs_from_base = if_significant(stored) != if_significant(change.base_version);
+        differs_from_base && !self.frozen.has_sent(key, stored.unwrap_or(ContentVersion::ABSENT))
     }
 
     /// Saves the other device's version of each conflicting group as a conflict copy, before `steps` replace it.
@@ -151,8 +152,8 @@ impl CommitBuilder<'_> {
         }
     }
 
-    /// Returns a member of the vault's group that differs from what the mount's change was based on, or else the newest
-    /// member.
+    /// Picks the member whose author names the conflict copy: one that differs from what the mount's change was based
+    /// on, or else the newest.
     fn member_changed_by_other_device<'g>(&self, their_group: &'g GroupVersion) -> Option<(&'g Bytes, &'g Entry)> {
         let has_changed = |(key, entry): &(&Bytes, &Entry)| {
             self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))

@@ -31,8 +31,8 @@ impl CommitBuilder<'_> {
                 continue;
             }
             pending_keys.extend(keys_blocked_by_file(frozen, key));
-            // The files of a group, such as a database and its journals, are only committed together. Only such real
-            // groups are in `group_outcomes`.
+            // A database and its journals, or a Git repository, are only committed together. Every file has a
+            // `FileGroup`, but `group_outcomes` lists only those two kinds.
             if let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group))
                 && held_groups.insert(group.clone())
             {
@@ -48,7 +48,8 @@ impl CommitBuilder<'_> {
         }
     }
 
-    /// Records that the change at `key` cannot be stored. Returns the error if it affects more than this file.
+    /// Records that the change at `key` cannot be stored, so that it will be held. An error that affects more than this
+    /// file is returned instead, and ends the whole upload.
     pub(super) async fn record_failure(
         &mut self,
         key: &Bytes,
@@ -67,22 +68,21 @@ impl CommitBuilder<'_> {
 
     /// Chooses the `UploadError` that tells the user why a file cannot be stored.
     ///
-    /// Another device may have pruned the chunks of the draft's origin. That is taken as certain only if a complete
-    /// search has not found them, or if all nodes are up. Otherwise they may just be on a node that is down.
+    /// If a prune has run since the draft was made, its origin's chunks may be gone. The error is `Pruned` only if a
+    /// complete search has not found them, or if all nodes are up. Otherwise they may just be on a node that is down.
     async fn error_for_user(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
         let may_be_pruned = match draft {
             Some(draft) => matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None)),
             None => false,
         };
-        // A complete search of the vault has not found the chunks.
-        let is_nowhere =
+        let is_missing_after_full_search =
             self.relocated_chunks.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
         let are_all_nodes_up = || self.session.cluster().down_or_failed_nodes().is_empty();
         let path = human::name(key);
         match source {
             // The source of the upload is the file's data on the local disk.
             SessionError::Source(source) => UploadError::Damaged { path, source },
-            _ if may_be_pruned && (is_nowhere || are_all_nodes_up()) => UploadError::Pruned { path },
+            _ if may_be_pruned && (is_missing_after_full_search || are_all_nodes_up()) => UploadError::Pruned { path },
             source => UploadError::Unreadable { path, source },
         }
     }
@@ -93,8 +93,8 @@ fn concerns_one_file(error: &SessionError) -> bool {
     is_loss(error) || matches!(error, SessionError::Source(_))
 }
 
-/// Returns the keys of the drafts that cannot be stored while the vault has a file at `key`. For a file `a/b`, they
-/// are:
+/// Returns the keys of the drafts that must wait along with the held change at `key`, because the vault keeps its old
+/// file there. For a file `a/b`, they are:
 ///
 /// - a file `a`, which would replace its parent folder;
 /// - everything in a folder `a/b/`, which would replace the file.

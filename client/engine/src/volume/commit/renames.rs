@@ -36,6 +36,8 @@ impl CommitBuilder<'_> {
         if edits.is_empty() {
             return Ok(());
         }
+
+        // Let each edit follow its file to the new name, if the mount has done nothing but rename that file.
         let mut rename_candidates = Vec::new();
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };

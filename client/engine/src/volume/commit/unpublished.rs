@@ -54,7 +54,7 @@ impl CommitBuilder<'_> {
         let mut added_records = Vec::new();
         let mut needed_versions = BTreeSet::new();
         for (key, change) in &frozen.changes {
-            // A held change is one that this commit leaves out.
+            // Two drafts can stay staged: the unfinished one, and the finished one if this commit holds it back.
             let held_draft = if self.commit.held_keys.contains(key) { change.draft.as_ref() } else { None };
             for draft in held_draft.into_iter().chain(&change.unfinished) {
                 // If uploading this file has just failed, it would fail again.
@@ -100,8 +100,8 @@ impl CommitBuilder<'_> {
         };
         let version = ContentVersion::of(&entry);
         let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
-        // The staging remembers the record, so that a later commit can remove it. It is listed among the files' new
-        // versions, and `unpublished_key` adds a prefix that distinguishes it from a file.
+        // The staging must remember the record, so that a later commit can remove it. It goes into the staging's list
+        // of sent file versions, under a key whose prefix distinguishes it from a file.
         self.commit.versions_to_record_as_sent.push((unpublished_key(&record.key), version));
         self.commit.unpublished_record_keys.insert(record.key.clone());
         // The origin's path is from before the mount's folder renames, so apply those.

@@ -5,10 +5,12 @@
 //! of a file that the mount has changed too is renamed to a *conflict copy*. If a file and a folder have the same name,
 //! the file becomes the conflict copy.
 //!
-//! `self.vault_tree` has the vault's files before this commit, and `self.writer` has them with the steps so far.
-//! `self.commit` collects the results: each key's version (content hash), and the conflicts.
-//! `self.frozen` has the changes that are being committed. One without a *draft*, the file's new state, is a removal.
-//! `storable_key` leaves a key as it is, unless a folder's rename has made it too long for the vault.
+//! The entry points are `apply_removals` and then `apply_puts`. They use these fields of `CommitBuilder`:
+//!
+//! - `frozen`: the changes that are being committed. One without a *draft*, the file's new state, is a removal.
+//! - `vault_tree`: the vault's files before this commit.
+//! - `writer`: the vault's files with the steps so far.
+//! - `commit`: the results, such as each key's new version (content hash) and the conflicts.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -38,12 +40,14 @@ impl CommitBuilder<'_> {
                 self.commit.held_keys.insert(key.clone());
                 continue;
             }
-            if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?) {
+            let removes_entry =
+                matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?);
+            if removes_entry {
+                // `storable_key` is the key itself, unless a folder's rename has made it too long for the vault.
                 self.writer.remove_entry(storable_key(key)).await?;
                 removed_keys.insert(key.clone());
-                // If the mount crashes after this commit, its retry finds a database's journal missing from the
-                // vault, and would take that for another device's change. So the removal is recorded among what this
-                // commit sends, as the pseudo-version `ABSENT`.
+                // In a file group, such as a database with its journals, a missing file counts as a change. Record the
+                // removal as this mount's own, so that a retry after a crash does not blame another device for it.
                 let is_group_member = self.group_outcome_of(key).is_some();
                 if is_group_member {
                     self.commit.versions_to_record_as_sent.push((key.clone(), ContentVersion::ABSENT));
@@ -142,7 +146,8 @@ impl CommitBuilder<'_> {
             .await
     }
 
-    /// Stores an entry that collides with a file at a parent's path, or with a folder at its own path.
+    /// Stores an entry whose path collides with one of another kind. If a file is at a parent's path, that file becomes
+    /// a conflict copy. Otherwise a folder is at the entry's own path, and the entry becomes the conflict copy.
     async fn put_colliding(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
         if self.displace_file_above(key).await? {
             self.writer.put_entry(key.clone(), entry).await

@@ -6,10 +6,12 @@
 //! group* is *pinned*: the main file (the group's root) and its journals keep their state from the old base. A *pin* is
 //! a request to record one file's state, or its absence, among the uncommitted (*staged*) changes.
 //!
-//! Every file has a `FileGroup`, since any name could be a database's. It is a *real group* only if it is a Git
-//! repository, or if the root has a size that a database can have and some member is named like a journal. A group
-//! needs pins if it is real and another device has changed it. The caller passes only the groups that the mount is
-//! using.
+//! The caller passes each group that the mount is using to `compare`. It needs pins if another device has changed it,
+//! and it is a *real group*. Every file has a `FileGroup`, since any name could be a database's, but only these are
+//! real:
+//!
+//! - a Git repository;
+//! - a file whose size is a whole number of SQLite pages, beside a file that is named like its journal.
 //!
 //! The comparison also reports the files that were edited here and that another device has renamed.
 
@@ -123,6 +125,7 @@ impl Comparison<'_> {
             return GroupFindings { is_edited_on_both_sides: false, pin_need: PinNeed::No };
         }
         let group = &old.group;
+        // A change without a draft (the file's new state) is a removal, and not an edit.
         let changes = group.members_in(view.overlay.changes());
         let is_edited_on_both_sides =
             changes.iter().any(|(key, change)| change.draft.is_some() && change.alters_group(group, key));
@@ -148,11 +151,11 @@ impl Comparison<'_> {
         has_new_data || (has_replaced_member && view.is_open_group(&old.group))
     }
 
-    /// Whether the staged members may form a real group: one is named like a journal (`db-wal`), or has a size that a
-    /// database can have. Either sign is enough, because this is used when the stored members cannot be read.
+    /// Guesses whether a group is real from its staged members alone, for when the stored ones cannot be read. One sign
+    /// is then enough: a name like a journal's (`db-wal`), or a size that a database can have.
     pub(super) fn may_be_database_or_repository(&self, group: &FileGroup) -> bool {
         group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
-            group.is_indicated_by_name(key) || change.drafts().any(|root| group.allows_root_size(root.size))
+            group.is_indicated_by_name(key) || change.drafts().any(|draft| group.allows_root_size(draft.size))
         })
     }
 
@@ -171,9 +174,9 @@ impl Comparison<'_> {
         self.plan.uncertain_groups.insert(group.clone());
         // The vault's journals may belong to another version than the database that was written here, so stage their
         // removal.
-        let is_written = |root: &StagedChange| root.draft.is_some() && root.alters_group(group, group.root());
+        let is_written_here = |root: &StagedChange| root.draft.is_some() && root.alters_group(group, group.root());
         if let Some(new) = new
-            && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
+            && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written_here)
         {
             let journals = group.companions().filter(|key| new.members.contains_key(key));
             self.plan.pins.insert(group.clone(), journals.map(|key| StagedPut::removal(key, None)).collect());
@@ -193,10 +196,10 @@ impl Comparison<'_> {
             match differences.next().await {
                 Ok(Some(difference)) => {
                     // The old base is on the left, so this matches the files that the new base has added.
-                    if let (None, Some(added_keys)) = (&difference.left, &difference.right)
-                        && added_keys.kind != EntryKind::Dir
+                    if let (None, Some(added_entry)) = (&difference.left, &difference.right)
+                        && added_entry.kind != EntryKind::Dir
                     {
-                        search.offer(&self.new.tree.shown_key(&difference.key), ContentVersion::of(added_keys));
+                        search.offer(&self.new.tree.shown_key(&difference.key), ContentVersion::of(added_entry));
                     }
                 }
                 Err(_) if differences.skip().is_some() => {}

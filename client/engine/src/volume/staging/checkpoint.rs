@@ -107,13 +107,13 @@ impl PendingCheckpoint {
     ) -> io::Result<Vec<u64>> {
         let _guard = checkpoints.write_lock.lock();
         let last_position = checkpoints.last_position.load(Ordering::Acquire);
-        // A checkpoint that closes a gap in the journal may have overtaken this one.
+        // `checkpoint_after_gap` may have written a newer checkpoint while this job was waiting.
         if last_position > self.position {
             return Ok(Vec::new());
         }
         sync_journal()?;
-        // A recovery that could not replay the whole journal has forgotten the versions that were sent after that
-        // point. The first checkpoint removes them from the file `sent` too.
+        // If recovery found the journal cut short, it dropped the sent versions that are newer than the cut, but only
+        // in memory. The first checkpoint removes them from the file `sent` too.
         let is_first_checkpoint = last_position == 0;
         if self.was_journal_truncated && is_first_checkpoint {
             self.rewrite_sent_file(disk)?;
@@ -144,10 +144,10 @@ impl PendingCheckpoint {
     fn save_changes(&self, disk: &dyn Disk) -> io::Result<Vec<String>> {
         let mut superseded_files: Vec<String> = done_files(disk)?.into_values().collect();
         match (disk.replace(CHECKPOINT_FILE, &self.encoded_changes), &self.done_file) {
-            // Space is only freed by deleting the segments afterwards, but an empty file needs none.
+            // The disk is full, and the segments cannot be deleted without a checkpoint. An empty file still fits.
             (Err(error), Some(done_file)) if is_full(&error) => {
                 disk.replace(done_file, &[])?;
-                // The names are positions with a fixed number of digits, so only the older files remain to be deleted.
+                // Do not delete the file that was just written. The names sort by position.
                 superseded_files.retain(|name| name < done_file);
             }
             (result, _) => result?,

@@ -228,6 +228,8 @@ impl Draft {
         let end = range.end.min(self.size);
         let mut spans = Vec::new();
         while offset < end {
+            // The bytes at `offset` come from an extent, or else from the origin, or beyond its end are zeros. The span
+            // lasts until that source ends or the next extent begins.
             let covering_extent = self.extents.range(..=offset).next_back().filter(|(_, extent)| extent.end > offset);
             let next_extent_start = self.extents.range(offset + 1..).next().map_or(end, |(start, _)| end.min(*start));
             let origin_size = self.origin.entry.size;

@@ -62,6 +62,7 @@ impl Segment {
             if before == 0 {
                 disk.sync()?;
             }
+            // If the sync fails, this stays `None`.
             *synced = None;
             self.file.sync()?;
             *synced = Some(len);
@@ -113,6 +114,7 @@ pub(super) struct Journal {
     current: u64,
     /// A segment ends once it has this many bytes.
     pub(super) segment_len: u64,
+    /// The current file of [`Journal::scratch`], for as long as an open file has data in it.
     scratch: Weak<Segment>,
 }
 
@@ -149,16 +151,18 @@ impl Journal {
         let Some(mut rest) = self.data(at, HEADER_LEN as u64) else { return Ok(None) };
         let mut header = [0; HEADER_LEN];
         rest.read_exact(&mut header)?;
-        Ok((rest.at + lengths(&header).iter().sum::<u64>() <= rest.segment.end()).then_some((header, rest)))
+        let [records_len, data_len] = lengths(&header);
+        let fits_in_segment = rest.at + records_len + data_len <= rest.segment.end();
+        Ok(fits_in_segment.then_some((header, rest)))
     }
 
-    /// Keeps the segments with data after `at` under a second name, for manual recovery. `at` is the position at which
-    /// reading the journal back has found no valid frame. Disk corruption looks like a power failure, and the data
-    /// after it may be someone's only copy. A tail that is just one partial frame, as a killed process leaves it, is
-    /// not kept.
+    /// Keeps the segments with data after `at`, where a replay has found no valid frame, under a second name for manual
+    /// recovery. The cause may be disk corruption, and the data after it may be someone's only copy.
+    ///
+    /// A tail that is just one partial frame, as a killed process leaves it, is not kept.
     pub(super) fn preserve_tail(&self, at: u64) -> io::Result<()> {
-        // Only a tail that is no longer than one write can be a single partial frame.
-        if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
+        let is_one_partial_frame = self.end <= at + WRITE_LIMIT && self.header(at)?.is_none();
+        if is_one_partial_frame {
             return Ok(());
         }
         let mut rest = self.segments.values().filter(|segment| segment.end() > at);
@@ -168,14 +172,15 @@ impl Journal {
     /// Reads the frame at a position. Returns `None` if it is incomplete or corrupt.
     pub(super) fn frame(&self, at: u64) -> io::Result<Option<Frame>> {
         let Some((header, mut rest)) = self.header(at)? else { return Ok(None) };
-        let [records, data] = lengths(&header);
-        let end = rest.at + records + data;
-        let mut records = vec![0; records as usize];
-        let mut bytes = vec![0; data as usize];
+        let [records_len, data_len] = lengths(&header);
+        let end = rest.at + records_len + data_len;
+        let mut records = vec![0; records_len as usize];
+        let mut bytes = vec![0; data_len as usize];
         rest.read_exact(&mut records)?;
         let data = rest.clone();
         rest.read_exact(&mut bytes)?;
-        Ok((frame_header(at, &records, &bytes)? == header).then_some(Frame { records, data, end }))
+        let is_checksum_valid = frame_header(at, &records, &bytes)? == header;
+        Ok(is_checksum_valid.then_some(Frame { records, data, end }))
     }
 
     /// Appends a frame and returns its data. After an error the journal is unchanged.

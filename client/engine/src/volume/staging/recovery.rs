@@ -46,9 +46,8 @@ impl Staging {
 
         let torn_bytes = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
-        // If damage has truncated the journal, the recorded commits may name positions beyond its end. Continue after
-        // all of those, so that no position is used twice. That can leave a gap in the journal, where a replay would
-        // stop. So a checkpoint must precede the next frame.
+        // Continue after every position that is known, so that none is used twice. If damage has truncated the journal,
+        // the recorded commits may name positions beyond its end.
         let commit_positions = sent_versions.values().flatten().map(|sent_version| sent_version.commit_position);
         journal.resume_after(commit_positions.chain(rename_commits.last_position()).fold(replay_end, u64::max));
         forget_versions_sent_after(&mut sent_versions, replay_end);
@@ -70,7 +69,8 @@ impl Staging {
         };
         // The file `sent` has the paths as they were when it was written, so apply the later folder renames.
         staging.apply_moves_to_sent_since(moves_applied_until);
-        // A full disk must not prevent the upload that frees space. The next write tries the checkpoint again.
+        // Resuming has left a gap in the positions, where a later replay would stop, so write a checkpoint beyond it. A
+        // full disk is no error, since it must not prevent the upload that frees space. The next write tries again.
         match staging.checkpoint_after_gap() {
             Err(error) if !is_full(&error) => Err(io_error(path)(error)),
             _ => Ok(staging),

@@ -76,7 +76,8 @@ impl Staging {
         frozen: &FrozenChanges,
         versions: Vec<(Bytes, ContentVersion)>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
-        // `versions` has the paths as they were when the commit began, so start from the copy of that time.
+        // A program may have renamed a folder since the commit began. `versions` has the paths from before that, so add
+        // them to the copy of the map from that time.
         self.sent_versions.clone_from(&frozen.sent_versions);
         for (key, version) in versions {
             if !self.has_sent(&key, version) {
@@ -86,9 +87,8 @@ impl Staging {
                     .push(SentVersion { version, commit_position: frozen.position });
             }
         }
-        // If a program has run `mv a b` since the commit began, the file gets `a/x` and the map in memory `b/x`. The
-        // file also has the commit's position, so that a restart after a crash can apply the later renames in the same
-        // way.
+        // Save those old paths along with their position, and only then apply the later renames to the map in memory. A
+        // recovery applies the same renames to what it reads from the file.
         let bytes = format::encode_sent(frozen.position, &self.sent_versions);
         self.apply_moves_to_sent_since(frozen.position);
         let disk = self.journal.disk.clone();

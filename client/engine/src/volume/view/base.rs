@@ -92,8 +92,8 @@ pub struct BaseState {
     pub(in crate::volume) reader: Reader,
     /// The folders of the snapshots and of the history, by their keys.
     virtual_folders: Arc<BTreeMap<Bytes, VirtualFolder>>,
-    /// The tree of snapshots that is completely listed in `virtual_folders`. It is `None` if the vault has no snapshots
-    /// or some were unreadable. The list is read again whenever the state's tree differs from this one.
+    /// The root of the vault's list of snapshots when `virtual_folders` was built, so that an unchanged list is not
+    /// read again. It is `None` if the vault has no snapshots, or if some were unreadable.
     listed_snapshot_tree: Root,
     /// The earlier versions of the live files; `None` until a program has asked for them.
     history: Option<Arc<FileHistory>>,
@@ -144,10 +144,10 @@ impl BaseState {
         }
     }
 
-    /// Makes a new base go on showing the same snapshot as `previous`, in a mount of one snapshot. It keeps its own
-    /// list of snapshots, and takes the rest of the state from `previous`. The snapshot's tree (`state.root`) is looked
-    /// up in the new list, because a prune may have moved it.
+    /// For a mount of one snapshot: makes this new base go on showing the same files as `previous`. Only the list of
+    /// snapshots stays new.
     pub(in crate::volume) fn keep_showing_snapshot_of(&mut self, previous: &Self) {
+        // A prune may have moved the shown snapshot's tree, so look it up in the new list.
         let root = self.current_location_of(&previous.state.root).clone();
         let snapshots = self.state.snapshots.take();
         self.reader = previous.reader.clone();
@@ -164,10 +164,11 @@ impl BaseState {
         snapshot_roots.find(|root| tree_id(root) == tree_id(old_root)).unwrap_or(old_root)
     }
 
-    /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The virtual
-    /// folders, without their contents, count as one tree. The result also has the entry's key, and the current live
-    /// set, by which a later read or commit can tell whether a prune has run since. `detail` says whether the whole
-    /// entry is needed, or only its kind.
+    /// Returns the first entry whose key is at least `from`. The search stays where `from` is: in the live files,
+    /// inside one virtual folder, or in the list of those folders. `detail` says whether the whole entry is needed, or
+    /// only its kind.
+    ///
+    /// The result also names the current live set, so that a later read or commit can tell whether a prune has run.
     pub(super) fn seek(
         &self,
         nodes: &mut TreeNodes,

@@ -75,7 +75,7 @@ impl View {
         open_file.writers += u64::from(is_writer);
         // A write-only handle never reads its file back, so it gains nothing from the cache.
         let bypasses_cache = is_streamed || open_file.is_write_only;
-        // SQLite's files have their own rules for commits, so detect them now. See `databases`.
+        // Unlike other files, SQLite's stay in commits after a truncation, so detect them now.
         if is_writer && let Some(key) = key {
             self.mark_database_journal(ino, &key);
         }
@@ -148,8 +148,8 @@ impl View {
             return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make_edit(self, &draft)? else { return Ok(()) };
-        // While another device's version of an open database is in the vault, this mount retains its own version in
-        // memory. Those files must be staged before one of them changes.
+        // If another device has replaced a database that is open here, the mount keeps (retains) the old database and
+        // its journals in memory. All must be staged before one of them changes, which gives this file a new draft.
         if let Some(current_key) = &key
             && self.overlay.stage_retained(current_key)?
         {

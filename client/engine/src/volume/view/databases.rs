@@ -22,8 +22,10 @@ use crate::vault::path;
 use crate::volume::staging::{Draft, StagedChange, StagedPut};
 
 impl View {
-    /// Returns the groups of the files that are open for writing and may be databases. A database can have any name, so
-    /// that is every file but a journal or a part of a Git repository. SQLite opens it for writing even to read.
+    /// Returns the groups of the databases that may be open.
+    ///
+    /// A database can have any name, and SQLite opens it for writing even to read it. So every file that is open for
+    /// writing counts, unless it is named like a journal or lies in a Git repository.
     pub(in crate::volume) fn open_groups(&self) -> BTreeSet<FileGroup> {
         let writable_files = self.open_files.iter().filter(|(_, open_file)| open_file.writers > 0);
         let keys = writable_files.filter_map(|(ino, _)| self.key(*ino));

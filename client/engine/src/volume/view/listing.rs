@@ -136,6 +136,7 @@ impl View {
             }
         }
 
+        // Continue with the folder's real children, from where the handle's cursor has stopped.
         let is_new_listing = returned_offset == 0;
         let mut cursor = self.cursors.remove(&handle).unwrap_or_default();
         if is_new_listing {
@@ -195,7 +196,8 @@ impl View {
         }
     }
 
-    /// Returns how many names a reply may have. It is short if its attributes are probably wasted.
+    /// Returns how many names a reply may have. A folder's first `readdirplus` gets only a few, unless a recent lookup
+    /// suggests that the program needs their attributes.
     fn max_names(&self, listing: &ListRequest) -> u64 {
         let is_first_readdirplus = listing.with_attributes && listing.start_offset == 0;
         let has_recent_lookup = self.long_readdirplus_budget > 0;
@@ -221,12 +223,14 @@ impl Overlay {
         loop {
             let (key, item) = match self.seek(folder, [folder, from].concat().into(), detail) {
                 Ok(Some(found)) => found,
+                // A page of the tree is unreadable. Go on after it, if the folder continues there.
                 Err(Interruption::LostTreeNode(next)) => {
                     *is_incomplete = true;
                     let Some(next) = next.filter(|next| next.starts_with(folder)) else { return Ok(None) };
                     *from = next.slice(folder.len()..);
                     continue;
                 }
+                // The folder has no further child, or the search was interrupted.
                 result => return result,
             };
             let child = child_containing(folder, &key);
@@ -234,8 +238,10 @@ impl Overlay {
             let item = if child == key { item } else { ScanItem::Local(implied_folder()) };
             let relative_key = &child[folder.len()..];
             *from = key_after_child(relative_key);
-            if is_valid_name(path::name(relative_key)) && visible_kind(item.kind()).is_some() && !self.is_hidden(&child)
-            {
+            let is_listed = is_valid_name(path::name(relative_key))
+                && visible_kind(item.kind()).is_some()
+                && !self.is_hidden(&child);
+            if is_listed {
                 return Ok(Some((child, item)));
             }
         }

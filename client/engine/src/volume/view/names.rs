@@ -50,7 +50,7 @@ fn removal((key, draft): &KeyedDraft) -> StagedPut {
 
 impl View {
     /// Resolves a folder whose entries are about to change. Fails if it is in a snapshot or has been removed.
-    fn parent(&mut self, ino: u64) -> Result<KeyedDraft, Interruption> {
+    fn writable_parent(&mut self, ino: u64) -> Result<KeyedDraft, Interruption> {
         match self.resolve_or_detach(ino)? {
             (Some(key), _) if key.starts_with(SNAPSHOTS_KEY) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
@@ -116,7 +116,7 @@ impl View {
         new: &NewEntry,
         make_put: fn(Bytes, Arc<Draft>) -> StagedPut,
     ) -> Result<Stat, Interruption> {
-        let (folder, folder_draft) = self.parent(new.parent)?;
+        let (folder, folder_draft) = self.writable_parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
         if self.overlay.find(&folder, &new.name)?.is_some() {
             // Another device's file has appeared since the kernel's lookup. `Stale` makes the kernel look it up again.
@@ -124,8 +124,8 @@ impl View {
         }
         let draft = Arc::new(self.new_draft(new, &folder_draft));
         self.stage(vec![make_put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
-        // The kernel may still know a file of this name that another device has removed. It is `Superseded`, not
-        // `Removed` by a local program, so a write to it gives it a name again.
+        // The kernel may still have an inode for an earlier file of this name, which another device has removed. Mark
+        // that inode as `Superseded`, so that a later write to it is kept (see `restore_name`).
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
             self.inodes.detach_name(old, NameStatus::Superseded);
         }
@@ -148,7 +148,7 @@ impl View {
 
     /// Removes a file, or an empty folder if `is_folder` is set.
     pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Interruption> {
-        let (folder, folder_draft) = self.parent(parent)?;
+        let (folder, folder_draft) = self.writable_parent(parent)?;
         let entry = self.overlay.find(&folder, name)?.ok_or(VolumeError::NotFound)?;
         self.overlay.check_removable(&entry, is_folder)?;
         self.stage(vec![removal(&entry)], [(folder, folder_draft)])?;
@@ -178,8 +178,8 @@ impl View {
     pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Interruption> {
         let (old_parent, old_name) = from;
         let (new_parent, new_name) = to;
-        let (old_folder, old_folder_draft) = self.parent(old_parent)?;
-        let (new_folder, new_folder_draft) = self.parent(new_parent)?;
+        let (old_folder, old_folder_draft) = self.writable_parent(old_parent)?;
+        let (new_folder, new_folder_draft) = self.writable_parent(new_parent)?;
         let (source, draft) = self.overlay.find(&old_folder, old_name)?.ok_or(VolumeError::NotFound)?;
         let target = key_for(&new_folder, new_name, draft.kind())?;
         let is_folder = source.ends_with(b"/");
@@ -197,7 +197,7 @@ impl View {
             self.overlay.check_removable(replaced, is_folder)?;
         }
 
-        // Within one folder, update that folder's times only once.
+        // Stage the rename, with new times for both parent folders. If they are the same, it is listed only once.
         let other_folder = (old_parent != new_parent).then_some((old_folder, old_folder_draft));
         let folders = other_folder.into_iter().chain([(new_folder, new_folder_draft)]);
         if is_folder {
@@ -210,6 +210,7 @@ impl View {
             self.stage(puts, folders)?;
         }
 
+        // Update the inodes.
         if let Some(replaced) = replaced {
             self.keep_for_open_handles(new_parent, replaced);
         }
@@ -289,9 +290,10 @@ impl Overlay {
         vec![removal, put]
     }
 
-    /// Returns what commits publish at `target` until an unfinished file that is renamed to there is closed. That is
-    /// the file's own previous content or, if it has none, the content that it replaces. For example, after `mv doc.tmp
-    /// doc` with `doc.tmp` still open, other devices keep seeing the old `doc`.
+    /// An unfinished file is being renamed to `target`. Returns what other devices see there until the file is closed:
+    /// its own previous content or, if it has none, the content that it replaces.
+    ///
+    /// For example, after `mv doc.tmp doc` with the new `doc.tmp` still open, they keep seeing the old `doc`.
     fn content_published_meanwhile(
         &self,
         source_change: &StagedChange,

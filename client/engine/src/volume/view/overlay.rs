@@ -126,8 +126,8 @@ impl Overlay {
         }
     }
 
-    /// Discards what was derived from the staged changes, because a commit is about to drop some of them. It drops all
-    /// moves that the new base contains, so the remaining ones are applied from the first.
+    /// Discards what was derived from the staged changes, because the committed ones are about to be dropped. All moves
+    /// that stay staged will then be applied to the new base again.
     pub(super) fn reset_caches(&mut self) {
         self.moves = AppliedMoves::default();
         self.ranges_without_entries = EmptyRanges::default();
@@ -235,8 +235,8 @@ impl Overlay {
                     return Ok(Some(draft));
                 }
                 Ok(Some(_)) => return Ok(Some(implied_folder())),
-                // `from` has advanced, so a lost tree node was skipped, and nothing readable follows it. It is unknown
-                // whether the folder exists, and there is no key to resume from.
+                // An earlier round has skipped a lost tree node (see below), and nothing readable follows it. So it is
+                // unknown whether the folder exists.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
                 // The virtual folder of snapshots exists even if it is empty.
                 Ok(None) if key == SNAPSHOTS_KEY => return Ok(Some(implied_folder())),
@@ -259,6 +259,7 @@ impl Overlay {
         let folder_key = path::dir_of(&file_key);
         // Try the file first, unless this mount has staged a folder of that name, which hides another device's file.
         let keys = if self.has_staged(&folder_key) { [folder_key, file_key] } else { [file_key, folder_key] };
+        // A lost tree node at one key is an error only if the other key has no entry either.
         let mut loss = None;
         for key in keys {
             match self.draft_at(&key) {

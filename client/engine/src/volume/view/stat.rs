@@ -194,10 +194,11 @@ impl View {
         if let Some(size) = set.size {
             self.truncate(ino, size)?;
         }
-        // The kernel sends an empty request when it only wants the setuid and setgid bits cleared. A change of the
-        // owner clears them too, so it need not be excluded here.
+        // The setuid and setgid bits are cleared by a change of owner, by a truncation unless root makes it, and by an
+        // empty request, which the kernel sends for that purpose alone.
         let is_empty_request = set.mode.is_none() && set.size.is_none() && set.atime.or(set.mtime).is_none();
-        if is_chown || is_empty_request || (set.size.is_some() && caller.uid != 0) {
+        let is_unprivileged_truncation = set.size.is_some() && caller.uid != 0;
+        if is_chown || is_empty_request || is_unprivileged_truncation {
             self.drop_privileges(ino)?;
         }
         self.update_metadata(ino, |view, draft, metadata| {
@@ -211,6 +212,7 @@ impl View {
                 NewTime::At(ns) => Some(ns),
             });
             if atime.or(mtime).is_some() {
+                // A file without a stored `atime` shows its `mtime`. Store that value before `mtime` changes.
                 metadata.attributes.atime_ns = atime.or(metadata.attributes.atime_ns).or(Some(metadata.mtime_ns));
                 metadata.mtime_ns = mtime.unwrap_or(metadata.mtime_ns);
             }
