@@ -100,7 +100,7 @@ pub(crate) struct InventoryEntry {
     /// Whether the stripe is listed, only reported by holders, or omitted by a live set.
     pub(crate) list_state: ListState,
     pub(crate) scheme: Option<Scheme>,
-    /// It has at least as many holders as a writer needs to consider an upload successful.
+    /// The stripe has at least as many holders as a writer needs to consider an upload successful.
     pub(crate) has_enough_holders: bool,
     /// A shard is known to be gone.
     pub(crate) has_lost_shard: bool,
@@ -127,7 +127,7 @@ struct InventoryState {
     unwritten_entries: Vec<FileEntry>,
     /// The number of entries in that file that are no longer needed.
     outdated_entry_count: u64,
-    /// Counts the changes of the stripes.
+    /// Increases with every change of a stripe or its holders.
     version: u64,
     /// The `version` at which the holders were last saved.
     saved_version: u64,
@@ -225,10 +225,10 @@ impl Inventory {
     ) -> bool {
         let state = &mut *self.state.lock();
         let tracked: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
-        // This is true if a node has left or was removed by the cluster key. A vote that it is lost is not enough.
-        let has_lost_members = state.sources.sync_with_members(view);
+        // A node stops being a member if it leaves or the cluster key removes it, but not by a vote that it is lost.
+        let has_removed_members = state.sources.sync_with_members(view);
         for tag in &state.tracked_vaults {
-            let has_holders_to_forget = has_lost_members || !tracked.contains(tag);
+            let has_holders_to_forget = has_removed_members || !tracked.contains(tag);
             if has_holders_to_forget {
                 state.vaults_to_clean_up.insert(*tag);
             }

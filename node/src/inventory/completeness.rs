@@ -4,16 +4,16 @@
 //!
 //! A complete list meets two independent conditions:
 //!
-//! - It is not *behind the replicas*. A node that was off, suspended or leaving may have missed commits. A majority of
-//!   the replicas lists each acknowledged stripe, so any half of them includes one that does: if four of six have a
-//!   stripe, one of any three has it. This node has therefore caught up once half of the replicas, counting itself,
-//!   have at some time matched its list.
+//! - It is not *behind the replicas*. A node that was off, suspended or leaving may have missed commits. It has caught
+//!   up once half of the replicas, counting itself, have at some time had the same list. Half is enough because a
+//!   majority lists each acknowledged stripe: if four of six replicas have a stripe, one of any three has it.
 //! - It is *reconciled* with the holders, the nodes that store shards: it has every acknowledged stripe that some
-//!   holder knows. This is in doubt if the node has lost its disk, which may have had the only list with some stripe.
-//!   The list is reconciled again once all members have been up for `CATCH_UP_TIME`, or once it has matched the
-//!   reconciled lists of half of the replicas.
+//!   holder knows. A list that was lost or damaged is not, since it may have been the only one with some stripe.
+//!   Holders send such stripes to the replicas. So the list is reconciled again once all members have been up for
+//!   `CATCH_UP_TIME`, or once half of the replicas have the same list and are themselves reconciled.
 //!
 //! A node *rejoins* when it cancels its departure from the cluster, or finds that its data directory is an older copy.
+//! It then meets neither condition until its list is reconciled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,8 +97,8 @@ impl Completeness {
         };
     }
 
-    /// Records that another replica has the same list of a vault. Returns whether that is new evidence of a reconciled
-    /// list, in which case the caller has `update` run again.
+    /// Records that the replica `node` has the same list of a vault. `is_reconciled` describes that replica's list.
+    /// Returns true if the replica is new in `reconciled_replicas`, so that the result of `update` may change.
     pub(super) fn record_agreement(&mut self, vault: VaultTag, node: NodeId, is_reconciled: bool) -> bool {
         self.agreeing_replicas.insert((vault, node));
         is_reconciled && self.reconciled_replicas.insert((vault, node))
@@ -106,13 +106,15 @@ impl Completeness {
 
     /// Updates the evidence from the nodes that are up. Returns whether the list is now reconciled.
     pub(super) fn update(&mut self, view: &View, now: Instant) -> bool {
-        if view.has_majority() && view.others_up().next().is_some() {
+        let sees_most_members = view.has_majority() && view.others_up().next().is_some();
+        if sees_most_members {
             self.vaults_at_first_majority
                 .get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
         let is_all_up = view.table.members().all(|record| view.is_up(&record.node()));
         self.all_up_since = if is_all_up { self.all_up_since.or(Some(now)) } else { None };
         if let Some(since) = self.unreconciled_since {
+            // Only the time since the list became unreconciled counts towards `CATCH_UP_TIME`.
             let have_holders_caught_up =
                 self.all_up_since.is_some_and(|all_up_since| now - all_up_since.max(since) >= CATCH_UP_TIME);
             if have_holders_caught_up || self.is_reconciled_through_replicas(view) {
@@ -151,7 +153,8 @@ impl Completeness {
                 replicas.members().filter(|node| *node == view.me || self.agreeing_replicas.contains(&(tag, *node)));
             let may_have_missed_commits =
                 self.vaults_at_first_majority.as_ref().is_none_or(|vaults| vaults.contains(&tag));
-            2 * agreeing.count() < replicas.len() && may_have_missed_commits
+            let do_half_agree = 2 * agreeing.count() >= replicas.len();
+            may_have_missed_commits && !do_half_agree
         };
         let vaults = replicated_vaults(view);
         // Until this node has seen most members, its table may lack vaults that it should replicate.

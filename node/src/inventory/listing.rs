@@ -28,7 +28,7 @@ use crate::store::VaultTag;
 /// The maximum number of entries that wait in memory while the file cannot be written.
 const UNWRITTEN_LIMIT: usize = 1 << 16;
 
-/// This many outdated entries are never worth a rewrite.
+/// The file is rewritten once its outdated entries outnumber the current ones by more than this.
 const REWRITE_SLACK: u64 = 1024;
 
 /// A node that lacks a whole list accepts it from one replica at a time. That replica stays the sender for this long
@@ -59,8 +59,8 @@ impl Inventory {
         })
     }
 
-    /// Returns whether `replica` may send a vault's list, which it may unless another replica is the sender. As a side
-    /// effect, a replica that may send and `has_sent_stripes` becomes the sender for `SENDER_LEASE`.
+    /// Returns whether `replica` may send a vault's list: false while another replica has the lease. If the answer is
+    /// true and its call contained stripes (`has_sent_stripes`), `replica` gets the lease for `SENDER_LEASE`.
     pub(crate) fn try_accept_sender(&self, vault: VaultTag, replica: NodeId, has_sent_stripes: bool) -> bool {
         let senders = &mut self.state.lock().list_senders;
         let has_other_sender =
@@ -106,7 +106,7 @@ impl Inventory {
             }
             has_changed = true;
         }
-        // The version counts changes. By it, repair and `save_holders` notice that the inventory has changed.
+        // Repair and `save_holders` watch the version for changes.
         state.version += u64::from(has_changed);
         drop(state);
         if has_changed {
@@ -212,12 +212,12 @@ impl Inventory {
         let mut dropped = Vec::new();
         // A newer live set may arrive between batches, and then misses the earlier rows. So only the live set of the
         // first batch is recorded as applied.
-        let mut first_live_set = None;
+        let mut live_set_at_start = None;
         while let Some(first_prefix) = next_batch {
             let InventoryState { vaults, sources, tracked_vaults, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };
             let newest_live_set = vault.live_set.as_ref().map_or(0, |live_set| live_set.number());
-            let live_set_number = *first_live_set.get_or_insert(newest_live_set);
+            let live_set_number = *live_set_at_start.get_or_insert(newest_live_set);
             let is_tracked = tracked_vaults.contains(&tag);
             let is_member_by_number = sources.membership_by_number();
             let should_keep_holder = |number| is_tracked && is_member_by_number[usize::from(number)];
@@ -258,7 +258,8 @@ impl Inventory {
     pub(super) fn rewrite_if_bloated(&self) -> io::Result<()> {
         let mut file = self.file();
         let outdated = self.state.lock().outdated_entry_count;
-        if 2 * outdated > file.len() + REWRITE_SLACK {
+        let is_bloated = 2 * outdated > file.len() + REWRITE_SLACK;
+        if is_bloated {
             file.rewrite(&|entries| self.retain_current(entries))?;
             self.state.lock().outdated_entry_count -= outdated;
         }

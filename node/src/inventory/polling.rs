@@ -66,8 +66,8 @@ impl InventoryState {
 }
 
 impl Inventory {
-    /// Returns the nodes that are up but whose holdings are not current. The value is true if they have stopped
-    /// answering.
+    /// Returns the nodes that are up but whose holdings are not current, each with whether it has stopped answering
+    /// polls. The map is empty if no vault is tracked.
     pub(crate) fn unreported_nodes(&self, view: &View) -> BTreeMap<NodeId, bool> {
         let state = self.state.lock();
         let up = state.sources.by_node.iter().filter(|(node, _)| view.is_up(node) && !state.tracked_vaults.is_empty());
@@ -151,20 +151,22 @@ impl Inventory {
         ranges
     }
 
-    /// Applies a node's report. Returns `None` if that node is not a source, in which case nothing is applied. Also
-    /// returns `None` if some holdings were ignored because of `UNPROVEN_LIMIT`, in which case the others are applied.
+    /// Applies a node's report. Returns `None` unless all of it was accepted:
+    ///
+    /// - If the node is not a source, nothing is applied.
+    /// - If the node has reached `UNPROVEN_LIMIT`, its unknown stripes are ignored, and the rest is applied.
     pub(crate) fn apply_holdings(&self, mut report: HoldingsReport<'_>, local_node: &NodeId) -> Option<AppliedReport> {
         let state = &mut *self.state.lock();
         let source = state.sources.number(&report.node)?;
         let local_number = state.sources.number(local_node);
         state.add_implied_removals(source, &mut report);
         if !report.holdings.is_empty() {
-            // By the version, repair and `save_holders` notice that the inventory has changed.
+            // Repair and `save_holders` watch the version for changes.
             state.version += 1;
         }
 
-        // A stripe is *unproven* if it is not listed and only this source reports it. A source at the limit may still
-        // change known stripes, but adds no new ones, so that a liar cannot fill this node's memory.
+        // A stripe is *unproven* if only this source reports it, and its upload is not listed as acknowledged. A source
+        // at the limit may change known stripes, but adds no new ones, so that a liar cannot fill this node's memory.
         let may_add_stripes = state.unproven_count(Claimant::Holder(source)) < UNPROVEN_LIMIT;
         let mut has_accepted_all = true;
         let mut has_lost_shard = false;

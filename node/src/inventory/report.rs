@@ -6,7 +6,8 @@
 //! The summary also says how far it can be trusted: whether the list of stripes is complete, and how current the
 //! information from each *source* is. A source is a node that this node polls for the shards that it stores.
 //!
-//! The wire has its own names for those facts:
+//! `Inventory::summary` is the entry point. The wire calls the summary a `Count`, and has its own names for those
+//! facts:
 //!
 //! | on the wire | meaning |
 //! |---|---|
@@ -61,9 +62,11 @@ impl CachedSummaries {
 }
 
 impl InventoryState {
-    /// Returns whether the information from a responsive source is stale. That is so if it has yet to answer a poll
-    /// that is due, or if it has a newer live set than this inventory. The shards that it has deleted by that live set
-    /// would look lost.
+    /// Returns whether the information from a source is stale, which it is in two cases:
+    ///
+    /// - The source has yet to answer a poll that is due.
+    /// - The source has a newer live set than this inventory. The shards that it has deleted by that live set would
+    ///   look lost.
     ///
     /// A source that is down or unresponsive is never stale, because its shards do not count as available anyway.
     fn is_source_stale(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
@@ -86,7 +89,7 @@ impl InventoryState {
 
     /// Describes each source, and how current the information from it is.
     fn describe_sources(&self, view: &View) -> Vec<Source> {
-        let reported = self.sources.by_node.iter().map(|(node, source)| {
+        let descriptions = self.sources.by_node.iter().map(|(node, source)| {
             // The cursor names the source's process, and the first of that process's changes that was not polled yet.
             let cursor = source.last_result.as_ref().map(|result| result.cursor).unwrap_or_default();
             Source {
@@ -100,7 +103,7 @@ impl InventoryState {
                 ..Source::default()
             }
         });
-        reported.collect()
+        descriptions.collect()
     }
 
     /// Returns what the summaries of `vault_count` vaults depend on besides the stripes.
@@ -122,9 +125,9 @@ impl InventoryState {
                     .nodes
                     .insert(source.number, NodeInfo { position, is_available: source.is_available(view, node), zone });
             }
-            // While the list is not reconciled, an unlisted stripe may have been acknowledged, and a source that has
-            // not reported may hold one more of its shards. If these sources could give the stripe enough holders, the
-            // summary includes it as doubtful instead of ignoring it.
+            // While the list is not reconciled, it may lack an acknowledged stripe. The summary then reports an
+            // unlisted stripe as *doubtful* if its known holders, plus the sources that have not reported yet, would
+            // be enough for a successful upload.
             if !self.is_reconciled && !self.sources.is_up_to_date(view, node, source) {
                 inputs.unreported_node_count += 1;
             }
@@ -132,7 +135,8 @@ impl InventoryState {
         inputs
     }
 
-    /// Returns the tracked vaults that their owners have not ended, as many as fit into a status.
+    /// Returns the vaults whose holders this node tracks, as many as fit into a status. Leaves out the *ended* vaults,
+    /// which their owners have asked the cluster to delete.
     fn vaults_to_report(&self, view: &View) -> Vec<VaultTag> {
         let vaults = view.table.vaults().map(|cert| cert.vault());
         let ended = vaults.filter(|vault| view.table.vault_states().has_ended(vault));

@@ -78,8 +78,8 @@ pub(crate) struct StripeClass {
     pub(crate) list_state: ListState,
     /// `None` until a holder has reported the stripe.
     pub(crate) scheme: Option<Scheme>,
-    /// It has lost a shard since it last had all k+m holders. Otherwise a missing shard may be on a node that has yet
-    /// to report.
+    /// The stripe has lost a shard since it last had all k+m holders. If this is false, a missing shard may just be on
+    /// a node that has yet to report.
     pub(crate) has_lost_shard: bool,
     /// The shards, sorted. Their indices are the real ones in a `StripeRow`, and renumbered ones in an `InternedClass`.
     pub(crate) shards: SmallVec<[Shard; 16]>,
@@ -100,7 +100,7 @@ pub(crate) struct StripeRow {
 #[repr(C, packed(4))]
 struct PackedRow {
     prefix: Prefix,
-    /// The real index for each of the class's renumbered ones, in four bits.
+    /// The real shard indices, four bits each, in the order of the class's renumbered ones: `[3, 5]` is `0x53`.
     indices: u64,
     bytes: u32,
     live_set_number: u32,
@@ -128,6 +128,7 @@ struct InternedClass {
 pub(crate) struct StripeTable {
     /// The rows, sorted by prefix.
     rows: Pages<PackedRow>,
+    /// The interned classes. A row refers to its class by the index, the *slot*.
     slots: Vec<InternedClass>,
     free_slots: Vec<u32>,
     slot_of_class: HashMap<Arc<StripeClass>, u32>,
@@ -140,7 +141,7 @@ pub(crate) struct StripeTable {
 
 impl StripeClass {
     /// Returns whether the class's shards are renumbered, so that each row has the real indices.
-    fn do_rows_hold_indices(&self) -> bool {
+    fn is_renumbered(&self) -> bool {
         self.scheme.is_some_and(|scheme| scheme.n() <= MAX_PACKED_SHARDS.into())
     }
 
@@ -314,9 +315,10 @@ impl StripeTable {
     }
 }
 
-/// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
+/// Replaces a class's shard indices by 0, 1, 2 and so on, in the order of their first use. Returns the real indices,
+/// packed for `PackedRow::indices`. Copies of a shard get the same number.
 fn renumber(class: &mut StripeClass) -> u64 {
-    if !class.do_rows_hold_indices() {
+    if !class.is_renumbered() {
         return 0;
     }
     let mut new_index_of = [None; MAX_PACKED_SHARDS as usize];
@@ -324,10 +326,11 @@ fn renumber(class: &mut StripeClass) -> u64 {
     let mut packed_indices = 0;
     for shard in class.shards.as_mut_slice() {
         let real_index = shard.index;
-        let new_index = &mut new_index_of[usize::from(real_index)];
-        shard.index = new_index.unwrap_or(next_index);
-        if new_index.is_none() {
-            *new_index = Some(next_index);
+        if let Some(new_index) = new_index_of[usize::from(real_index)] {
+            shard.index = new_index;
+        } else {
+            shard.index = next_index;
+            new_index_of[usize::from(real_index)] = Some(next_index);
             packed_indices |= u64::from(real_index) << (BITS_PER_INDEX * next_index);
             next_index += 1;
         }
@@ -337,9 +340,5 @@ fn renumber(class: &mut StripeClass) -> u64 {
 
 /// Returns the real index of one of a class's shards in this row.
 fn real_index(row: &PackedRow, class: &StripeClass, shard: Shard) -> u8 {
-    if class.do_rows_hold_indices() {
-        (row.indices >> (BITS_PER_INDEX * shard.index)) as u8 & INDEX_MASK
-    } else {
-        shard.index
-    }
+    if class.is_renumbered() { (row.indices >> (BITS_PER_INDEX * shard.index)) as u8 & INDEX_MASK } else { shard.index }
 }

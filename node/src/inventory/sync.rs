@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::wire;
+use potluck_proto::wire::Count as InventorySummary;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -84,13 +84,12 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
 
 /// Returns the summary of the inventory for this node's status, given a snapshot of the membership. It also reports
 /// this node's own lost shards, so that a reader can tell whether other replicas' summaries have missed them.
-pub(crate) fn summary(sync: &InventorySync, view: &View) -> wire::Count {
+pub(crate) fn summary(sync: &InventorySync, view: &View) -> InventorySummary {
     detect_missed_commits(sync);
-    // The shards of the nodes that are excluded for failing audits do not count. `wire::Count` is the summary's
-    // message.
+    // The summary ignores the shards of the nodes that are excluded for failing audits.
     let summary = sync.inventory.summary(view, &sync.scores.excluded(), sync.own_record.is_leaving());
     let local_shards = &sync.inventory.local_shards;
-    wire::Count { run: local_shards.run_id, losses: local_shards.reportable_losses(Instant::now()), ..summary }
+    InventorySummary { run: local_shards.run_id, losses: local_shards.reportable_losses(Instant::now()), ..summary }
 }
 
 /// Waits until every node that is up has been polled and all live sets are applied, but at most for `max_wait`.
@@ -114,7 +113,7 @@ fn update_inventory(sync: &InventorySync) {
     detect_missed_commits(sync);
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
-    // The followed live set is the one by which this node deletes shards.
+    // The *followed* live set is the one by which this node deletes shards.
     let live_sets =
         vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.followed_live_set(&vault))).collect();
     let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);

@@ -61,7 +61,8 @@ impl VaultInventory {
     pub(super) fn add_to_list(&mut self, id: &StripeId, live_set_number: u32, bytes: u32) -> ListChange {
         let mut row = self.stripes.get(prefix(id)).unwrap_or_default();
         let was_listed = row.class.list_state == ListState::Listed;
-        if (was_listed && live_set_number <= row.live_set_number) || self.is_pruned(prefix(id), live_set_number) {
+        let is_up_to_date = was_listed && live_set_number <= row.live_set_number;
+        if is_up_to_date || self.is_pruned(prefix(id), live_set_number) {
             return ListChange::Unchanged;
         }
         let change = if was_listed {
@@ -97,9 +98,10 @@ impl VaultInventory {
         let mut stripe = previous.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
         if let Some(HeldShards { scheme, indices, bytes, live_set_number }) = shards {
-            // If this node holds a shard, it has read the header itself, and ignores what others claim about it. Its
-            // own report still counts, because the reporting node's shards were removed above.
-            if !stripe.class.holders().any(|holder| Some(holder) == local_node) {
+            // If the local node holds a shard, it has read the scheme and size from the header, and another node's
+            // report must not override them. The local node's own report may, since its shards were removed above.
+            let is_held_locally = stripe.class.holders().any(|holder| Some(holder) == local_node);
+            if !is_held_locally {
                 stripe.class.scheme = Some(*scheme);
                 if *bytes > 0 {
                     stripe.bytes = *bytes;
@@ -113,14 +115,14 @@ impl VaultInventory {
                 stripe.live_set_number = stripe.live_set_number.max(*live_set_number);
             }
         }
-        let has_lost = previous.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
+        let has_shard_disappeared = previous.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
         // The flag stays set until the stripe has all its holders again. It tells a lost shard from one that is not
         // reported yet.
-        stripe.class.has_lost_shard |= has_lost;
+        stripe.class.has_lost_shard |= has_shard_disappeared;
         if stripe != previous {
             self.store_row(prefix, stripe);
         }
-        has_lost && previous.class.list_state != ListState::Dropped
+        has_shard_disappeared && previous.class.list_state != ListState::Dropped
     }
 
     /// Stores a stripe's row. For a stripe that is not listed, the live set decides whether it is dropped.
@@ -153,7 +155,8 @@ impl VaultInventory {
             stripe.class.shards.retain(|shard| should_keep_holder(shard.node));
             let has_lost_holder = stripe.class.shards.len() < old_shard_count;
             // The state can change both ways: a dropped stripe comes back if a newer live set includes it.
-            if !has_lost_holder && is_pruned_now == was_dropped {
+            let has_state_changed = is_pruned_now != was_dropped;
+            if !has_lost_holder && !has_state_changed {
                 continue;
             }
             stripe.class.has_lost_shard |= has_lost_holder;

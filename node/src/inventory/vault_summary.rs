@@ -29,7 +29,7 @@ pub(super) struct SummaryInputs {
     pub(crate) unreported_node_count: usize,
     /// The maximum number of holder sets that are reported individually.
     pub(crate) max_sets: usize,
-    /// Whether a stripe with three copies is whole with two: see `View::is_third_copy_optional`.
+    /// Whether the cluster has settled on two copies, so that a stripe with the scheme 1+2 needs only two holders.
     pub(crate) is_third_copy_optional: bool,
 }
 
@@ -105,9 +105,9 @@ impl SummaryInputs {
             }
         }
 
-        // The scheme is unknown if no holder has reported the stripe. Any k above 0 then shows it as unreadable.
+        // The scheme is unknown if no holder has reported the stripe. With k = 1 and no holders, it is unreadable.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
-        // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
+        // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all those nodes.
         let available_count = nodes.iter().filter(|node| node.is_available).count();
         if available_count < k && available_shards.count_ones() as usize >= k {
             nodes.truncate(available_count);
@@ -149,6 +149,7 @@ impl SummaryInputs {
             let DistinctHolders { nodes, needed } = self.distinct_holders(class);
             let tolerated_failures = nodes.iter().filter(|node| node.is_available).count() as i64 - needed as i64;
             add_critical_zones(&nodes, tolerated_failures, &mut critical_zones);
+            // Add the bytes to the totals by scheme. A scheme's *width* is the number of shards that it should have.
             if let Some(scheme) = class.scheme {
                 let shard_count = scheme.n() as u32;
                 min_shard_count = Some(min_shard_count.unwrap_or(shard_count).min(shard_count));
@@ -156,6 +157,7 @@ impl SummaryInputs {
                 let width = shard_count - u32::from(has_optional_copy);
                 *bytes_by_scheme.entry((width, scheme.k() as u32)).or_default() += bytes;
             }
+            // Add the bytes to the class's holder set.
             let mut holders: Positions = nodes.iter().map(|node| node.position).collect();
             holders.sort_unstable();
             let is_doubtful = acknowledged == Acknowledged::Possibly;
@@ -205,8 +207,8 @@ impl SummaryInputs {
             .iter()
             .filter(|(set, _)| set.tolerated_failures < 0 || set.tolerated_failures <= min_tolerated_failures);
         let bytes = most_at_risk.map(|(_, bytes)| bytes).sum();
-        // Choose `needed` so that exactly `min_tolerated_failures` of the holders may fail. With five holders, 2 gives
-        // 3, and -1 gives 6, which marks the set as unreadable.
+        // Choose `needed` so that exactly `min_tolerated_failures` of the holders may fail. Of five holders, 3 are
+        // needed if 2 may fail. For an unreadable set with -1, the result is 6, more than there are.
         let needed = (holders.len() as i64 - min_tolerated_failures) as u32;
         Some(HolderSet { needed, holders, bytes, is_doubtful, is_rest: true })
     }

@@ -59,7 +59,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.flush_list()).await;
         }
-        // Wait for the hours of routine disk work too, so that the save does not wake an idle disk.
+        // Save only in the hours that are set aside for routine disk work, so as not to wake an idle disk.
         if holders_saved_at.elapsed() >= SAVE_INTERVAL
             && disk_hours::is_time_to_save(sync.ctx.now_ms(), holders_saved_at.elapsed())
         {

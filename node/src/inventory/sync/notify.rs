@@ -3,10 +3,12 @@
 //!
 //! Nothing depends on the notification: replicas also poll periodically.
 //!
-//! The same changes update `Inventory::local_shards`, this node's record of its own shards. It needs the *losses*
-//! (removals of shards) for the node's status, each with the number of its change, by which a reader can tell whether a
-//! replica has seen it. It also needs the stripes that have gained a shard. Those become *listing candidates*, for
-//! which `maintenance` checks later that the inventory lists them.
+//! The store numbers its changes. This loop also records them in `Inventory::local_shards`:
+//!
+//! - A *loss* is the removal of a shard. The node's status reports its number, so that a reader can tell whether a
+//!   replica has polled this node since.
+//! - A stripe that has gained a shard becomes a *listing candidate*: `maintenance` later checks that it is on the
+//!   inventory's list of the stripes that must exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -106,7 +106,8 @@ impl Poller<'_> {
             }
             let reply = self.request_holdings(cursor, None).await?;
             cursor = Cursor { run_id: reply.run, next_change: reply.next };
-            if cursor.run_id == 0 {
+            let is_reply_invalid = cursor.run_id == 0;
+            if is_reply_invalid {
                 return None;
             }
             let is_old_cursor_unknown = reply.has_forgotten;
@@ -149,14 +150,16 @@ impl Poller<'_> {
             }
             let differing_indices = reply.differing.iter().take(page_ranges.len());
             let differing = differing_indices.filter_map(|index| page_ranges.get(*index as usize));
-            let replaced = differing.map(|&(start, end)| (start, end.min(covered_through))).collect();
-            has_lost_shard |= self.apply_reply(&reply, replaced).await?.has_lost_shard;
+            let exhaustive_ranges = differing.map(|&(start, end)| (start, end.min(covered_through))).collect();
+            has_lost_shard |= self.apply_reply(&reply, exhaustive_ranges).await?.has_lost_shard;
 
             let &(_, page_end) = page_ranges.last()?;
             next_page = covered_through.min(page_end).checked_add(1);
-            // A reply may end early only when it is full. Otherwise pause, so that a faulty node causes no busy loop.
+            // A reply may end early only when it is full, and then has at least a byte for each of its stripes.
+            // Otherwise pause, so that a faulty node causes no busy loop.
             let encoded_holdings = &reply.lines;
-            if covered_through < page_end && encoded_holdings.len() < MAX_STRIPES_PER_REPLY {
+            let may_be_full = encoded_holdings.len() >= MAX_STRIPES_PER_REPLY;
+            if covered_through < page_end && !may_be_full {
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -167,10 +170,14 @@ impl Poller<'_> {
         Some(())
     }
 
-    /// Applies a reply to the inventory. Within the `replaced` ranges, the reply has all that the node holds.
-    async fn apply_reply(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<AppliedReport> {
+    /// Applies a reply to the inventory. Within the `exhaustive_ranges`, the reply has all that the node holds.
+    async fn apply_reply(
+        &self,
+        reply: &HoldingsReply,
+        exhaustive_ranges: Vec<(Prefix, Prefix)>,
+    ) -> Option<AppliedReport> {
         let encoded_holdings = reply.lines.clone();
-        if encoded_holdings.is_empty() && replaced.is_empty() {
+        if encoded_holdings.is_empty() && exhaustive_ranges.is_empty() {
             return Some(AppliedReport { has_lost_shard: false });
         }
         let node = self.node;
@@ -179,7 +186,7 @@ impl Poller<'_> {
         let applied = self.sync.blocking(move |sync| {
             let decoded = holdings::decode(&vaults, &encoded_holdings);
             let holdings = decoded.inspect_err(|error| tracing::debug!(%error, "bad holdings")).ok()?;
-            let report = HoldingsReport { node, holdings, vaults: &vaults, exhaustive_ranges: &replaced };
+            let report = HoldingsReport { node, holdings, vaults: &vaults, exhaustive_ranges: &exhaustive_ranges };
             sync.inventory.apply_holdings(report, &me)
         });
         applied.await.ok()?

@@ -10,6 +10,8 @@
 //! Equal checksums are recorded as an *agreement*. From enough of those, the inventory concludes that it has missed no
 //! commit (see `completeness`). A reply also says whether the sender's list is *reconciled* (`is_whole` on the wire):
 //! whether it has every acknowledged stripe that some holder knows.
+//!
+//! `answer_enroll` is the receiving side. The loop `run` is the sending side, and calls `send_list`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,8 +111,8 @@ fn compare_lists(
     let Some(replica) = replica else { return Ok(differing) };
     if own_sums == call.sums {
         // A call does not say whether the caller's list is reconciled. Only a reply does.
-        let is_known_whole = false;
-        sync.inventory.record_agreement(tag, replica, is_known_whole);
+        let is_caller_reconciled = false;
+        sync.inventory.record_agreement(tag, replica, is_caller_reconciled);
     }
     // A new node needs each list only once, so it accepts it from one replica at a time. A replica becomes that sender
     // by sending stripes.
@@ -177,6 +179,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         if due_count > 0 {
             sleep(MIN_COMPARE_INTERVAL).await;
         }
+        // Failed comparisons are repeated right after that pause. Without any, wait for a change.
         if have_all_succeeded {
             tokio::select! {
                 biased;
@@ -233,10 +236,12 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
             _ => None,
         }
     };
+    // The first call only compares. Each later one adds stripes, and its reply says which checksums still differ.
     let mut reply = send(Vec::new()).await?;
     let entry_count =
         if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.file_len()).await.ok()? };
     for page in pages_newest_first(0..entry_count) {
+        // This is indexed by the first byte of a stripe id.
         let mut differs = [false; 256];
         for first_byte in reply.differing.iter().filter_map(|first| u8::try_from(*first).ok()) {
             differs[usize::from(first_byte)] = true;
@@ -253,7 +258,8 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
         }
     }
     if reply.differing.is_empty() {
-        sync.inventory.record_agreement(tag, node, reply.is_whole);
+        let is_peer_reconciled = reply.is_whole;
+        sync.inventory.record_agreement(tag, node, is_peer_reconciled);
     }
     Some(())
 }
