@@ -7,9 +7,9 @@
 //!   stripe is *due* when the sweep passes its id. A large node audits only a random sample of the due stripes, so its
 //!   cost does not grow with its data.
 //! - Extra audits of *failing* peers, which have failed too many audits.
-//! - Proofs of *new* stripes, whose local shards lack the flag `complete`. That flag records that k shards of the
-//!   stripe were seen, and a census has it as `was_ever_readable`. The holder with the lowest id challenges the others
-//!   and sets the flag. They copy the flag from that holder.
+//! - Proofs of *new* stripes, which are not yet known to have had k shards. The *first holder*, the one with the lowest
+//!   id, challenges the others, and then sets the flag `complete` on its own shards. The other holders see that flag
+//!   in their census, as `was_ever_readable`, and copy it.
 //!
 //! The task also samples the peers' uptimes in each round, and saves their scores to disk from time to time.
 
@@ -89,6 +89,7 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
     record_peer_uptimes(repair, &view);
     let distrusted = repair.scores.distrusted();
     let failing_peers = failing_peers_to_audit(repair, &view, rng);
+    // One census serves all three kinds of audit.
     let mut stripes = stripes_to_find_failing_shards(repair, &failing_peers, rng);
     stripes.extend(due_stripes.iter().chain(&new_stripes));
     let mut extra_audits = ExtraAudits { failing_peers, remaining_count: FAILING_PEER_AUDITS_PER_ROUND };
@@ -98,10 +99,10 @@ async fn run_round(repair: &Arc<Repair>, last_ms: u64, now_ms: u64, rng: &mut St
         let nodes_to_ask = |stripe: &StripeId, scheme: Scheme| {
             let mut nodes = extra_audits.failing_peers.clone();
             if new_stripes.contains(stripe) || due_stripes.contains(stripe) {
-                // The `distrusted` peers fail audits, lose disks or are seldom up. Repair avoids them, so they are
-                // unlikely holders.
-                nodes
-                    .extend(context.first_preferred(stripe, scheme, scheme.n(), |node| !distrusted.contains_key(node)));
+                // Ask along the preference list until it has given n trusted nodes. The `distrusted` peers fail audits,
+                // lose disks or are seldom up. Repair avoids them, so their shards are probably on later nodes.
+                let is_trusted = |node: &NodeId| !distrusted.contains_key(node);
+                nodes.extend(context.first_preferred(stripe, scheme, scheme.n(), is_trusted));
             }
             nodes
         };

@@ -107,6 +107,7 @@ impl DamagedShardRepair<'_> {
     async fn run(&mut self) {
         let mut pauses = Backoff::new(MIN_PAUSE, MAX_PAUSE);
         let mut next_pass = Instant::now();
+        // The damaged bytes and the nodes that were up, at the last pass.
         let mut last_seen = None;
         loop {
             tokio::time::sleep(MIN_PAUSE).await;
@@ -141,14 +142,14 @@ impl DamagedShardRepair<'_> {
         for keys in keys.chunks(ASSESSMENT_BATCH) {
             let view = repair.membership.view();
             for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
-                result = self.visit(&view, *key, sources).await.and(result);
+                result = self.delete_or_rebuild(&view, *key, sources).await.and(result);
             }
         }
         result
     }
 
     /// Deletes one damaged shard if it is replaced or expired, or rebuilds it if ordinary repair cannot.
-    async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
+    async fn delete_or_rebuild(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
         let repair = self.repair;
         let shards = repair.store.impaired_shards(&key.stripe);
         let Some(shard_info) = shards.into_iter().find(|shard_info| shard_info.index == key.index) else {
@@ -157,9 +158,10 @@ impl DamagedShardRepair<'_> {
         let liveness = repair.vaults.live_sets.liveness_of_damaged(&key.stripe, &shard_info);
         self.update_trash_state(key, &shard_info, liveness).await?;
         let is_garbage = liveness == Liveness::Garbage;
-        // A shard that the disk cannot read has no `damaged_entry`. It is kept, because the disk may come back. A node
-        // that reaches at most half the ring deletes nothing.
-        let may_delete = view.has_majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
+        // Only a shard with proven damage is deleted. One that the disk cannot read is kept, because the disk may come
+        // back. A node that reaches at most half the ring deletes nothing.
+        let has_proven_damage = || repair.store.with_table(|table| table.damaged_entry(&key).is_some());
+        let may_delete = view.has_majority() && has_proven_damage();
         if may_delete {
             let is_expired = is_garbage && self.has_expired(view, &shard_info);
             if is_expired || self.is_replaced(view, key, &sources).await {
@@ -251,6 +253,7 @@ impl DamagedShardRepair<'_> {
         let siblings = sources.iter().map(|source| source.index).filter(|index| *index != key.index);
         let can_decode = BTreeSet::from_iter(siblings).len() >= header.scheme.k();
         let useful_sources = Vec::from_iter(sources.iter().filter(|source| can_decode || source.index == key.index));
+        // Keep the intact blocks of the local shard, and ask each further source only for the rows still missing.
         let mut rows = RowRebuild::new(header.clone(), key.index);
         for source in [&local_source].into_iter().chain(useful_sources) {
             for range in rows.wanted_from(source.index) {
@@ -279,8 +282,8 @@ impl DamagedShardRepair<'_> {
     ) -> Result<(), StoreError> {
         let stored = self.repair.blocking(move |repair| {
             let key = ShardKey { stripe: header.id(), index: shard_info.index };
-            // Keep the highest live set number that a writer has sent with the stripe. A live set up to that number may
-            // be older than the upload, so it must not trash the shard.
+            // Live sets are numbered, and only one that is newer than the upload may trash a shard. So the rebuilt
+            // shard keeps the highest number that a writer has sent with the stripe.
             let live_set_number =
                 shard_info.protected_through_live_set.max(repair.vaults.live_sets.max_protected_through(&key.stripe));
             repair.store.put(&header, key.index, &shard, &tree, live_set_number)?;

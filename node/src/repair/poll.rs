@@ -63,8 +63,8 @@ pub(crate) async fn take_census(
     censuses
 }
 
-/// Returns what it proves if the local inventory lacks a stripe of the vault `tag`. The inventory lists a stripe once
-/// it learns that a head refers to it, but only a head replica keeps an inventory, and that may have missed a head.
+/// Returns whether a head may refer to a stripe of the vault `tag`, given that the local inventory does not list the
+/// stripe. An inventory lists the stripes of each head that it learns of, and only head replicas keep one.
 fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> HeadReference {
     let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == tag);
     let is_head_replica = vault.is_some_and(|vault| view.head_replicas(&vault).contains(&view.me));

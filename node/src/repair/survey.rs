@@ -338,7 +338,7 @@ fn cache_unknown_stripes(
     stripes: &[StripeId],
 ) {
     for stripe in stripes {
-        let is_cached = ledger.locations.scheme(stripe).is_some();
+        let is_cached = ledger.locations.contains(stripe);
         if !is_cached
             && let Some(entry) =
                 describe_from_inventory(repair, &context.view, *stripe, &repair.store.shards_of(stripe))

@@ -88,7 +88,7 @@ impl RowRebuild {
         self.missing.remove(&row);
     }
 
-    /// The shard and its tree, if every row was rebuilt and the whole matches the stripe's header.
+    /// The shard and its tree, if every row was rebuilt and the result matches the stripe's header.
     pub(super) fn finish(self) -> Option<(Bytes, BlockTree)> {
         if !self.missing.is_empty() {
             return None;

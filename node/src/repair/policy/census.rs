@@ -38,7 +38,8 @@ impl CensusBatch {
         self.asked.get(stripe).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// Returns the stripes that have fewer than `enough` distinct shards, counting only the claims that are `believed`.
+    /// Returns the stripes that have too few distinct shards, live or in the trash. `enough` gives the number that a
+    /// stripe should have, and `believed` says whether a node's claim to the shard with some index counts.
     pub(crate) fn short_of(
         &self,
         enough: impl Fn(&StripeId, Scheme) -> usize,

@@ -50,8 +50,8 @@ impl RepairContext<'_> {
         self.view.table.takes_shards(node) && !refusing.contains(node)
     }
 
-    /// Returns whether the nodes that are up could not make a stripe whole without its absent holders, because too few
-    /// of them either hold a shard of it or have free space.
+    /// Returns whether too few nodes are up to hold all n shards of a stripe. A node qualifies if it already holds a
+    /// shard or has free space. Two nodes suffice for three copies, if the cluster has settled on two.
     pub(crate) fn lacks_rebuild_targets(&self, scheme: Scheme, holds_shard: impl Fn(&NodeId) -> bool) -> bool {
         let can_hold_shard = |node: &&NodeId| holds_shard(node) || self.view.table.takes_shards(node);
         let possible_holders = self.view.up.keys().filter(can_hold_shard).take(scheme.n()).count();
@@ -71,8 +71,8 @@ impl RepairContext<'_> {
         nodes
     }
 
-    /// Returns the nodes that are up, from the start of the stripe's preference list until `count` of them have free
-    /// space and are `trusted`. The full and untrusted nodes on the way are included.
+    /// Walks the stripe's preference list, skipping the nodes that are down, until it has passed `count` nodes that
+    /// have free space and are `trusted`. Returns all nodes passed, including the full and the untrusted ones.
     pub(crate) fn first_preferred(
         &self,
         stripe: &StripeId,
@@ -81,13 +81,13 @@ impl RepairContext<'_> {
         trusted: impl Fn(&NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
-        let mut usable_count = 0;
+        let mut eligible_count = 0;
         for node in self.view.ring.stripe_preference_list(stripe, scheme).among(self.view.up_on_ring()).iter() {
-            if usable_count == count {
+            if eligible_count == count {
                 break;
             }
             if self.view.table.takes_shards(&node) && trusted(&node) {
-                usable_count += 1;
+                eligible_count += 1;
             }
             nodes.insert(node);
         }

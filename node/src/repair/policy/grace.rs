@@ -50,9 +50,9 @@ pub(super) const AT_RISK_DIVISOR: u32 = 3;
 /// - With one, if the scheme has three or more parity shards, it is two thirds.
 /// - Otherwise it is `max_absence`.
 ///
-/// `count_shards` gives the number of shards on nodes that are up, or absent for less than a given time. It is called
-/// with the shortest wait, so that a brief absence does not shorten the wait. For example, with a `max_absence` of 72
-/// hours, a shard still counts as spare during the first 24 hours of its holder's absence.
+/// `count_shards(time)` gives the number of shards on nodes that are up, or have been absent for less than `time`. So a
+/// brief absence does not shorten the wait: with a `max_absence` of 72 hours, a shard still counts as spare during the
+/// first 24 hours of its holder's absence.
 pub(crate) fn absence_grace(
     scheme: Scheme,
     max_absence: Duration,
@@ -88,7 +88,7 @@ pub(crate) struct Urgency {
     pub(super) spare_shards: usize,
     /// This node's position among the leaders. Its own stripes come before those that it takes over.
     turn: usize,
-    /// The expected number of the absent holders that are up at any moment, in thousandths.
+    /// The sum of the absent holders' uptimes, in thousandths. The less likely they are to return, the more urgent.
     expected_returns_per_mille: u32,
 }
 
@@ -107,12 +107,12 @@ pub(crate) struct GraceInputs {
     pub(crate) condition: StripeCondition,
     /// Whether a shard whose holder is unknown may be on an absent member.
     pub(crate) may_be_on_absent_nodes: bool,
-    /// The short wait for absent nodes, which applies unless the stripe is only `Degraded` and
-    /// `may_be_on_absent_nodes`.
+    /// The short wait for absent nodes. A `Degraded` stripe with `may_be_on_absent_nodes` waits for `max_absence`
+    /// instead.
     pub(crate) thin_margin_wait: Duration,
     /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
     pub(crate) is_any_unresponsive: bool,
-    /// Whether the stripe was never seen whole, so that its upload may still be running.
+    /// Whether the stripe is not known ever to have had k shards, so that its upload may still be running.
     pub(crate) may_be_uploading: bool,
     /// Whether a shard of the stripe is known to be permanently lost.
     pub(crate) is_loss_known: bool,

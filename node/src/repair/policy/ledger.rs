@@ -61,7 +61,7 @@ pub(crate) struct RepairLedger {
     locations_view: Arc<View>,
     /// The nodes that were up at the beginning of the latest pass, and not excluded for failing audits.
     usable_nodes: BTreeSet<NodeId>,
-    /// The ring of the last pass in which this node reached a majority, and so could move shards.
+    /// The ring of the last pass in which this node could reach most nodes, without which it moves no shards.
     last_majority_ring: Option<Arc<Ring>>,
     /// The nodes that have come up since that pass.
     arrivals: BTreeSet<NodeId>,
@@ -80,7 +80,7 @@ struct Pass {
     visited_count: usize,
     /// Stripes that are counted when their answers are in.
     awaiting_answers: BTreeSet<StripeId>,
-    /// The last stripe that was put on the agenda, if the pass has reached its limit.
+    /// The last stripe that was put on the agenda, if the pass has reached `MAX_ASSESSED_PER_PASS`.
     resume_after: Option<StripeId>,
 }
 
@@ -169,8 +169,8 @@ impl RepairLedger {
     /// Summarises the remaining work. `shards` is the number of live shards in the store, and `is_interim` marks
     /// figures from the middle of a pass.
     pub(crate) fn progress(&self, context: &RepairContext<'_>, shards: u64, is_interim: bool) -> RepairProgress {
-        // The cost of the repairs that are due now, and the nodes whose shards they replace.
-        let mut due_bytes = self.window.untracked_repair_cost;
+        // Sum the cost of the repairs that are due now, and collect the nodes whose shards they replace.
+        let mut due_bytes = self.window.repair_cost_outside;
         let mut replaced = BTreeSet::new();
         for (stripe, shortage) in &self.shortages {
             let is_readable = shortage.summary.condition < StripeCondition::Unreadable;
@@ -198,7 +198,7 @@ impl RepairLedger {
     /// Returns the cost of the repairs that this node leads, in bytes of the background budget.
     #[must_use]
     pub(crate) fn repair_bytes(&self) -> u64 {
-        self.window.untracked_repair_cost + self.shortages.values().map(|shortage| shortage.repair_bytes).sum::<u64>()
+        self.window.repair_cost_outside + self.shortages.values().map(|shortage| shortage.repair_bytes).sum::<u64>()
     }
 
     fn is_last_majority_ring(&self, view: &View) -> bool {
@@ -208,7 +208,7 @@ impl RepairLedger {
     /// Returns the number of short stripes that this node leads, so that each counts once in the cluster.
     #[must_use]
     pub(crate) fn led_short_stripe_count(&self) -> usize {
-        self.window.untracked_short_count
+        self.window.short_count_outside
             + self.shortages.values().filter(|shortage| shortage.summary.leader == self.pass_view.me).count()
     }
 
@@ -279,8 +279,8 @@ impl RepairLedger {
         let has_lost_shards = self.locations.record_lineage(node, *up_since, lineage);
         if has_lost_shards {
             tracing::info!(node = %node.short(), "a node has lost what it had: its stripes are asked about");
-            // Only a new disk lowers the node's score. A loss on the same disk changes the lineage twice, at once and
-            // at the next restart, and so would be counted twice.
+            // Only a new disk lowers the node's score. A loss on the same disk would lower it twice, because the
+            // lineage changes at once and again at the next restart.
             if !is_same_disk {
                 context.scores.record_loss(node);
             }
@@ -293,8 +293,9 @@ impl RepairLedger {
         self.pass.resume_after
     }
 
-    /// Returns the nodes to ask first about a stripe. Their number depends on the scheme, not on the size of the
-    /// cluster.
+    /// Returns the nodes that an assessment asks first about a stripe. Their number depends on the scheme, not on the
+    /// size of the cluster. The `likely_holders` are the nodes that an upload would choose now, and `nearby` adds the
+    /// next ones in the preference list.
     #[must_use]
     pub(crate) fn nodes_to_ask(
         &self,
@@ -306,7 +307,7 @@ impl RepairLedger {
         let cause = if is_leader_overdue(self, context, stripe) { AssessmentCause::Search } else { cause };
         let nodes_to_recheck = self.locations.nodes_to_recheck(stripe);
         let is_cached = nodes_to_recheck.is_some();
-        // After a change, the cache says whom to ask. A search asks beyond the likely holders.
+        // Start with the nodes that the ring suggests. After a `Change`, the cache alone says whom to ask.
         let mut nodes = if cause.searches() {
             context.nearby(stripe, scheme)
         } else if cause == AssessmentCause::Change && is_cached {
@@ -314,14 +315,17 @@ impl RepairLedger {
         } else {
             context.likely_holders(stripe, scheme)
         };
-        nodes.extend(nodes_to_recheck.unwrap_or_default());
 
+        // Add the nodes that the cache suggests.
+        nodes.extend(nodes_to_recheck.unwrap_or_default());
         let returned_holders = self.locations.absent_holders(stripe).filter(|node| context.view.is_up(node));
         nodes.extend(returned_holders);
         if cause != AssessmentCause::Change {
             let cached_holders = self.locations.reachable(stripe).map(|(_, node)| node);
             nodes.extend(cached_holders);
         }
+
+        // If the stripe lacks shards, add the nodes that may have them unknown to the cache.
         if let Some(shortage) = self.shortages.get(stripe) {
             let up_since_assessment =
                 context.view.up.iter().filter(|(_, since)| **since > shortage.assessed_at).map(|(node, _)| node);
@@ -333,11 +337,11 @@ impl RepairLedger {
         nodes
     }
 
-    /// Returns how many shards a search must find among the nearby nodes, or else it asks all nodes. That is k, but n
-    /// if the stripe is not cached, because after the ring has grown the old holders can be anywhere.
+    /// Returns how many shards a search must find among the nearby nodes. If it finds fewer, it asks all nodes. The
+    /// number is k for a cached stripe. For any other it is n, since the ring may have grown away from its holders.
     #[must_use]
     pub(crate) fn enough_shards(&self, stripe: &StripeId, scheme: Scheme) -> usize {
-        if self.locations.scheme(stripe).is_some() { scheme.k() } else { scheme.n() }
+        if self.locations.contains(stripe) { scheme.k() } else { scheme.n() }
     }
 
     /// Completes `answers` with the remembered shards of the nodes that were not asked.
@@ -368,26 +372,28 @@ impl RepairLedger {
         let mut all_moves = Vec::new();
         for stripe in batch.stripes.keys() {
             let moves = batch.placement(context, stripe).rebalance(is_full);
-            let has_sends = moves.iter().any(|(_, surplus)| surplus.is_send());
+            let has_sends = moves.iter().any(|(_, shard_move)| shard_move.is_send());
             match cause {
-                // Postpone the sends to a verification, which has the lowest priority and asks every holder. Sends take
-                // long. Also, the cache has only one shard per node: if home A already has a copy of the shard, the
-                // cache may not show that, and the shard would be sent to home B as well.
+                // Postpone the sends to a `Verify` assessment, for two reasons:
+                // - Sends take long, and `Verify` has the lowest priority.
+                // - `Verify` asks every holder, while the cache has only one shard per node. The cache could miss that
+                //   home A already has a copy of the shard, which would then be sent to home B as well.
                 AssessmentCause::Change | AssessmentCause::Search if has_sends => {
                     self.agenda.add(*stripe, context.now, AssessmentCause::Verify)
                 }
                 // An assessment before a repair moves nothing. The recheck brings the stripe back in the next pass.
                 AssessmentCause::Repair => {
-                    self.locations.mark_for_recheck(*stripe, moves.iter().map(|(_, surplus)| surplus.home()))
+                    self.locations.mark_for_recheck(*stripe, moves.iter().map(|(_, shard_move)| shard_move.home()))
                 }
-                _ => all_moves.extend(moves.into_iter().map(|(index, surplus)| (*stripe, index, surplus))),
+                _ => all_moves.extend(moves.into_iter().map(|(index, shard_move)| (*stripe, index, shard_move))),
             }
         }
         self.window.has_found_moves |= !all_moves.is_empty();
         all_moves
     }
 
-    /// Returns the nodes to notify that this one has lost its shards of a stripe: all, if even the scheme is unknown.
+    /// Returns the nodes to notify that this node has lost its shards of a stripe: the cached and the likely holders.
+    /// If the scheme is neither given nor cached, returns all nodes that are up.
     #[must_use]
     pub(crate) fn nodes_to_alert(
         &self,

@@ -108,14 +108,14 @@ impl RepairLinks {
         self.reports.insert(node, report);
     }
 
-    /// Returns how long a node would take to deliver `bytes` more, without holding up its own rebuilt shards.
+    /// Returns how long a node would take to deliver `bytes` more, if it first sends the shards that it has rebuilt.
     pub(crate) fn delivers_in(&self, node: &NodeId, bytes: u64, now: Instant) -> Duration {
         let estimate = self.estimates.get(node).copied().unwrap_or_else(unmeasured);
         let backlog = self.reports.get(node).map_or(Duration::ZERO, |report| report.backlog);
         estimate.delivery_time(bytes, self.slow_clock(now)) * TIME_SCALE + backlog
     }
 
-    /// Returns how long the best k - 1 peers would take to deliver their shards.
+    /// Returns how long the best k - 1 peers would take to deliver their shards. The k-th shard is local.
     fn fetch_time(&self, repair: &SharedRepair, now: Instant) -> Duration {
         let mut times =
             Vec::from_iter(repair.peers.iter().map(|peer| self.delivers_in(peer, repair.shard_len.into(), now)));
@@ -123,11 +123,14 @@ impl RepairLinks {
         times.into_iter().take(repair.k - 1).max().unwrap_or_default()
     }
 
-    /// Returns how well a repair suits this node now.
+    /// Returns how well a repair that any holder could do suits this node now. Smaller values suit it better.
     pub(crate) fn suitability(&self, repair: &SharedRepair, now: Instant) -> Suitability {
+        // The uplink idles if the sources need longer to deliver than it needs to send the previous rebuilt shards.
         let time_to_send = self.uplink.send_time(repair.shard_len.into()) * CONCURRENT_FETCHES;
         let idle_time = self.fetch_time(repair, now).saturating_sub(time_to_send);
 
+        // A repair needs k uplinks. Without this node, the k-th fastest peer would be its *substitute*. If that peer
+        // is four times slower than this node, `substitute_speed` is log2(1/4) = -2.
         let rate_of = |peer| self.reports.get(peer).and_then(|report| report.rate).unwrap_or(ASSUMED_UPLINK_RATE);
         let mut rates = Vec::from_iter(repair.peers.iter().map(rate_of));
         rates.sort_unstable();
@@ -151,8 +154,8 @@ impl RepairLinks {
         self.estimates.entry(fetch.node).and_modify(|estimate| estimate.on_ended(fetch.bytes, received_bytes, now));
     }
 
-    /// Returns whether to ask the node `second_source` too, because only `received_bytes` of `fetch` were
-    /// received so far.
+    /// Returns whether to hedge `fetch` by asking `second_source` too. The remaining time of `fetch` is extrapolated
+    /// from the `received_bytes` so far.
     pub(crate) fn should_hedge(
         &self,
         fetch: ShardFetch,

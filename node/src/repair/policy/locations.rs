@@ -44,8 +44,10 @@ enum HolderStatus {
 #[derive(Debug)]
 struct Holder {
     node: NodeId,
-    /// Identifies the disk's contents, and changes after a loss. `None` for an assumed holder, and empty for one
-    /// that only the inventory has named.
+    /// The id of the node's store, which changes after a loss. Until the node has reported it, there are two markers:
+    ///
+    /// - `None`: the node is only assumed to hold shards.
+    /// - Empty: only the inventory has named the node.
     lineage: Option<Bytes>,
     /// Since when the node had been up when it reported that lineage. Another time means that it was down in between.
     up_since: Instant,
@@ -99,7 +101,7 @@ struct LocatedStripe {
     /// Bytes of each of its shards.
     shard_len: u32,
     /// Whether all its shards were once accounted for, so that its upload is over.
-    was_whole: bool,
+    is_upload_over: bool,
     /// The number of the last holder that lost its shard, while some shard is [`SHARD_LOST`]. Otherwise
     /// [`HOLDER_UNKNOWN`]. It is kept so that the status can say whose shards are being rebuilt.
     last_lost_holder: u16,
@@ -110,9 +112,9 @@ struct LocatedStripe {
 impl LocatedStripe {
     /// Returns the number of the node that last held the first shard that is `SHARD_LOST` in `new_slots`, which replace
     /// this entry's slots.
-    fn last_holder_of_gone_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
-        let gone_slot = new_slots.iter().find(|slot| slot.holder == SHARD_LOST)?;
-        let holder = self.slots.iter().find(|slot| slot.index == gone_slot.index)?.holder;
+    fn last_holder_of_lost_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
+        let lost_slot = new_slots.iter().find(|slot| slot.holder == SHARD_LOST)?;
+        let holder = self.slots.iter().find(|slot| slot.index == lost_slot.index)?.holder;
         Some(if holder == SHARD_LOST { self.last_lost_holder } else { holder })
     }
 }
@@ -150,6 +152,7 @@ impl LocationCache {
         now: Instant,
     ) -> Vec<NodeId> {
         let mut returned_nodes = Vec::new();
+        // Update the known holders. One that has been up without a break stays as it is.
         for number in self.holder_numbers.values() {
             let holder = &mut self.holders[usize::from(*number)];
             if is_gone(&holder.node) {
@@ -169,6 +172,7 @@ impl LocationCache {
             }
         }
 
+        // Update the assumed holders. An assumption lasts only while its node is absent.
         let holders = &mut self.holders;
         self.assumed.retain(|node, number| {
             let status = &mut holders[usize::from(*number)].status;
@@ -203,8 +207,8 @@ impl LocationCache {
     }
 
     /// Records the lineage that a node has reported, and counts the node as up. If the lineage has changed, the node's
-    /// cached shards count as lost. Returns whether they are void: the node has lost them, or the cache has run out of
-    /// holder numbers and was cleared.
+    /// cached shards count as lost, and the result is true. It is also true in the rare case that the cache has run out
+    /// of holder numbers and was cleared.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let existing_number = self.holder_numbers.get(&node).copied();
         // A node that is known only from the inventory, which may be out of date, is treated as restarted.
@@ -224,6 +228,7 @@ impl LocationCache {
             self.nodes_with_recent_loss.insert(node);
         }
 
+        // The node is new, or has a new lineage. Either way it gets a new `Holder`.
         let lineage = Some(lineage.clone());
         let Some(number) = self.add_holder(Holder { node, lineage, up_since, status: HolderStatus::Up }) else {
             return true;
@@ -265,9 +270,9 @@ impl LocationCache {
         slots.sort_by_key(|slot| self.holder_at(slot).map_or(usize::MAX, |holder| position(&holder.node)));
 
         let last_lost_holder =
-            previous.as_ref().and_then(|previous| previous.last_holder_of_gone_shard(&slots)).unwrap_or(HOLDER_UNKNOWN);
-        let was_whole = previous.is_some_and(|previous| previous.was_whole);
-        self.stripes.insert(stripe, LocatedStripe { scheme, shard_len, was_whole, last_lost_holder, slots });
+            previous.as_ref().and_then(|previous| previous.last_holder_of_lost_shard(&slots)).unwrap_or(HOLDER_UNKNOWN);
+        let is_upload_over = previous.is_some_and(|previous| previous.is_upload_over);
+        self.stripes.insert(stripe, LocatedStripe { scheme, shard_len, is_upload_over, last_lost_holder, slots });
         self.rechecks.remove(&stripe);
     }
 
@@ -284,7 +289,7 @@ impl LocationCache {
         let Some(previous_slot) = previous_slot else { return ShardSlot::new(HOLDER_UNKNOWN, index) };
         match self.holder_at(previous_slot) {
             Some(holder) if holder.status == HolderStatus::Lost => ShardSlot::new(SHARD_LOST, index),
-            // That holder was only assumed.
+            // The holder was only assumed, and the assumption is made anew after each assessment.
             Some(holder) if holder.lineage.is_none() => ShardSlot::new(HOLDER_UNKNOWN, index),
             Some(holder) if answered.contains(&holder.node) => ShardSlot::new(SHARD_LOST, index),
             _ => *previous_slot,
@@ -361,14 +366,14 @@ impl LocationCache {
     }
 
     /// Notes that all shards of a stripe were accounted for, so its upload is over.
-    pub(crate) fn set_whole(&mut self, stripe: &StripeId) {
-        self.stripes.entry(*stripe).and_modify(|cached| cached.was_whole = true);
+    pub(crate) fn mark_upload_over(&mut self, stripe: &StripeId) {
+        self.stripes.entry(*stripe).and_modify(|cached| cached.is_upload_over = true);
     }
 
-    /// Returns whether `set_whole` was called for this stripe.
+    /// Returns whether `mark_upload_over` was called for this stripe.
     #[must_use]
-    pub(crate) fn was_whole(&self, stripe: &StripeId) -> bool {
-        self.stripes.get(stripe).is_some_and(|cached| cached.was_whole)
+    pub(crate) fn is_upload_over(&self, stripe: &StripeId) -> bool {
+        self.stripes.get(stripe).is_some_and(|cached| cached.is_upload_over)
     }
 
     /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
@@ -393,6 +398,12 @@ impl LocationCache {
     pub(crate) fn retain(&mut self, keep: impl Fn(&StripeId) -> bool) {
         self.stripes.retain(|stripe, _| keep(stripe));
         self.rechecks.retain(|stripe, _| keep(stripe));
+    }
+
+    /// Returns whether a stripe is cached.
+    #[must_use]
+    pub(crate) fn contains(&self, stripe: &StripeId) -> bool {
+        self.stripes.contains_key(stripe)
     }
 
     /// Returns a stripe's scheme, if the stripe is cached.
@@ -453,9 +464,9 @@ impl LocationCache {
         }
         // The cache has one shard for each holder, so all reachable shards are on separate nodes.
         let on_separate_nodes = reachable;
-        let is_complete = true;
+        let was_ever_readable = true;
         let condition =
-            StripeCondition::classify(cached.scheme, reachable, on_separate_nodes, within_grace, is_complete);
+            StripeCondition::classify(cached.scheme, reachable, on_separate_nodes, within_grace, was_ever_readable);
         condition.needs_no_repair().then_some(StripeSummary {
             condition,
             leader: leader?,

@@ -143,14 +143,16 @@ impl Placement<'_> {
         let may_release = !self.involves_unvetted_node(&preference_list);
         let needs_space = is_store_full || context.is_short_of_space;
         moves.retain(|(index, shard_move)| match shard_move {
-            // If the home has the shard in its trash, repair revives it there, which moves nothing.
             ShardMove::Send { home } => {
-                may_send && !has(&census.trash, home, *index) && self.would_accept(Trust::Full)(home)
+                // If the home has the shard in its trash, repair revives it there, which moves nothing.
+                let can_be_revived = has(&census.trash, home, *index);
+                may_send && !can_be_revived && self.would_accept(Trust::Full)(home)
             }
             ShardMove::Release { home } => {
-                may_release
-                    && census.homes.contains(home)
-                    && (needs_space || (self.time_until_steady(home).is_zero() && !self.keeps_copy_for(home)))
+                // A node that does not consider itself a home might drop its copy at the same time.
+                let considers_itself_home = census.homes.contains(home);
+                let is_home_reliable = || self.time_until_steady(home).is_zero() && !self.keeps_copy_for(home);
+                may_release && considers_itself_home && (needs_space || is_home_reliable())
             }
         });
         moves
@@ -177,9 +179,9 @@ impl Placement<'_> {
         self.up.len() <= self.census.scheme.n() && self.local_indices().count() == 1
     }
 
-    /// Returns whether the stripe has no parity although the cluster has grown enough for parity, and the cluster
-    /// limits each member's share of the space. Such a stripe will be recoded. Until then it is not moved, because on
-    /// another member's smaller disk it would use up its owner's share.
+    /// Returns whether the stripe stays in place until its owner recodes it. That applies to a stripe without parity in
+    /// a cluster that has since grown enough for parity, if each member's share of the space is enforced. On another
+    /// member's smaller disk, the stripe would use up its owner's share.
     fn awaits_recode(&self) -> bool {
         let view = &self.context.view;
         self.census.scheme.m() == 0
@@ -208,6 +210,7 @@ impl Placement<'_> {
             self.context.view.table.takes_shards(node)
                 && !self.context.refusals.keeps_refusing(*node, self.census.shard_len)
         };
+        // A *usable* node, up or down, stays on the ring and either has a shard of the stripe or has space for one.
         let usable_nodes: Vec<NodeId> =
             preference_list.iter().copied().filter(|node| has_space(node) || facts.live.contains_key(node)).collect();
 
@@ -244,7 +247,7 @@ impl Placement<'_> {
     /// 1. A keeper has a copy, so the shard is dropped. If the keeper is not vetted, a vetted taker gets a copy first.
     /// 2. The shard's home, or a node without a shard of the stripe, would accept it.
     /// 3. At most k usable nodes remain and the vault has no owner, so a node takes it as a second shard.
-    /// 4. It is left to `hand_to_redundant_node`.
+    /// 4. A node whose own shard is only a duplicate takes it.
     fn handoff_for(
         &self,
         facts: &StripeFacts<'_>,
@@ -255,10 +258,13 @@ impl Placement<'_> {
         let me = self.context.view.me;
         let home = home.filter(|home| *home != me && self.up.contains(home));
         let is_unvetted = |node: &NodeId| !self.context.view.is_vetted(node);
+
+        // The takers are the home and then the nodes without a shard of the stripe, but vetted nodes come first.
         let free_nodes = plan::free_nodes(facts, me).filter(|node| Some(*node) != home);
         let mut takers = Vec::from_iter(home.into_iter().chain(free_nodes).filter(self.would_accept(Trust::Suspect)));
         takers.sort_by_key(is_unvetted);
 
+        // The keeper is the home, or else a node whose only shard is this one. Again a vetted node is preferred.
         let home_with_copy = home.filter(|home| has(facts.live, home, index));
         let keepers = home_with_copy.into_iter().chain(plan::sole_holders_of(facts, me, index));
         if let Some(keeper) = keepers.min_by_key(is_unvetted) {
@@ -279,28 +285,28 @@ impl Placement<'_> {
         }
     }
 
-    /// Hands a shard to a node whose own shard is only a duplicate of another node's. A node keeps such a duplicate
-    /// while the home is full or not vetted. If a staying node already counts for this shard, and the stripe loses
-    /// nothing without the local copy, that copy is dropped instead.
+    /// Hands a shard to a *redundant* node, whose own shard is only a duplicate of another node's. Such duplicates
+    /// exist while a home is full or not vetted. If a staying node already has this shard, and the stripe loses nothing
+    /// without the local copy, that copy is dropped instead.
     fn hand_to_redundant_node(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
         let me = self.context.view.me;
         let staying = BTreeSet::from_iter(
             facts.preference_list.iter().copied().filter(|node| *node != me && self.up.contains(node)),
         );
+        // Pair as many shards as possible with separate staying nodes. The map has each paired node's shard.
         let holders = BTreeMap::from_iter(plan::one_holder_per_index(&StripeFacts { up: &staying, ..*facts }));
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_redundant_copy(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
-                // `plan::one_holder_per_index` pairs each shard with a separate node. A node is redundant if as many
-                // pairs remain without it. If A and B both have only shard 3, both are redundant, and either may take
-                // this shard.
+                // A node is redundant if as many pairs remain without it. If A and B both have only shard 3, both are
+                // redundant, and either may take this shard.
                 let is_redundant = |node: &NodeId| {
                     let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
                     plan::one_holder_per_index(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
                 };
                 let redundant_nodes = staying.iter().filter(|node| !has(facts.live, node, index) && is_redundant(node));
                 let mut takers = Vec::from_iter(redundant_nodes.copied().filter(self.would_accept(Trust::Suspect)));
-                // Nodes whose own shard does not count at present come first.
+                // Nodes that are not paired come first.
                 takers.sort_by_key(|node| holders.contains_key(node));
                 Handoff::Send(takers)
             }

@@ -56,18 +56,24 @@ pub(crate) enum StripeCondition {
     AtRisk,
     /// Fewer than k are reachable, although k once existed. The stripe is unreadable until holders return.
     Unreadable,
-    /// Fewer than k are reachable, and no more were ever confirmed: an abandoned upload.
+    /// Fewer than k are reachable, and k were never confirmed to exist: an abandoned upload.
     Unconfirmed,
 }
 
 impl StripeCondition {
     /// Classifies a stripe by its numbers of distinct shards: those that are `reachable`, those of them that are on
     /// `separate` nodes, and further ones on temporarily `absent` nodes. For example, if A has shards 0 and 1, and B
-    /// has shard 2, three are reachable and two are separate. `complete` is [`StripeFacts::was_ever_readable`].
+    /// has shard 2, three are reachable and two are separate.
     #[must_use]
-    pub(crate) fn classify(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
+    pub(crate) fn classify(
+        scheme: Scheme,
+        reachable: usize,
+        separate: usize,
+        absent: usize,
+        was_ever_readable: bool,
+    ) -> Self {
         if reachable < scheme.k() {
-            if complete { Self::Unreadable } else { Self::Unconfirmed }
+            if was_ever_readable { Self::Unreadable } else { Self::Unconfirmed }
         } else if separate == scheme.n() {
             Self::Whole
         } else if separate <= scheme.k() + URGENT_MARGIN {
@@ -149,18 +155,19 @@ pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
 }
 
-/// Returns a separate holder for as many indices as possible. The first leader is always among them, because repair
-/// caches these holders and later finds the leader in that cache. Unlike `maximum_matching`, this also prefers nodes
-/// that are early in the preference list.
+/// Pairs as many indices as possible with separate holders, like `maximum_matching`, but prefers nodes that are early
+/// in the preference list. The first leader is always included, because repair caches these holders and later finds
+/// the leader in that cache.
 #[must_use]
 pub(crate) fn one_holder_per_index(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
     let mut maximum = maximum_matching(facts.scheme.n(), &live);
-    let mut found = BTreeSet::new();
+    // First choose greedily: in leader order, each holder takes its first index that is still unpaired.
+    let mut paired_indices = BTreeSet::new();
     let mut holders = Vec::new();
     for node in in_leader_order(facts.preference_list, live.keys().copied()) {
-        if let Some(index) = live[&node].iter().find(|index| !found.contains(*index)) {
-            found.insert(*index);
+        if let Some(index) = live[&node].iter().find(|index| !paired_indices.contains(*index)) {
+            paired_indices.insert(*index);
             holders.push((node, *index));
         }
     }
@@ -198,6 +205,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
         facts.was_ever_readable,
     );
 
+    // Find the indices that need a new holder.
     let mut wanted = wanted_indices(facts, &coverage, condition);
     // If no index is wanted, every unmatched one is on an absent node.
     let waits_only_for_absent_holders = wanted.is_empty();
@@ -206,6 +214,7 @@ pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     // Each node counts for only one index, so further ones would have nowhere to go.
     wanted.truncate(free_node_count);
 
+    // Revive those that are in some node's trash, and rebuild the rest.
     let Revivals { mut steps, to_rebuild, occupied_nodes, source_indices } = plan_revivals(facts, &coverage, wanted);
     let has_enough_sources = source_indices.len() >= facts.scheme.k();
     if has_enough_sources {
@@ -427,8 +436,8 @@ pub(crate) fn moves_to_homes_with(
         let Some(home) = assignment.home_of(index).filter(|home| *home != me && facts.up.contains(home)) else {
             continue;
         };
-        let held = facts.live.get(&home).is_some_and(|held| held.contains(&index));
-        if !held {
+        let is_held_by_home = facts.live.get(&home).is_some_and(|held| held.contains(&index));
+        if !is_held_by_home {
             found.push((index, ShardMove::Send { home }));
         } else if is_redundant_copy(facts, me, index) {
             found.push((index, ShardMove::Release { home }));
@@ -437,15 +446,15 @@ pub(crate) fn moves_to_homes_with(
     found
 }
 
-/// Returns whether `me` can drop this copy without shrinking the matching. For example, `me` has shard 1, and its home
-/// has shards 1 and 2. The home counts for only one of them, so the dropped shard would be rebuilt at once.
+/// Returns whether `me` can drop this copy without shrinking the matching. It cannot if, for example, the home has
+/// shards 1 and 2, and `me` has shard 1. The home counts for only one of them, so the other would be rebuilt at once.
 pub(super) fn is_redundant_copy(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
     let n = facts.scheme.n();
     let mut live = live_up(facts);
     let maximum = maximum_matching(n, &live).len();
     let Some(local_indices) = live.get_mut(&me) else { return true };
-    let others = *local_indices - &BTreeSet::from([index]);
-    *local_indices = &others;
+    let without_copy = *local_indices - &BTreeSet::from([index]);
+    *local_indices = &without_copy;
     maximum_matching(n, &live).len() == maximum
 }
 

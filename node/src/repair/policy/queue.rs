@@ -25,10 +25,12 @@ const MAX_CANDIDATES: usize = 8192;
 pub(crate) struct QueuedRepair {
     pub(crate) stripe: StripeId,
     urgency: Urgency,
-    /// The bytes that the repair will move, as the budget counts them.
+    /// The bytes that the repair will move, as the *budget*, the background rate limit, counts them.
     pub(crate) bytes: u64,
+    /// Set if the shards are large, so that all holders compete for the repair (`policy::sharing`).
     shared: Option<SharedRepair>,
-    /// A node yields a stripe only once, so a reservation cannot prevent its repair.
+    /// What this node does if another holder has reserved the shard. It yields the first time and competes from then
+    /// on, so that a reservation cannot prevent the repair.
     pub(crate) if_reserved: IfReserved,
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct ShortageFacts {
     pub(crate) majority: bool,
 }
 
-/// Returns why the stripe is not whole yet.
+/// Returns why the stripe still lacks shards.
 #[must_use]
 pub(crate) fn reason(facts: ShortageFacts) -> Reason {
     match facts.obstacle {
@@ -48,7 +48,7 @@ pub(crate) struct Deficit {
     pub(crate) bytes: u64,
     /// When repair stops waiting for absent holders, if it is waiting.
     pub(crate) until: Option<Instant>,
-    /// Whether repair is waiting, but could not make the stripe whole afterwards, for lack of nodes with free space.
+    /// Whether repair is waiting, but has too few nodes with free space to restore all n shards afterwards.
     pub(crate) is_blocked: bool,
 }
 

@@ -44,6 +44,7 @@ impl Refresh {
     pub(super) fn advance(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
         let lap_time = period(lost_after, interval);
         let since_last = now.duration_since(*self.last.get_or_insert(now));
+        // A window that has passed the last prefix wraps around, and completes a lap.
         let end = u32::from(self.start) + self.width;
         self.start = end as u16;
         self.laps = self.laps.wrapping_add(end >> 16);
@@ -58,14 +59,16 @@ impl Refresh {
         self.last = Some(now);
     }
 
-    /// Returns whether a stripe is due. `relied_on` says whether the other holders rely on this node to refresh it.
-    pub(super) fn is_due(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
+    /// Returns whether a stripe is due for a refresh. It is due in every lap if this node `is_responsible` for it, and
+    /// otherwise in one of `LAPS_FOR_OTHER_HOLDERS` laps.
+    pub(super) fn is_due(&self, stripe: &StripeId, is_responsible: impl FnOnce() -> bool) -> bool {
         let prefix = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
         let is_in_window = u32::from(prefix.wrapping_sub(self.start)) < self.width;
-        // The window wraps around into the next lap.
+        // The part of the window that has wrapped around belongs to the next lap.
         let lap = self.laps.wrapping_add(u32::from(prefix < self.start));
         // The id's third byte spreads the stripes evenly over the laps.
-        is_in_window && (lap.wrapping_add(stripe.0[2].into()).is_multiple_of(LAPS_FOR_OTHER_HOLDERS) || relied_on())
+        let is_due_on_all_holders = lap.wrapping_add(stripe.0[2].into()).is_multiple_of(LAPS_FOR_OTHER_HOLDERS);
+        is_in_window && (is_due_on_all_holders || is_responsible())
     }
 }
 

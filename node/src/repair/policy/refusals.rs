@@ -1,8 +1,11 @@
-//! Remembers the nodes that refused a shard. They are sent no similar shard until their state improves or a pause ends,
-//! and nothing is rebuilt that only they could take.
+//! Remembers the nodes that have refused a shard, so that repair does not rebuild and send further shards in vain.
 //!
-//! Most full nodes say so in their member record. This covers stale records, nodes with space for small shards only,
-//! and vaults that have used up their quota.
+//! A full node normally says so in its member record, and is not offered shards at all. Refusals cover the other cases:
+//! a stale record, a node with space for small shards only, and a vault that has used up its quota.
+//!
+//! After a refusal, the node is offered no similar shard for a pause, which doubles with each further refusal. Similar
+//! means at least as large after a lack of space, and of the same vault after a refusal for quota. The pause ends early
+//! if the node restarts or gains space, or if the vault's quota is raised (`forget_improved`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,34 +53,46 @@ pub(crate) enum RefusalReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StateAtRefusal {
     /// The fields are copied from the node's member record.
-    Node { start_count: u64, capacity: u64, fill: u8, full: bool },
-    /// `bytes` is the quota, or 0 if there is none.
-    Quota { vault: VaultId, bytes: u64 },
+    Node { start_count: u64, capacity: u64, used_sixteenths: u8, full: bool },
+    /// The vault's quota in bytes, or `UNLIMITED`.
+    Quota { vault: VaultId, quota: u64 },
+}
+
+/// The quota of a vault that has no limit.
+const UNLIMITED: u64 = 0;
+
+fn quota_of(vault: &VaultId, table: &MemberTable) -> u64 {
+    table.vault(vault).map_or(UNLIMITED, VaultCert::quota)
 }
 
 impl StateAtRefusal {
     fn of_node(record: Option<&MemberRecord>) -> Self {
-        let (start_count, capacity) = record.map_or((0, 0), |record| (record.start_count, record.capacity));
-        let (fill, full) = record.map_or((0, false), |record| (record.used_sixteenths, record.full));
-        Self::Node { start_count, capacity, fill, full }
+        match record {
+            Some(&MemberRecord { start_count, capacity, used_sixteenths, full, .. }) => {
+                Self::Node { start_count, capacity, used_sixteenths, full }
+            }
+            None => Self::Node { start_count: 0, capacity: 0, used_sixteenths: 0, full: false },
+        }
     }
 
     fn of_vault(vault: VaultId, table: &MemberTable) -> Self {
-        Self::Quota { vault, bytes: table.vault(&vault).map_or(0, VaultCert::quota) }
+        Self::Quota { vault, quota: quota_of(&vault, table) }
     }
 
-    /// Returns whether anything has changed since the refusal that may help.
+    /// Returns whether the current `table` shows a change since the refusal, after which `node` may accept the shard.
     fn has_improved(self, node: &NodeId, table: &MemberTable) -> bool {
         match self {
-            Self::Node { start_count, capacity, fill, full } => table.record(node).is_none_or(|record| {
-                record.start_count != start_count
-                    || record.capacity > capacity
-                    || record.used_sixteenths < fill
-                    || (full && !record.full)
-            }),
-            Self::Quota { vault, bytes } => {
-                let now = table.vault(&vault).map_or(0, VaultCert::quota);
-                now != bytes && (now == 0 || now > bytes)
+            Self::Node { start_count, capacity, used_sixteenths, full: was_full } => {
+                // The refusal of a node that is no longer a member can be forgotten too.
+                let Some(current) = table.record(node) else { return true };
+                let has_restarted = current.start_count != start_count;
+                let has_more_space = current.capacity > capacity || current.used_sixteenths < used_sixteenths;
+                has_restarted || has_more_space || (was_full && !current.full)
+            }
+            Self::Quota { vault, quota: old_quota } => {
+                let new_quota = quota_of(&vault, table);
+                let is_limit_lifted = new_quota == UNLIMITED && old_quota != UNLIMITED;
+                is_limit_lifted || new_quota > old_quota
             }
         }
     }
@@ -86,20 +101,34 @@ impl StateAtRefusal {
 /// One node's latest refusal.
 #[derive(Debug, Clone, Copy)]
 struct Refusal {
-    /// The length of the refused shard. The node may still accept shorter ones.
-    len: u32,
+    /// The refusal applies to shards of at least this length. For a quota it is 0, so that it applies to all.
+    min_len: u32,
     /// The number of consecutive refusals.
-    times: u32,
-    /// The end of the pause.
-    until: Instant,
+    count: u32,
+    paused_until: Instant,
     state: StateAtRefusal,
-    /// Whether the node refused because the vault has ended, and it has already deleted the vault's data.
-    is_deleted: bool,
+    /// Whether the node refused because it has already deleted the whole vault.
+    is_vault_deleted: bool,
 }
 
-/// Recent refusals, by node. The key's first part is the vault for a quota refusal, and `None` for a lack of space.
+/// Whose shards a refusal applies to. A node can have one refusal for each scope.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    /// The node lacks space.
+    AllVaults,
+    /// This vault has used up its quota, or was deleted. The tag is the first eight bytes of its id.
+    Vault(VaultTag),
+}
+
+impl Scope {
+    fn of_vault(vault: &VaultId) -> Self {
+        Self::Vault(VaultTag::from(vault))
+    }
+}
+
+/// The recent refusals of all nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
+pub(crate) struct Refusals(Mutex<BTreeMap<(Scope, NodeId), Refusal>>);
 
 /// The nodes that refuse shards of one stripe.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -107,70 +136,72 @@ pub(crate) struct RefusingNodes {
     nodes: BTreeSet<NodeId>,
     /// Whether some refuse because the vault has used up its quota.
     pub(crate) over_quota: bool,
-    /// Whether so many do that all nodes are assumed to.
-    all: bool,
+    /// Whether `QUOTA_REFUSALS_FOR_ALL` nodes refuse for that reason, so that every node is assumed to refuse.
+    includes_all_nodes: bool,
 }
 
 impl RefusingNodes {
     /// Returns whether `node` refuses.
     #[must_use]
     pub(crate) fn contains(&self, node: &NodeId) -> bool {
-        self.all || self.nodes.contains(node)
+        self.includes_all_nodes || self.nodes.contains(node)
     }
 }
 
-/// Returns the exponential backoff after `times` failed attempts.
+/// Returns the pause after `failure_count` failed attempts. It doubles from `first` up to `MAX_REFUSAL_BACKOFF`.
 #[must_use]
-pub(crate) fn backoff(first: Duration, times: u32) -> Duration {
-    Backoff::new(first, MAX_REFUSAL_BACKOFF.max(first)).delay_after(times)
+pub(crate) fn backoff(first: Duration, failure_count: u32) -> Duration {
+    Backoff::new(first, MAX_REFUSAL_BACKOFF.max(first)).delay_after(failure_count)
 }
 
 impl Refusals {
     /// Records that a node refused a shard.
-    pub(crate) fn add(&self, node: NodeId, refused: RefusalReason, table: &MemberTable, now: Instant) {
-        let (key, len, state) = match refused {
+    pub(crate) fn add(&self, node: NodeId, reason: RefusalReason, table: &MemberTable, now: Instant) {
+        let (scope, min_len, state) = match reason {
             RefusalReason::NoSpace { len } => {
-                ((None, node), len, StateAtRefusal::of_node(table.record(&node).map(|record| &**record)))
+                let record = table.record(&node).map(|signed_record| &**signed_record);
+                (Scope::AllVaults, len, StateAtRefusal::of_node(record))
             }
-            RefusalReason::Quota { vault } => {
-                ((Some(VaultTag::from(&vault)), node), 0, StateAtRefusal::of_vault(vault, table))
-            }
+            RefusalReason::Quota { vault } => (Scope::of_vault(&vault), 0, StateAtRefusal::of_vault(vault, table)),
         };
+        let key = (scope, node);
         let mut refusals = self.0.lock();
         if refusals.len() >= MAX_REFUSALS && !refusals.contains_key(&key) {
             return;
         }
-        let times = refusals.get(&key).map_or(0, |before| before.times) + 1;
-        refusals
-            .insert(key, Refusal { len, times, until: now + backoff(FIRST_PAUSE, times), state, is_deleted: false });
+        let count = refusals.get(&key).map_or(0, |previous| previous.count) + 1;
+        let paused_until = now + backoff(FIRST_PAUSE, count);
+        refusals.insert(key, Refusal { min_len, count, paused_until, state, is_vault_deleted: false });
     }
 
-    /// Records that a node refused a shard because it has deleted the ended `vault`.
+    /// Records that a node refused a shard because it has deleted the whole `vault`. Like a refusal for quota, this
+    /// applies to all shards of the vault.
     pub(crate) fn add_deleted(&self, node: NodeId, vault: VaultId, table: &MemberTable, now: Instant) {
         self.add(node, RefusalReason::Quota { vault }, table, now);
-        self.0.lock().entry((Some(VaultTag::from(&vault)), node)).and_modify(|refusal| refusal.is_deleted = true);
+        self.0.lock().entry((Scope::of_vault(&vault), node)).and_modify(|refusal| refusal.is_vault_deleted = true);
     }
 
     /// Returns whether a node of the `ring` has reported that it deleted this vault.
     pub(crate) fn is_deleted_elsewhere(&self, vault: VaultTag, ring: &[NodeId]) -> bool {
         let refusals = self.0.lock();
-        ring.iter().any(|node| refusals.get(&(Some(vault), *node)).is_some_and(|refusal| refusal.is_deleted))
+        let refusal_by = |node: &NodeId| refusals.get(&(Scope::Vault(vault), *node)).copied();
+        ring.iter().filter_map(refusal_by).any(|refusal| refusal.is_vault_deleted)
     }
 
     /// Returns whether a node has had no space for a shard of `len` bytes several times in a row.
     pub(crate) fn keeps_refusing(&self, node: NodeId, len: u32) -> bool {
         self.0
             .lock()
-            .get(&(None, node))
-            .is_some_and(|refusal| refusal.times >= PERSISTENT_REFUSALS && refusal.len <= len)
+            .get(&(Scope::AllVaults, node))
+            .is_some_and(|refusal| refusal.count >= PERSISTENT_REFUSALS && len >= refusal.min_len)
     }
 
-    /// Records that a node accepted a shard of this vault.
+    /// Records that a node accepted a shard of this vault, which cancels its refusals for space and for that vault.
     pub(crate) fn record_accepted(&self, node: NodeId, vault: &VaultId) {
         let mut refusals = self.0.lock();
         if !refusals.is_empty() {
-            refusals.remove(&(None, node));
-            refusals.remove(&(Some(VaultTag::from(vault)), node));
+            refusals.remove(&(Scope::AllVaults, node));
+            refusals.remove(&(Scope::of_vault(vault), node));
         }
     }
 
@@ -178,33 +209,36 @@ impl Refusals {
     #[must_use]
     pub(crate) fn refusing_nodes(&self, vault: VaultTag, len: u32, now: Instant) -> RefusingNodes {
         let refusals = self.0.lock();
-        let mut refusing = RefusingNodes::default();
         if refusals.is_empty() {
-            return refusing;
+            return RefusingNodes::default();
         }
-        let of = |tag: Option<VaultTag>| {
-            let all = (tag, NodeId([0; 32]))..=(tag, NodeId([255; 32]));
+        let paused_nodes = |scope: Scope| {
+            let keys_of_scope = (scope, NodeId([0; 32]))..=(scope, NodeId([255; 32]));
             refusals
-                .range(all)
-                .filter(|(_, refusal)| refusal.until > now && refusal.len <= len)
+                .range(keys_of_scope)
+                .filter(|(_, refusal)| now < refusal.paused_until && len >= refusal.min_len)
                 .map(|((_, node), _)| *node)
         };
-        refusing.nodes.extend(of(Some(vault)));
-        refusing.over_quota = !refusing.nodes.is_empty();
-        refusing.all = refusing.nodes.len() >= QUOTA_REFUSALS_FOR_ALL;
-        refusing.nodes.extend(of(None));
-        refusing
+        let mut nodes = BTreeSet::new();
+        nodes.extend(paused_nodes(Scope::Vault(vault)));
+        let quota_refusal_count = nodes.len();
+        nodes.extend(paused_nodes(Scope::AllVaults));
+        RefusingNodes {
+            nodes,
+            over_quota: quota_refusal_count > 0,
+            includes_all_nodes: quota_refusal_count >= QUOTA_REFUSALS_FOR_ALL,
+        }
     }
 
-    /// Forgets the refusals whose node has gained space or whose vault has gained quota. Returns whether there were
-    /// any.
+    /// Forgets the refusals whose node has restarted or gained space, or whose vault has gained quota. Returns whether
+    /// there were any. It also drops long expired refusals, which do not affect the result.
     pub(crate) fn forget_improved(&self, table: &MemberTable, now: Instant) -> bool {
         let mut refusals = self.0.lock();
         // Keep an entry beyond its pause, so that the next refusal backs off further.
-        refusals.retain(|_, refusal| refusal.until + MAX_REFUSAL_BACKOFF > now);
-        let before = refusals.len();
+        refusals.retain(|_, refusal| refusal.paused_until + MAX_REFUSAL_BACKOFF > now);
+        let count_before = refusals.len();
         refusals.retain(|(_, node), refusal| !refusal.state.has_improved(node, table));
-        refusals.len() < before
+        refusals.len() < count_before
     }
 }
 

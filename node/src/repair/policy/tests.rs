@@ -192,7 +192,7 @@ impl World {
             self.lineage(self.place(&node)).iter().for_each(|lineage| ledger.record_lineage(&self.at(), node, lineage));
         }
         ledger.begin_pass(&self.at());
-        ledger.visit(&self.at(), STRIPE);
+        ledger.count_or_schedule(&self.at(), STRIPE);
         while let Some((cause, _)) = ledger.agenda.take(self.now) {
             self.look(ledger, cause);
         }

@@ -90,9 +90,9 @@ impl StripeRepair<'_> {
                 // Even without a proof the target may have this shard, so it gets no other.
                 used_targets.insert(target);
                 changed_nodes.insert(target);
-                if target == view.me
-                    || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
-                {
+                let is_proved = target == view.me
+                    || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed;
+                if is_proved {
                     repair.ctx.metrics.repaired_shards.inc();
                     repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = ordered_at.elapsed().as_millis() as u64;
@@ -102,17 +102,19 @@ impl StripeRepair<'_> {
                     continue 'shards;
                 }
             }
+            // No target has both taken and proved this shard.
             outcome = RepairOutcome::Incomplete;
         }
         outcome
     }
 
-    /// Returns how many slots a placement takes. On a slow uplink it takes all, since two large shards at once would
-    /// both miss their deadline.
+    /// Returns how many permits of `placement_slots` a placement takes. A large shard on a slow or unmeasured uplink
+    /// takes all of them, since two such shards at once would both miss their deadline.
     fn slots_to_place(&self, header: &SignedHeader) -> u32 {
         let allowed = transfer_timeout(header.shard_len as usize);
         let can_share = self.repair.links.lock().uplink.can_share(header.shard_len, allowed);
-        if can_share || !self.is_shared_repair(header) { self.slots_needed(header) } else { TRANSFER_SLOTS as u32 }
+        let is_large = self.is_shared_repair(header);
+        if is_large && !can_share { TRANSFER_SLOTS as u32 } else { self.slots_needed(header) }
     }
 
     /// Sends a shard within the rate limit for background work, and returns whether `target` has accepted it. Records
@@ -122,7 +124,9 @@ impl StripeRepair<'_> {
         // A refused shard counts against the limit too, since it was sent.
         self.repair.throttle.pace_transfer(shard_cost(shard_len), is_urgent).await;
         let sent_at = Instant::now();
-        let fills_uplink = target != self.view.me && self.is_shared_repair(to_place.header);
+        // Only a large shard that goes to another node saturates the uplink, and so shows its rate.
+        let is_large = self.is_shared_repair(to_place.header);
+        let fills_uplink = is_large && target != self.view.me;
         let placing = place(self.repair, self.view, self.slow_nodes, to_place, target);
         let is_accepted = if fills_uplink { measure_uplink(self.repair, placing).await } else { placing.await };
         self.repair.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard_len), Instant::now());
@@ -187,8 +191,8 @@ pub(super) async fn place(
     let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
     let record_refusal = |reason| repair.refusals.add(target, reason, &view.table, Instant::now());
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
-    // The receiver needs the highest live set number that a writer has sent with the stripe. If that is 7, live sets up
-    // to number 7 may be older than the upload, and only a later one can trash the shard.
+    // Live sets are numbered, and only one that is newer than the upload may trash a shard. So the target gets the
+    // highest number that a writer has sent with the stripe. If that is 7, live set 8 is the first that applies.
     let live_set = repair.vaults.live_sets.max_protected_through(&header.id());
     if target == view.me {
         let shared = repair.clone();

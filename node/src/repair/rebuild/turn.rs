@@ -119,6 +119,7 @@ impl StripeRepair<'_> {
                     self.repair.links.lock().repair_time(header.shard_len)
                 }
             };
+            // Let other stripes use the permits during the pause.
             drop((memory, fetch));
             self.end_fetching();
             waiting_since.get_or_insert_with(Instant::now);
@@ -154,6 +155,7 @@ impl StripeRepair<'_> {
     ) -> Turn {
         let me = self.view.me;
         let census = self.batch.stripes.get(&header.id());
+        // Small shards need no reservation.
         let Some(shared) = census.and_then(|census| SharedRepair::of(census, me)) else { return Turn::Ours };
         let estimate = self.repair.links.lock().expected_time(&shared, Instant::now());
         let offer = RebuildOffer { node: me, estimate, if_reserved };
@@ -166,7 +168,8 @@ impl StripeRepair<'_> {
         let is_overdue =
             waiting_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(estimate));
         if is_overdue {
-            // An honest target would have let this node overtake long ago.
+            // An honest target would have let this node overtake long ago. Marking it slow makes repair prefer other
+            // targets, and stop asking it for reservations.
             self.slow_nodes.add(target);
         }
         let is_reserved_by_other = reply.is_awaited;

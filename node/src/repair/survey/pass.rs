@@ -4,8 +4,8 @@
 //!
 //! 1. `begin_pass` resets the counts of the *ledger*, repair's state.
 //! 2. `scan_local_stripes` hands each stripe to the ledger's `triage`, which counts a healthy stripe and makes any
-//!    other a candidate. A stripe that the inventory does not describe goes to `visit`, which uses the ledger's own
-//!    cache.
+//!    other a candidate. A stripe that the inventory does not describe goes to `count_or_schedule`, which uses the
+//!    ledger's own cache.
 //! 3. `select_candidates` returns as many candidates as the ledger has capacity for, and `admit` schedules each for an
 //!    *assessment*, in which its holders are asked for their shards.
 //! 4. After those assessments, `end_pass` returns the counts.
@@ -137,7 +137,7 @@ fn visit_stripe(
     }
     let Some(entry) = describe_from_inventory(repair, &context.view, stripe, local_shards) else {
         // Without the inventory, the ledger goes by its own cache of holders, or schedules an assessment.
-        return ledger.visit(context, stripe);
+        return ledger.count_or_schedule(context, stripe);
     };
     if !is_pruned_without_parity {
         totals.uncharged.add(entry.local_shard.vault, entry.copied_bytes(&context.view));
@@ -157,6 +157,7 @@ async fn scan_local_stripes(
     is_store_full: bool,
 ) -> PassTotals {
     let mut totals = PassTotals { uncharged: UnchargedBytes::new(&context.view), old_copies: OldCopies::default() };
+    // The scan has up to two parts. Each is the id after which it starts, and the last id that it includes.
     let up_to_end = (resume_after, None);
     let from_beginning = resume_after.map(|resume_after| (None, Some(resume_after)));
     for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
@@ -187,7 +188,8 @@ impl Survey<'_> {
         let repair = self.repair;
         let view = self.repair.membership.view();
         let last = self.last_pass.as_ref()?;
-        if last.began_at.elapsed() >= scaled_by_shard_count(repair, IDLE_PAUSE_PER_SHARD) {
+        let is_too_old = last.began_at.elapsed() >= scaled_by_shard_count(repair, IDLE_PAUSE_PER_SHARD);
+        if is_too_old {
             return None;
         }
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
@@ -200,7 +202,7 @@ impl Survey<'_> {
     /// Runs a pass. Then hands over the shards that exceed the capacity ("sheds" them), and completes a departure.
     pub(super) async fn pass(&mut self) {
         let repair = self.repair;
-        let (counts, up) = match self.counts_if_unchanged() {
+        let (counts, nodes_up) = match self.counts_if_unchanged() {
             Some(counts) => (counts, repair.membership.view().up.keys().copied().collect()),
             None => {
                 let completed = self.visit_all().await;
@@ -210,7 +212,7 @@ impl Survey<'_> {
         };
         // The gauge has the stripes that lack shards and that this node is responsible for.
         repair.ctx.metrics.repair_queue.set(self.ledger.led_short_stripe_count() as i64);
-        repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
+        repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, nodes_up);
         self.publish_progress(Figures::Settled);
         let no_time_limit = Duration::MAX;
         self.shed(no_time_limit).await;

@@ -67,10 +67,13 @@ impl InFlight {
     async fn wait_for_next_round(&mut self, repair: &Repair, mut round: Round) -> Vec<FinishedRepair> {
         let mut finished = Vec::new();
         while !self.results.is_empty() {
-            let result = if round.has_successor && self.has_capacity(repair, round) {
+            let may_begin_next_round = round.has_successor && self.has_capacity(repair, round);
+            let result = if may_begin_next_round {
+                // Collect only the results that are ready.
                 let Some(result) = self.results.next().now_or_never() else { break };
                 result
             } else {
+                // Wait for a result. A finished fetch may free capacity, so check again after each.
                 tokio::select! {
                     biased;
                     Some(_) = self.fetches.next() => continue,
@@ -80,6 +83,7 @@ impl InFlight {
             if let Some(Ok(result)) = result
                 && let Some(queued) = self.stripes.remove(&result.stripe)
             {
+                // A stripe that was yielded to another holder goes back into the queue.
                 round.has_successor |= result.outcome == RepairOutcome::Yielded;
                 finished.push(FinishedRepair { queued, result });
             }
@@ -89,7 +93,8 @@ impl InFlight {
 
     /// Returns whether the running repairs leave capacity for another round like this one.
     fn has_capacity(&self, repair: &Repair, round: Round) -> bool {
-        // Stripes are chosen as late as possible, because the choice depends on which sources are busy.
+        // Fewer than two rounds' worth of fetches may be pending. The next stripes are chosen as late as possible,
+        // because the choice depends on which sources are busy.
         let is_fetching_done_soon = self.fetches.len() < 2 * round.stripe_count.max(1);
         // On a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
         let bytes: u64 = self.stripes.values().map(|queued| queued.bytes).sum();
@@ -169,6 +174,7 @@ impl Survey<'_> {
         for queued in due {
             let stripe = queued.stripe;
             let Some(plan) = plans.remove(&stripe) else { continue };
+            // A stripe is queued with `Yield`, and comes back with `Compete` after it was yielded to another holder.
             let is_first_order = queued.if_reserved == IfReserved::Yield;
             if is_first_order && let Some(waited) = self.ledger.shortage_duration(&stripe, Instant::now()) {
                 repair.ctx.metrics.repair_wait_seconds.observe(waited.as_secs_f64());

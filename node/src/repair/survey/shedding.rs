@@ -75,7 +75,7 @@ impl Survey<'_> {
             return;
         }
         let view = repair.membership.view();
-        // Rebalance and repair come first.
+        // A departure, rebalancing and repair come first. A node that is cut off from most others moves nothing.
         let must_wait = repair.own_record.is_leaving() || !view.has_majority() || !self.ledger.is_rebalanced(&view);
         if must_wait || self.shedding.retry_at.is_some_and(|retry_at| began < retry_at) {
             return;
@@ -83,10 +83,10 @@ impl Survey<'_> {
         while repair.own_record.excess_bytes() > 0 && Instant::now() < deadline {
             let usage = repair.store.usage();
             // The excess as a number of shards of average size. A batch has twice as many stripes, to give a choice.
-            let excess_shards = repair.own_record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
-            let stripes = repair
-                .store
-                .stripes(self.shedding.resume_after, (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
+            let average_shard_len = (usage.live / usage.shards.max(1)).max(1);
+            let excess_shards = repair.own_record.excess_bytes() / average_shard_len;
+            let batch_size = (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH);
+            let stripes = repair.store.stripes(self.shedding.resume_after, batch_size);
             let Some(last) = stripes.last().copied() else {
                 self.shedding.end_lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;

@@ -1,12 +1,11 @@
-//! Repair's bookkeeping for one *pass* over all local stripes. The caller runs `begin_pass`, `visit` for each stripe,
-//! and `end_pass`, which returns how many stripes are in each state of health.
+//! Repair's bookkeeping for one *pass* over all local stripes. The caller runs `begin_pass`, then
+//! `count_or_schedule` for each stripe, and `end_pass`, which returns how many stripes are in each state of health.
 //!
-//! If the cached `locations` of a stripe's shards are current, `visit` tallies the stripe from them. Otherwise it puts
-//! the stripe on the `agenda` for an *assessment*, which asks peers for their shards. The assessment's cause decides
-//! whom it asks: `Change` only the nodes whose shards may have changed, `Verify` all holders, and `Search` other nodes
-//! too.
+//! If the cached `locations` of a stripe's shards are current, the stripe is counted from them. Otherwise it goes on
+//! the `agenda` for an *assessment*, which asks peers for their shards. The assessment's cause decides whom it asks:
+//! `Change` only the nodes whose shards may have changed, `Verify` all holders, and `Search` other nodes too.
 //!
-//! Only a stripe's *leader*, its first reachable holder, tallies it, so that it counts once in the cluster. A stripe
+//! Only a stripe's *leader*, its first reachable holder, counts it, so that it counts once in the cluster. A stripe
 //! that lacks shards has a `Shortage`, whose `deficit` says how many bytes are missing and why.
 //!
 //! Millions of stripes may need work, so the ledger tracks only a bounded number of them. Its `window` chooses those.
@@ -38,8 +37,8 @@ impl RepairLedger {
         let arrived = if self.usable_nodes.is_empty() { BTreeSet::new() } else { &up - &self.usable_nodes };
         let departed = &self.usable_nodes - &up;
 
-        // End the pauses after failed repairs (`retry_at`) if a repair may now succeed. Assess a stripe in this pass
-        // (`reassess_at`) if that is so, or if one of its holders has gone.
+        // If repairs may now succeed, end the pauses after failed ones, and assess all stripes that lack shards in this
+        // pass. Otherwise assess only those that have lost a holder.
         let may_unblock_repairs = has_new_repair_targets(context, &self.pass_view, &up) || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
             if may_unblock_repairs {
@@ -50,6 +49,7 @@ impl RepairLedger {
             }
         }
 
+        // Reset the state for the new pass.
         let has_membership_changed = !arrived.is_empty() || !departed.is_empty();
         self.window.begin(context, has_membership_changed);
         self.window.nodes_with_space =
@@ -62,10 +62,10 @@ impl RepairLedger {
         may_unblock_repairs
     }
 
-    /// Visits one stripe in a pass: tallies it from the cached locations, or puts it on the agenda if they are out of
+    /// Visits one stripe in a pass: counts it from the cached locations, or puts it on the agenda if they are out of
     /// date. A pass assesses at most `MAX_ASSESSED_PER_PASS` stripes. It records the last one in `resume_after`, where
     /// the caller begins the next pass.
-    pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
+    pub(crate) fn count_or_schedule(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
         self.pass.visited_count += 1;
         let has_new_home = recheck_new_homes(self, &context.view, &stripe);
         let summary = cached_summary(self, context, &stripe);
@@ -107,7 +107,7 @@ impl RepairLedger {
         }
     }
 
-    /// Ends the pass, forgets the stripes that are no longer stored here, and returns the tallies of the others.
+    /// Ends the pass, forgets the stripes that are no longer stored here, and returns the counts of the others.
     pub(crate) fn end_pass(&mut self, is_stored: impl Fn(&StripeId) -> bool) -> StripeCounts {
         // Without a majority no shard was moved to its home, so the next pass must treat the same homes as new.
         if self.pass_view.has_majority() {
@@ -183,8 +183,8 @@ fn cause_to_assess(
     summary: Option<StripeSummary>,
 ) -> Option<AssessmentCause> {
     let me = context.view.me;
-    // A fallback node must assess its stripes periodically like their leader, as no other node will send its shard
-    // home.
+    // The *responsible* holders check a stripe more often than the others. They are its leader, and any holder that is
+    // not a home, since no other node will send that holder's shard home.
     let is_fallback = |scheme| !homes(&context.view.ring, stripe, scheme).contains(&me);
     let is_responsible = || {
         summary.is_some_and(|summary| summary.leader == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)

@@ -1,19 +1,19 @@
-//! Limits how many stripes repair tracks individually. When a node dies, millions may need work, so only a bounded
-//! *window* of them is admitted to the `RepairLedger`, repair's state. The ledger caches their holders, and schedules
-//! *assessments* on its agenda, in which those holders are asked for their shards.
+//! Chooses the stripes that repair works on. When a node dies, millions may need work, so `RepairLedger`, repair's
+//! state, takes on only a bounded *window* of them. For a stripe in the window, it caches the holders and schedules an
+//! *assessment*, in which they are asked for their shards. Of the other stripes it keeps only totals, for the status.
 //!
-//! Each pass over the local stripes makes these calls:
+//! The window has one *lane* for each kind of `Work`. Each pass over the local stripes makes these calls:
 //!
-//! 1. `Window::begin` resets the *lanes*, one queue of limited size for each kind of `Work`.
-//! 2. `triage` judges each stripe by the inventory alone. If it needs work, it competes for a place in its lane.
-//! 3. `select_candidates` returns the winners, and `admit` puts each in the ledger.
+//! 1. `Window::begin` clears the lanes' candidates.
+//! 2. `triage` judges each stripe by the inventory alone. A stripe that needs work normally stays in the window if it
+//!    is already there, and otherwise becomes a candidate for its lane.
+//! 3. `select_candidates` returns as many candidates as fit, and `admit` puts each of them in the window.
 //!
-//! Half of a lane goes to the stripes with the fewest spare shards. The other half is a random sample, so that stripes
-//! that cannot be repaired do not keep all others out. For the same reason an overflowing lane is *refilled* from time
-//! to time: its stripes give up their places, and all compete again.
+//! Half of a lane's candidates are the stripes with the fewest spare shards. The other half is a random sample, so that
+//! unrepairable stripes do not keep all others out. For the same reason a lane that overflows is *refilled* from time
+//! to time: its stripes leave the window, and compete again with all others.
 //!
-//! Stripes outside the window still appear in the node's status. Each is tallied by its *leader*, the first reachable
-//! holder in its preference list, so that it counts once in the cluster.
+//! A stripe is counted in the status only by its *leader*, the first reachable holder in its preference list.
 
 mod classify;
 
@@ -33,10 +33,10 @@ use crate::repair::policy::plan::StripeCondition;
 use crate::repair::policy::reason::Deficit;
 use crate::store::ShardInfo;
 
-/// The most stripes in the ledger for each kind of work.
+/// The most stripes in the window for each kind of work.
 pub(crate) const LANE_SIZE: usize = 8192;
 
-/// A window that leaves stripes out is refilled from scratch this often, so that unrepairable stripes do not block it.
+/// How often a lane is refilled while it leaves out stripes that an assessment could help.
 const REFILL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A multiplier for hashing: an odd number with well-mixed bits.
@@ -45,8 +45,8 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A local stripe, as the inventory describes it.
 pub(crate) struct InventoriedStripe {
     pub(crate) stripe: StripeId,
-    /// One of its local shards. Its flag `complete` (k shards once existed) is also set if the inventory lists the
-    /// stripe.
+    /// One of its local shards, which gives the scheme and the shard length. Its flag `complete` says that the stripe
+    /// is known to have had k shards, from an audit or from an acknowledged upload.
     pub(crate) local_shard: ShardInfo,
     /// Whether a shard is known to be lost.
     pub(crate) has_lost_shard: bool,
@@ -70,44 +70,46 @@ enum Work {
 /// A stripe that competes for a place in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    /// The lowest rank wins. It is the default in the random half of a lane.
+    /// Candidates compare by `rank` and then by `tiebreak`, and the lowest wins. In the random half of a lane, all
+    /// ranks are equal.
     rank: Rank,
     /// A pseudo-random number that breaks ties.
     tiebreak: u64,
     stripe: StripeId,
     /// Whether an assessment could help: the stripe needs a repair or a move, or is unreadable and needs a search.
     can_be_helped: bool,
-    /// What is added to the status if it stays out. `None` unless this node is its leader.
+    /// What is added to the status if the stripe stays outside the window. `None` unless this node is its leader.
     tally: Option<Tally>,
 }
 
+/// Stripes with fewer spare shards come first, and among them those that this node leads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     spare_shards: usize,
     is_led_by_peer: bool,
 }
 
-/// What a stripe outside the window contributes to the pass's counts.
+/// What a stripe outside the window contributes to the node's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Tally {
     condition: StripeCondition,
     spare_shards: usize,
     /// Bytes of the shards that it lacks.
     missing_bytes: u64,
-    /// The cost of repairing it now.
+    /// The bytes that its repair would transfer now. It is 0 if no shard can or needs to be rebuilt yet.
     repair_bytes: u64,
     /// Why no node can take the missing shards.
     stuck_reason: Option<Reason>,
     /// When repair stops waiting for the first of its absent holders.
     absence_deadline: Option<Instant>,
-    /// Whether the nodes that are up could not make it whole.
+    /// Whether too few nodes are up, and have space, for all n of its shards.
     lacks_targets: bool,
 }
 
 /// The candidates for one kind of work, during one pass.
 #[derive(Default)]
 struct Lane {
-    /// How many stripes of this kind stay in the ledger from earlier passes.
+    /// How many stripes of this kind stay in the window from earlier passes.
     carried_over_count: usize,
     /// The best candidates by their rank.
     ranked: BinaryHeap<Candidate>,
@@ -115,7 +117,7 @@ struct Lane {
     sampled: BinaryHeap<Candidate>,
     /// Whether some candidates were left out.
     has_overflowed: bool,
-    /// Whether admitting some of those could help them.
+    /// Whether one of the candidates that were left out `can_be_helped`.
     would_refill_help: bool,
     /// Whether this pass refills the lane from scratch.
     is_refilling: bool,
@@ -126,8 +128,8 @@ struct Lane {
 pub(super) struct Window {
     /// One lane for each kind of `Work`.
     lanes: [Lane; 3],
-    /// The nodes that are up, but have not reported their current shards to the inventory. The value is true if the
-    /// node has stopped answering, and its shards then do not count.
+    /// The nodes that are up, but have not reported their current shards to the inventory, each with whether it has
+    /// stopped answering. The shards of a node that has stopped answering do not count.
     unreported: BTreeMap<NodeId, bool>,
     /// The nodes that are up and have free space.
     pub(super) nodes_with_space: Vec<NodeId>,
@@ -139,12 +141,12 @@ pub(super) struct Window {
     salt: u64,
     /// When the current `REFILL_INTERVAL` began.
     refill_interval_began: Option<Instant>,
-    /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
+    /// The commonest reason why stripes in the window lacked shards in the last pass. It is assumed for those outside.
     assumed_reason: Option<Reason>,
     /// The number of stripes outside the window that lack shards, and that this node leads.
-    pub(super) untracked_short_count: usize,
+    pub(super) short_count_outside: usize,
     /// The cost of their repair.
-    pub(super) untracked_repair_cost: u64,
+    pub(super) repair_cost_outside: u64,
 }
 
 /// A stripe's condition according to the inventory.
@@ -155,7 +157,7 @@ struct InventoryFindings {
     picked_holders: InventoryHolders,
     /// Its leader, if a holder is up.
     leader: Option<NodeId>,
-    /// What it contributes to the counts.
+    /// What it contributes to the status.
     tally: Tally,
     /// What it needs, or `None` if it is healthy and in place.
     work: Option<Work>,
@@ -164,25 +166,28 @@ struct InventoryFindings {
 }
 
 impl Window {
-    /// Begins a pass. A lane that has left stripes out is refilled from scratch after a change of membership, because
-    /// other stripes may now be the weakest.
+    /// Begins a pass, and decides which lanes it refills.
     pub(super) fn begin(&mut self, context: &RepairContext<'_>, has_membership_changed: bool) {
-        let is_refill_due = context.now - *self.refill_interval_began.get_or_insert(context.now) >= REFILL_INTERVAL;
+        let interval_began = *self.refill_interval_began.get_or_insert(context.now);
+        let is_refill_due = context.now - interval_began >= REFILL_INTERVAL;
         if is_refill_due {
+            // The next pass starts a new interval.
             self.refill_interval_began = None;
         }
         self.backlog_since = if self.has_pending_repairs() { self.backlog_since.or(Some(context.now)) } else { None };
         self.has_found_moves = context.leaving;
         for lane in &mut self.lanes {
-            let is_refilling =
-                (lane.has_overflowed && has_membership_changed) || (lane.would_refill_help && is_refill_due);
+            // After a change of membership, the weakest stripes may be among those that the last pass left out.
+            let may_lack_weakest = lane.has_overflowed && has_membership_changed;
+            let is_refilling = may_lack_weakest || (lane.would_refill_help && is_refill_due);
             *lane = Lane { is_refilling, ..Lane::default() };
         }
 
+        // The salt changes with each pass, and differs between nodes.
         let own_id = context.view.me.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
         self.salt = self.salt.wrapping_add(own_id | 1).wrapping_mul(HASH_MULTIPLIER);
-        self.untracked_short_count = 0;
-        self.untracked_repair_cost = 0;
+        self.short_count_outside = 0;
+        self.repair_cost_outside = 0;
     }
 
     /// Returns whether the last pass has left out stripes that need a move.
@@ -195,8 +200,8 @@ impl Window {
         self.lanes[Work::Repair as usize].has_overflowed
     }
 
-    /// Returns whether repairs have been left out of the window for this long. That stands in for each stripe's own
-    /// waiting time, which is forgotten when the window is refilled.
+    /// Returns whether every pass has left out some repair, for at least `time`. A refill forgets how long each stripe
+    /// has waited for absent nodes, so the caller uses this age of the backlog instead.
     pub(super) fn has_had_backlog_for(&self, time: Duration, now: Instant) -> bool {
         self.backlog_since.is_some_and(|since| now - since >= time)
     }
@@ -209,70 +214,71 @@ impl Window {
 impl Lane {
     /// Adds a candidate. Returns the one that this pushes out of the lane, if any.
     fn offer(&mut self, candidate: Candidate) -> Option<Candidate> {
-        let push = |heap: &mut BinaryHeap<Candidate>, candidate: Candidate| {
-            if heap.len() == LANE_SIZE / 2 && heap.peek().is_some_and(|worst| *worst < candidate) {
-                return Some(candidate);
-            }
-            heap.push(candidate);
-            if heap.len() > LANE_SIZE / 2 { heap.pop() } else { None }
-        };
         // A candidate that the ranked half rejects or evicts gets a second chance in the random half.
-        let rejected = push(&mut self.ranked, candidate)?;
-        push(&mut self.sampled, Candidate { rank: Rank::default(), ..rejected })
+        let rejected = push_or_reject_worst(&mut self.ranked, candidate)?;
+        push_or_reject_worst(&mut self.sampled, Candidate { rank: Rank::default(), ..rejected })
     }
 }
 
+/// Adds a candidate to one half of a lane. If that half is full, returns its worst candidate, which may be the new one.
+fn push_or_reject_worst(half: &mut BinaryHeap<Candidate>, candidate: Candidate) -> Option<Candidate> {
+    if half.len() == LANE_SIZE / 2 && half.peek().is_some_and(|worst| *worst < candidate) {
+        return Some(candidate);
+    }
+    half.push(candidate);
+    if half.len() > LANE_SIZE / 2 { half.pop() } else { None }
+}
+
 impl RepairLedger {
-    /// Sets the nodes that are up, but have not reported to the inventory. The value is true if the node has stopped
-    /// answering.
+    /// Sets `Window::unreported`.
     pub(crate) fn set_unreported(&mut self, nodes: BTreeMap<NodeId, bool>) {
         self.window.unreported = nodes;
     }
 
-    /// Counts a stripe by the inventory. One that needs work becomes a candidate for the window. `is_store_full` says
-    /// whether the local store is full.
+    /// Judges a stripe by the inventory. A healthy stripe leaves the window and is counted. One that needs work either
+    /// keeps its place in the window or becomes a candidate for one.
     pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
-        let triage = self.classify(context, inventoried, is_store_full);
-        // If no holder is reachable, no other node can tally the stripe, so this one does.
-        let is_leader = triage.leader.is_none_or(|leader| leader == context.view.me);
-        let is_tracked = self.locations.scheme(&stripe).is_some();
-        let is_short = self.is_short(&stripe);
-        let Some(work) = triage.work else {
-            // The inventory shows a healthy stripe, but the ledger's finding prevails: an audit may have disproved a
-            // claim.
-            if is_short {
-                return self.visit(context, stripe);
+        let findings = self.classify(context, inventoried, is_store_full);
+        // If no holder is reachable, no other node can count the stripe, so this one does.
+        let is_leader = findings.leader.is_none_or(|leader| leader == context.view.me);
+        let is_in_window = self.locations.contains(&stripe);
+        let lacked_shards_when_assessed = self.is_short(&stripe);
+        let Some(work) = findings.work else {
+            // The inventory shows a healthy stripe. If the last assessment disagrees, it prevails and the stripe stays
+            // in the window, because an audit may have disproved a holder's claim.
+            if lacked_shards_when_assessed {
+                return self.count_or_schedule(context, stripe);
             }
-            if is_tracked {
+            if is_in_window {
                 self.locations.remove(&stripe);
             }
             if is_leader {
-                self.count_untracked(triage.tally);
+                self.count_outside_window(findings.tally);
             }
             return;
         };
 
         let lane = &mut self.window.lanes[work as usize];
-        let needs_rebuild = triage.tally.repair_bytes > 0;
+        let needs_rebuild = findings.tally.repair_bytes > 0;
         let only_needs_move = work == Work::Move && !needs_rebuild;
-        // A tracked stripe stays while it lacks shards, because giving up its place would forget how long it has
-        // waited. One that only needs a move stays too.
-        let keeps_its_place = is_tracked && !lane.is_refilling && (is_short || only_needs_move);
+        // A stripe stays in the window while it lacks shards, because leaving would forget how long it has waited. One
+        // that only needs a move stays too.
+        let keeps_its_place = is_in_window && !lane.is_refilling && (lacked_shards_when_assessed || only_needs_move);
         if keeps_its_place {
             lane.carried_over_count += 1;
-            return self.visit(context, stripe);
+            return self.count_or_schedule(context, stripe);
         }
 
-        self.compete_for_place(stripe, work, triage.tally, is_leader);
-        // The stripe has given up its old place. If it wins a new one, `admit` tracks it again.
-        if is_tracked {
+        self.compete_for_place(stripe, work, findings.tally, is_leader);
+        // The stripe leaves the window for now. If it wins a place, `admit` brings it back.
+        if is_in_window {
             self.end_shortage(&stripe);
             self.locations.remove(&stripe);
         }
     }
 
-    /// Offers a stripe to the lane for its `work`, and tallies the stripe that this pushes out.
+    /// Offers a stripe to the lane for its `work`, and counts the candidate that this pushes out, if any.
     fn compete_for_place(&mut self, stripe: StripeId, work: Work, tally: Tally, is_leader: bool) {
         let id_bits = u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default());
         let is_unreadable_or_worse = tally.condition >= StripeCondition::Unreadable;
@@ -288,7 +294,7 @@ impl RepairLedger {
         lane.has_overflowed = true;
         lane.would_refill_help |= left_out.can_be_helped;
         if let Some(tally) = left_out.tally {
-            self.count_untracked(tally);
+            self.count_outside_window(tally);
         }
     }
 
@@ -299,64 +305,64 @@ impl RepairLedger {
         for lane in &mut self.window.lanes {
             let mut candidates = std::mem::take(&mut lane.ranked).into_sorted_vec();
             candidates.extend(std::mem::take(&mut lane.sampled).into_sorted_vec());
-            let free_places = LANE_SIZE.saturating_sub(lane.carried_over_count).min(candidates.len());
-            lane.has_overflowed |= free_places < candidates.len();
-            lane.would_refill_help |= candidates[free_places..].iter().any(|candidate| candidate.can_be_helped);
-            left_out.extend(candidates.drain(free_places..).filter_map(|candidate| candidate.tally));
+            // The stripes that stay in the window leave less room. The candidates are now sorted, best first.
+            let free_places = LANE_SIZE.saturating_sub(lane.carried_over_count);
+            let winner_count = free_places.min(candidates.len());
+            lane.has_overflowed |= winner_count < candidates.len();
+            lane.would_refill_help |= candidates[winner_count..].iter().any(|candidate| candidate.can_be_helped);
+            left_out.extend(candidates.drain(winner_count..).filter_map(|candidate| candidate.tally));
             selected.extend(candidates.iter().map(|candidate| candidate.stripe));
         }
         for tally in left_out {
-            self.count_untracked(tally);
+            self.count_outside_window(tally);
         }
         selected
     }
 
-    /// Admits a stripe to the window: caches its holders as the inventory describes them, and puts it on the agenda.
+    /// Puts a stripe in the window: caches its holders as the inventory describes them, and schedules an assessment.
     pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_store_full: bool) {
         let stripe = inventoried.stripe;
-        let is_inventory_enough = self.cache_from_inventory(context, inventoried, is_store_full);
-        // `Change` asks only the nodes whose shards may have changed, while `Verify` asks all holders.
-        let cause = if is_inventory_enough { AssessmentCause::Change } else { AssessmentCause::Verify };
+        let cause = self.cache_from_inventory(context, inventoried, is_store_full);
         self.agenda.add(stripe, context.now, cause);
         self.pass.awaiting_answers.insert(stripe);
         self.pass.visited_count += 1;
     }
 
-    /// Caches a stripe's holders as the inventory describes them. Returns false if all holders must confirm them,
-    /// because a shard is to be moved, a shard has two holders, or a holder has two shards.
+    /// Caches a stripe's holders as the inventory describes them. Returns the kind of assessment that it then needs:
+    ///
+    /// - `Verify`, which asks all holders, if a shard is to be moved, a shard has two holders, or a holder two shards.
+    /// - Otherwise `Change`, which asks only the nodes that are marked for a recheck.
     pub(crate) fn cache_from_inventory(
         &mut self,
         context: &RepairContext<'_>,
         inventoried: InventoriedStripe,
         is_store_full: bool,
-    ) -> bool {
+    ) -> AssessmentCause {
         let InventoriedStripe { stripe, local_shard: ShardInfo { scheme, len, .. }, has_lost_shard, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
         let InventoryFindings { preference_list, picked_holders, work, is_one_to_one, .. } =
             self.classify(context, inventoried, is_store_full);
-        // An absent home may have received its shard since its last report, unless a fallback node has that shard. For
-        // example, with two absent homes that report no shard, and one fallback holder, one shard may be on an absent
-        // home.
+
+        // Estimate how many missing shards are on absent nodes, and so worth waiting for. A home that is down may have
+        // received its shard after its last report, unless a fallback node took the shard instead. With two such homes
+        // and one shard on a fallback, one shard may be absent. If a shard is known to be lost, none is waited for.
         let homes = &preference_list[..scheme.n().min(preference_list.len())];
-        let absent_home_count =
-            homes.iter().filter(|home| !has_lost_shard && !context.view.is_up(home) && !holders.contains(home)).count();
-        let possibly_absent =
-            absent_home_count.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
+        let is_absent_without_shard = |home: &&NodeId| !context.view.is_up(home) && !holders.contains(home);
+        let absent_home_count = if has_lost_shard { 0 } else { homes.iter().filter(is_absent_without_shard).count() };
+        let fallback_shard_count = holders.iter().filter(|node| !homes.contains(node)).count();
+        let possibly_absent = absent_home_count.saturating_sub(fallback_shard_count);
         self.locations.insert_from_inventory(stripe, scheme, len, picked_holders, possibly_absent, &preference_list);
-        // The assessment must ask the nodes that have not reported, and wait if they are unresponsive.
-        self.locations.mark_for_recheck(
-            stripe,
-            self.window
-                .unreported
-                .keys()
-                .copied()
-                .filter(|other| preference_list.contains(other) || holders.contains(other)),
-        );
-        is_one_to_one && work != Some(Work::Move)
+
+        // The inventory is out of date for the nodes that have not reported, so the assessment must ask them.
+        let may_hold_shard = |node: &NodeId| preference_list.contains(node) || holders.contains(node);
+        let unreported_nodes = self.window.unreported.keys().copied().filter(may_hold_shard);
+        self.locations.mark_for_recheck(stripe, unreported_nodes);
+
+        if is_one_to_one && work != Some(Work::Move) { AssessmentCause::Change } else { AssessmentCause::Verify }
     }
 
-    /// Adds a stripe outside the ledger to the pass's counts.
-    fn count_untracked(&mut self, tally: Tally) {
+    /// Adds a stripe outside the window to the totals for the status: its condition, and why it lacks shards.
+    fn count_outside_window(&mut self, tally: Tally) {
         let Tally { condition, spare_shards, missing_bytes, repair_bytes, stuck_reason, absence_deadline, .. } = tally;
         self.pass.counts.count(condition, spare_shards);
         let reason = match condition {
@@ -366,13 +372,18 @@ impl RepairLedger {
             _ if repair_bytes == 0 => Reason::Away,
             _ => stuck_reason.or(self.window.assumed_reason).unwrap_or(Reason::Repairing),
         };
-        self.window.untracked_short_count += usize::from(!condition.needs_no_repair());
-        self.window.untracked_repair_cost += if reason == Reason::Repairing { repair_bytes } else { 0 };
+        if !condition.needs_no_repair() {
+            self.window.short_count_outside += 1;
+        }
+        if reason == Reason::Repairing {
+            self.window.repair_cost_outside += repair_bytes;
+        }
+        let awaits_absent_nodes = reason == Reason::Away;
         self.pass.counts.add_deficit(&Deficit {
             reason,
             bytes: missing_bytes,
-            until: absence_deadline.filter(|_| reason == Reason::Away),
-            is_blocked: reason == Reason::Away && tally.lacks_targets,
+            until: if awaits_absent_nodes { absence_deadline } else { None },
+            is_blocked: awaits_absent_nodes && tally.lacks_targets,
         });
     }
 }

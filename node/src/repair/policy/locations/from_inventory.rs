@@ -118,11 +118,11 @@ impl LocationCache {
             let holder = if position < possibly_absent_count { HOLDER_UNKNOWN } else { SHARD_LOST };
             slots.push(ShardSlot::new(holder, index));
         }
-        // The new entry has no history, so it has no `rechecks` and no `last_lost_holder`, and was never seen whole.
+        // The new entry has no history, so it has no `rechecks` and no `last_lost_holder`.
         self.rechecks.remove(&stripe);
         self.stripes.insert(
             stripe,
-            LocatedStripe { scheme, shard_len, was_whole: false, last_lost_holder: HOLDER_UNKNOWN, slots },
+            LocatedStripe { scheme, shard_len, is_upload_over: false, last_lost_holder: HOLDER_UNKNOWN, slots },
         );
     }
 

@@ -257,7 +257,7 @@ fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
 fn a_pass_asks_about_a_bounded_number_of_stripes() {
     let (world, mut ledger) = World::new(6, 0);
     ledger.begin_pass(&world.at());
-    (0..MAX_ASSESSED_PER_PASS + 7).for_each(|number| ledger.visit(&world.at(), numbered(number)));
+    (0..MAX_ASSESSED_PER_PASS + 7).for_each(|number| ledger.count_or_schedule(&world.at(), numbered(number)));
     let batches: Vec<_> = std::iter::from_fn(|| Some(ledger.agenda.take(world.now)?.1.len())).collect();
     assert_eq!(batches, [ASSESSMENT_BATCH; MAX_ASSESSED_PER_PASS / ASSESSMENT_BATCH]);
     assert_eq!(
@@ -266,7 +266,7 @@ fn a_pass_asks_about_a_bounded_number_of_stripes() {
     );
     assert!(!ledger.is_rebalanced(&world.view));
     ledger.begin_pass(&world.at());
-    (0..MAX_ASSESSED_PER_PASS + 7).rev().for_each(|number| ledger.visit(&world.at(), numbered(number)));
+    (0..MAX_ASSESSED_PER_PASS + 7).rev().for_each(|number| ledger.count_or_schedule(&world.at(), numbered(number)));
     ledger.end_pass(|_| true);
     assert!(ledger.is_rebalanced(&world.view), "passes that stay full must not hold up shedding for ever");
 }

@@ -40,6 +40,7 @@ pub(super) fn record_shortage(
     let is_repairable = !short.plan.steps.is_empty() && !ledger.malformed.contains(&short.stripe);
 
     let mut timing = RepairTiming::Later;
+    // This is set if the repair is postponed to a known time.
     let mut next_attempt_at = None;
     if is_repairable && let Some(turn) = short.leader_position {
         if let Some(retry_at) = shortage.retry_at {
@@ -47,6 +48,7 @@ pub(super) fn record_shortage(
             shortage.reassess_at = shortage.reassess_at.min(retry_at);
             next_attempt_at = Some(retry_at);
         } else if assessment.cause == AssessmentCause::Repair {
+            // The stripe has come from the front of the queue, and this was its last check.
             timing = RepairTiming::Now;
         } else {
             next_attempt_at = queue_or_postpone(ledger, assessment, short, turn, &mut shortage);
@@ -76,8 +78,8 @@ fn should_report(short: &ShortStripe<'_>) -> bool {
     let is_first_leader = short.leader_position == Some(0);
     let is_abandoned_upload = short.plan.condition == StripeCondition::Unconfirmed;
     // A node that has already deleted the vault refuses its shards, which is recorded as a refusal for quota.
-    let is_vault_being_deleted = short.is_over_quota && short.census.is_vault_being_deleted;
-    is_first_leader && !is_abandoned_upload && !is_vault_being_deleted
+    let is_vault_deleted_elsewhere = short.census.is_vault_being_deleted && short.is_over_quota;
+    is_first_leader && !is_abandoned_upload && !is_vault_deleted_elsewhere
 }
 
 /// Returns a stripe's new shortage, which keeps the times and the failures of its previous one.
@@ -167,8 +169,9 @@ fn queue_or_postpone(
     let absence_grace = ledger.absence_grace(context, &stripe);
     // Since the plan was made, `RepairLedger::cache_holders` may have assumed that unclaimed shards are on absent
     // homes. The plan would rebuild those shards too early, so wait for the next plan.
-    let is_plan_outdated =
-        ledger.locations.within_grace(&stripe, absence_grace, now).count() > shards(&census.absent).count();
+    let absent_count_in_cache = ledger.locations.within_grace(&stripe, absence_grace, now).count();
+    let absent_count_in_plan = shards(&census.absent).count();
+    let is_plan_outdated = absent_count_in_cache > absent_count_in_plan;
     if is_plan_outdated && assessment.cause != AssessmentCause::Loss {
         return ledger.absence_deadline(context, &stripe);
     }
@@ -189,7 +192,10 @@ fn queue_or_postpone(
         ledger.queue.insert(stripe, urgency, short.repair_bytes(), sharing::SharedRepair::of(census, context.view.me));
         return None;
     }
-    shortage.reassess_at = shortage.reassess_at.min(due_at.max(now + config.survey_interval / 2));
+
+    // Assess the stripe again when its repair is due, but no sooner than in half the time between two passes.
+    let earliest_reassessment = now + config.survey_interval / 2;
+    shortage.reassess_at = shortage.reassess_at.min(due_at.max(earliest_reassessment));
     reassess_after_upload(ledger, context, short, shortage.short_since);
     Some(due_at)
 }
@@ -243,7 +249,8 @@ fn grace_period_of(
     let &RepairContext { now, config, .. } = assessment.context;
     let &ShortStripe { stripe, census, ref plan, .. } = short;
     let is_loss_known = assessment.cause == AssessmentCause::Loss;
-    // Shards whose holder is unknown may be on an absent node, unless repair has waited long enough for them.
+    // Shards whose holder is unknown may be on an absent node, and are waited for. If more stripes need repair than the
+    // ledger can track, `short_since` may have been reset, so the wait also ends once that backlog is old enough.
     let may_be_on_absent_nodes = assessment.has_absent_member
         && ledger.locations.has_unknown_holder(&stripe)
         && !ledger.window.has_had_backlog_for(config.repair_lazy_after, now);
@@ -260,7 +267,7 @@ fn grace_period_of(
     // While a client is known to be uploading the stripe, the missing shards may still arrive.
     if let Some(upload_deadline) = census.upload_deadline
         && !is_loss_known
-        && !ledger.locations.was_whole(&stripe)
+        && !ledger.locations.is_upload_over(&stripe)
     {
         return grace_period.max(upload_deadline.saturating_duration_since(short_since));
     }

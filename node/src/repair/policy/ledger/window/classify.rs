@@ -2,8 +2,8 @@
 //! repair or a move. The parent module then decides whether the stripe enters the *window*, the bounded set of stripes
 //! that repair tracks and whose holders it asks (an *assessment*).
 //!
-//! A stripe's *leader* is the first reachable holder in its preference list. Only the leader *tallies* the stripe in
-//! its status, so that the stripe counts once in the cluster. Holders and shards are *one to one* if no shard has two
+//! A stripe's *leader* is the first reachable holder in its preference list. Only the leader counts the stripe in
+//! its status, so that it counts once in the cluster. Holders and shards are *one to one* if no shard has two
 //! holders and no holder two shards.
 //!
 //! The file also finds the local shards that are only copies, which do not count against their vault's quota.
@@ -42,7 +42,7 @@ impl RepairLedger {
         let max_absence = context.config.repair_lazy_after;
         let preference_list: SmallVec<[NodeId; 16]> =
             context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
-        // The map's value is true if the node has stopped answering. Its shards then do not count.
+        // Ignore the shards of peers that have stopped answering, for which `unreported` has the value true.
         let is_unresponsive = |node: &NodeId| self.window.unreported.get(node) == Some(&true);
         inventoried.shards.retain(|(node, _)| *node == context.view.me || !is_unresponsive(node));
         let is_one_to_one = inventoried.sort_and_check_one_to_one(&preference_list);
@@ -50,6 +50,7 @@ impl RepairLedger {
         // Pick at most one holder for each shard, and each holder once, since two shards on one node are lost together.
         let picked_holders = self.locations.pick_holders(&inventoried.shards);
         let reachable = picked_holders.reachable;
+        // This gives the number of shards whose holders have been down for less than a given time.
         let absent_for_less_than = |duration| picked_holders.within_grace(duration, context.now).count();
         // How long this stripe's absent holders are waited for. It is shorter if few spare shards remain.
         let absence_grace =
@@ -63,10 +64,11 @@ impl RepairLedger {
             absent_for_less_than(max_absence),
             complete,
         );
+        // A missing shard is due for a rebuild unless repair still waits for its holder. A rebuild needs k shards.
         let rebuild_count =
             if reachable < scheme.k() { 0 } else { scheme.n() - reachable - absent_for_less_than(absence_grace) };
         let stuck_reason = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
-        // A stripe counts as whole if it lacks only a shard that its scheme can do without, and no node can take it.
+        // If the cluster has settled on two copies, a third copy that no node can take does not count as missing.
         if stuck_reason.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
             condition = StripeCondition::Whole;
         }
@@ -111,16 +113,15 @@ impl RepairLedger {
         }
     }
 
-    /// Returns a stripe's leader, which tallies it.
+    /// Returns a stripe's leader, or `None` if no holder is reachable.
     fn leader_of(
         &self,
         inventoried: &InventoriedStripe,
         condition: StripeCondition,
         preference_list: &[NodeId],
     ) -> Option<NodeId> {
-        // The `unproved` nodes have failed an audit of their shard. They do not know that, so one that comes first
-        // still tallies the stripe. If the stripe is whole, this node therefore accepts it as the leader, or both would
-        // count the stripe. If the stripe needs repair, such a node is not accepted.
+        // An `unproved` node has failed an audit of its shard, and cannot lead a stripe that lacks shards. It does lead
+        // a healthy stripe: unaware of the failure, it counts the stripe anyway, which this node must not count again.
         let unproved: &[NodeId] = if condition == StripeCondition::Whole { &inventoried.unproved } else { &[] };
         let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
         holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(preference_list, node))
@@ -140,7 +141,8 @@ impl RepairLedger {
         let has_space = |home: &NodeId| self.window.nodes_with_space.contains(home);
         // In the common case nothing moves: there are no extra copies, and this node is a home or no empty home has
         // space.
-        if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
+        let could_send_home = || !homes.contains(&context.view.me) && homes.iter().filter(is_empty).any(has_space);
+        if is_one_to_one && !could_send_home() {
             return false;
         }
         let Some(census) = inventoried.census(&context.view, |node| self.usable_nodes.contains(node)) else {
@@ -170,7 +172,7 @@ impl InventoriedStripe {
     /// Returns the live local shards that have moved to their homes.
     pub(crate) fn old_copies(&self, context: &RepairContext<'_>) -> OldCopies {
         let me = context.view.me;
-        let is_held_elsewhere = |index: usize| self.shards.iter().any(|shard| shard.0 != me && shard.1 == index);
+        let is_held_elsewhere = |index: usize| self.shards.iter().any(|&(node, held)| node != me && held == index);
         // In the common case there is no duplicate, and the census can be skipped.
         if !self.shards.iter().any(|(node, index)| *node == me && is_held_elsewhere(*index)) {
             return OldCopies::default();
@@ -222,10 +224,12 @@ impl InventoriedStripe {
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
         for shards_of_node in self.shards.chunk_by(|one, other| one.0 == other.0) {
             let position = preference_position(preference_list, &shards_of_node[0].0);
-            for shard in shards_of_node {
-                is_one_to_one &= shards_of_node.len() == 1 && seen_indices >> shard.1 & 1 == 0;
-                seen_indices |= 1 << shard.1;
-                keyed.push(((shards_of_node.len() > 1, position), *shard));
+            let has_several_shards = shards_of_node.len() > 1;
+            for &(node, index) in shards_of_node {
+                is_one_to_one &= !has_several_shards && seen_indices & (1 << index) == 0;
+                seen_indices |= 1 << index;
+                let sort_key = (has_several_shards, position);
+                keyed.push((sort_key, (node, index)));
             }
         }
         keyed.sort_unstable_by_key(|(key, _)| *key);
