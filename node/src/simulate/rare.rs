@@ -135,7 +135,7 @@ fn expected_losses(model: &ClusterModel, lifetime: Duration, continuations: usiz
         if expected_times_reached < negligible {
             break;
         }
-        // Speed deaths up so that the next one comes about when repair finishes.
+        // Speed deaths up so that, on average, one of the remaining holders dies in the time of one repair.
         let holder_count = model.scheme.n() - shards_lost;
         let speedup = (1.0 / (holder_count as f64 * death_rate * repair_seconds)).max(1.0);
         let total_weight: f64 = states.iter().map(|state| state.weight).sum();
@@ -220,7 +220,7 @@ impl<'a> SavedState<'a> {
         let holders = self.world.holders();
         // Draw a new random future from the saved state.
         let mut world = self.world.redraw(seed, &holders, speedup);
-        // It may have lost two at once.
+        // The saved stripe may already be past this level, if it lost two shards at once.
         while world.lost_shards() <= shards_lost {
             if !world.step() || world.lost_shards() == 0 {
                 return None;

@@ -92,7 +92,7 @@ pub struct SimulationReport {
     pub rebalanced: f64,
     /// Copies per shard at the end. A shard that returns after it was rebuilt stays for a while.
     pub copies: f64,
-    /// How long stripes lacked shards until repair had made them whole.
+    /// How long stripes lacked shards until repair had restored them.
     pub repair_times: DurationHistogram,
     /// How long silent losses went unnoticed.
     pub detection_times: DurationHistogram,

@@ -63,14 +63,15 @@ impl Trace {
     /// Reads `NODE BEGIN END` lines, also as saved by a spreadsheet. Times are seconds from any origin. Headings above
     /// the first session, empty rows, empty sessions and comments are skipped. Names are case-insensitive.
     pub fn parse(text: &Text) -> Result<Self, TraceError> {
+        // Each node's sessions, by the first spelling of its name.
         let mut nodes = BTreeMap::<String, Vec<(u64, u64)>>::new();
         // The first heading's error, which is reported if no session follows.
-        let mut heading = None;
-        let mut spellings = BTreeMap::new();
+        let mut heading_error = None;
+        let mut first_spellings = BTreeMap::new();
         for line in text.lines() {
             let text = String::from_utf8_lossy(line.trimmed);
             let invalid = || TraceError { line: line.number, text: excerpt(&text), fault: LineFault::NoSession };
-            match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
+            match SEPARATORS.iter().find_map(|separators| parse_session(&text, separators)) {
                 // Names that differ only in undecodable letters would count as one node.
                 Some(_) if line.as_str().is_err() => {
                     return Err(TraceError { fault: LineFault::Encoding, ..invalid() });
@@ -82,31 +83,34 @@ impl Trace {
                 // The node was seen only for an instant.
                 Some((_, (begin, end))) if begin == end => {}
                 Some((name, times)) => {
-                    let name: &String = spellings.entry(normalized_name(name)).or_insert_with(|| name.into());
+                    let name: &String = first_spellings.entry(normalized_name(name)).or_insert_with(|| name.into());
                     nodes.entry(name.clone()).or_default().push(times);
                 }
+                // The row is empty, apart from separators.
                 None if !text.contains(char::is_alphanumeric) => {}
-                None if nodes.is_empty() && is_heading(&text) => heading = heading.or_else(|| Some(invalid())),
+                None if nodes.is_empty() && is_heading(&text) => {
+                    heading_error = heading_error.or_else(|| Some(invalid()));
+                }
                 None => return Err(invalid()),
             }
         }
-        if let Some(error) = heading
+        if let Some(error) = heading_error
             && nodes.is_empty()
         {
             return Err(error);
         }
 
         // Shift the times to start at 0, and merge overlapping sessions.
-        let first = nodes.values().flatten().map(|(begin, _)| *begin).min().unwrap_or(0);
+        let origin = nodes.values().flatten().map(|(begin, _)| *begin).min().unwrap_or(0);
         let mut trace = Self::default();
-        for mut of_node in nodes.into_values() {
-            of_node.sort_unstable();
+        for mut raw_sessions in nodes.into_values() {
+            raw_sessions.sort_unstable();
             let mut sessions: Vec<(u64, u64)> = Vec::new();
-            for (begin, end) in of_node {
-                let begin = begin - first;
-                let end = end - first;
+            for (begin, end) in raw_sessions {
+                let begin = begin - origin;
+                let end = end - origin;
                 match sessions.last_mut() {
-                    Some(last) if begin <= last.1 => last.1 = last.1.max(end),
+                    Some((_, last_end)) if begin <= *last_end => *last_end = end.max(*last_end),
                     _ => sessions.push((begin, end)),
                 }
                 trace.end = trace.end.max(end);
@@ -140,7 +144,7 @@ impl Trace {
         (0..self.nodes()).filter(|node| self.joined(*node) == 0).count()
     }
 
-    /// Returns when a node becomes a member.
+    /// Returns when a node becomes a member: at its first session, or at 0 if that is in the `FOUNDING_PERIOD`.
     pub(super) fn joined(&self, node: usize) -> u64 {
         self.sessions(node).first().map(|session| session.0).filter(|begin| *begin >= FOUNDING_PERIOD).unwrap_or(0)
     }
@@ -174,16 +178,18 @@ fn normalized_name(name: &str) -> String {
 }
 
 /// Parses a line into a node's name and an interval.
-fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64))> {
+fn parse_session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64))> {
     let mut fields = line.split(separators).map(strip_blanks_and_quotes).filter(|field| !field.is_empty());
     let name = fields.next()?;
     let mut time = || decimal(fields.next()?).ok().filter(|time| *time < TIME_LIMIT).map(|time| time as u64);
     let begin = time()?;
     let end = time()?;
-    (begin <= end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
+    let is_comment = |field: &str| field.starts_with('#');
+    (begin <= end && fields.next().is_none_or(is_comment)).then_some((name, (begin, end)))
 }
 
-/// Returns whether a line is a title or names the columns. A mistyped session would contain a number.
+/// Returns whether a line is a title or names the columns, and so may be skipped. A line with a number is not, since it
+/// may be a mistyped session. Nor is one that names a unit other than seconds.
 fn is_heading(line: &str) -> bool {
     let is_plain = |word: &str| !word.starts_with(char::is_numeric) && !OTHER_UNITS.contains(&word);
     // An open quote starts a cell that continues on the next line.

@@ -71,7 +71,7 @@ struct SimNode {
     is_up: bool,
     /// When it last came up or went away.
     state_since: u64,
-    /// Until when its peers remember a long absence, and keep copies of its shards.
+    /// Until when its peers remember its last long absence. Meanwhile they keep their extra copies of its shards.
     unsteady_until: u64,
     /// When it joins the ring.
     joined_at: u64,
@@ -143,7 +143,7 @@ pub(super) struct World<'a> {
     ring_built_at: u64,
     stripes: Vec<Stripe>,
     files: Vec<File>,
-    /// Real stripes per stripe of the sample.
+    /// How many real stripes each stripe of the sample stands for.
     real_stripes_per_sample: f64,
     /// The number of nodes with a job.
     busy_nodes: usize,
@@ -151,8 +151,10 @@ pub(super) struct World<'a> {
     report: SimulationReport,
     /// Bytes moved since the day began.
     bytes_moved_today: f64,
-    /// Summed over all days: nodes on the ring, and those that were up.
-    node_days: (u64, u64),
+    /// The number of nodes on the ring, summed over all days.
+    member_days: u64,
+    /// The same for those of them that were up.
+    up_days: u64,
     /// The stripes that permanently lost their first shard in the last event. `rare` starts its estimates from those.
     first_losses: Vec<usize>,
 }
@@ -178,7 +180,8 @@ impl<'a> World<'a> {
             busy_nodes: 0,
             report: SimulationReport::default(),
             bytes_moved_today: 0.0,
-            node_days: (0, 0),
+            member_days: 0,
+            up_days: 0,
             first_losses: Vec::new(),
         };
         let count = match &model.churn {
@@ -258,15 +261,16 @@ impl<'a> World<'a> {
         let scheme = self.model.scheme;
         let count = model.files * model.stripes_per_file;
         self.files.resize_with(model.files, File::default);
-        let in_sample = (count * scheme.n()) as f64 * model.shard_len() as f64;
-        self.real_stripes_per_sample = model.stored as f64 * self.member_count() as f64 / in_sample;
+        let sample_bytes = (count * scheme.n()) as f64 * model.shard_len() as f64;
+        self.real_stripes_per_sample = model.stored as f64 * self.member_count() as f64 / sample_bytes;
         for stripe_index in 0..count {
             let id = StripeId(self.rng.random());
             let preference_list = self.ring.stripe_preference_list(&id, scheme);
             let away = preference_list.iter().filter(|node| !self.nodes[node_index_of(node)].is_up);
             let candidates = preference_list.among(&self.up_nodes_on_ring).iter().chain(away);
             let with_space = candidates.map(|node| node_index_of(&node)).filter(|node| self.has_space(*node));
-            // A sampled stripe is coarse. If it does not fit on nearly full disks, it still starts with all shards.
+            // Full nodes come last. A sampled stripe stands for many real ones, so it may not fit on nearly full disks
+            // although they would. It still starts with all its shards.
             let full = preference_list.iter().map(|node| node_index_of(&node)).filter(|node| !self.has_space(*node));
             let nodes = with_space.chain(full).take(scheme.n());
             let shards: Vec<Shard> =
@@ -303,7 +307,7 @@ impl<'a> World<'a> {
         self.nodes[node].died_at
     }
 
-    /// Closes the open intervals, and turns the report's sums into averages.
+    /// Adds the time of the stripes and files that are still unreadable, and turns the report's sums into averages.
     pub(super) fn finish(mut self) -> SimulationReport {
         for stripe in self.stripes.iter().filter(|stripe| !stripe.is_lost) {
             self.report.stripe_seconds += self.end as f64;
@@ -311,9 +315,10 @@ impl<'a> World<'a> {
         }
         let unreadable = self.files.iter().filter(|file| file.unreadable_stripe_count > 0);
         self.report.file_unreadable += unreadable.map(|file| (self.end - file.unreadable_since) as f64).sum::<f64>();
-        let (members, up) = self.node_days;
-        let per_node_day = 1.0 / members.max(1) as f64;
-        let kept: Vec<usize> =
+
+        let per_node_day = 1.0 / self.member_days.max(1) as f64;
+        // The number of shard copies of each stripe that has survived.
+        let copy_counts: Vec<usize> =
             self.stripes.iter().filter(|stripe| !stripe.is_lost).map(|stripe| stripe.shards.len()).collect();
         SimulationReport {
             stripes: self.stripes.len() as u64,
@@ -323,10 +328,11 @@ impl<'a> World<'a> {
             away: match &self.model.churn {
                 // A daily sample would always hit the same hour.
                 Churn::Trace(trace) => trace.absent_fraction(),
-                Churn::Random { away, .. } if members == 0 => *away,
-                Churn::Random { .. } => 1.0 - up as f64 / members as f64,
+                Churn::Random { away, .. } if self.member_days == 0 => *away,
+                Churn::Random { .. } => 1.0 - self.up_days as f64 / self.member_days as f64,
             },
-            copies: kept.iter().sum::<usize>() as f64 / (kept.len() * self.model.scheme.n()).max(1) as f64,
+            copies: copy_counts.iter().sum::<usize>() as f64
+                / (copy_counts.len() * self.model.scheme.n()).max(1) as f64,
             repaired: self.report.repaired * per_node_day,
             rebalanced: self.report.rebalanced * per_node_day,
             ..self.report

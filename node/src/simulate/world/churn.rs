@@ -71,7 +71,8 @@ impl World<'_> {
     /// Schedules when a node next goes away or comes back.
     pub(super) fn schedule_toggle(&mut self, node_index: usize) {
         let is_up = self.nodes[node_index].is_up;
-        let sessions = self.nodes[node_index].finished_session_count;
+        // In a trace, this is the running session if the node is up, and otherwise its next one.
+        let session_index = self.nodes[node_index].finished_session_count;
         let next = match &self.model.churn {
             Churn::Random { away, .. } if *away == 0.0 => return,
             Churn::Random { away: away_fraction, absence, .. } => {
@@ -79,7 +80,7 @@ impl World<'_> {
                 let mean_uptime = mean_absence * (1.0 - away_fraction) / away_fraction;
                 self.now + self.draw_time(if is_up { mean_uptime } else { mean_absence })
             }
-            Churn::Trace(trace) => match trace.sessions(node_index).get(sessions) {
+            Churn::Trace(trace) => match trace.sessions(node_index).get(session_index) {
                 Some((begin, end)) => *if is_up { end } else { begin },
                 None => return,
             },

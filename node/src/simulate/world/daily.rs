@@ -39,9 +39,8 @@ impl World<'_> {
         }
         let members = self.member_count().max(1);
         let up_count = self.ring_members.iter().filter(|node| self.nodes[**node].is_up).count();
-        let (member_days, up_days) = &mut self.node_days;
-        *member_days += members as u64;
-        *up_days += up_count as u64;
+        self.member_days += members as u64;
+        self.up_days += up_count as u64;
         let lacking = self.stripes.iter().filter(|stripe| stripe.lacking_since.is_some()).count();
         self.report.days.push(DayStats {
             moved: std::mem::take(&mut self.bytes_moved_today) / members as f64,
@@ -57,7 +56,7 @@ impl World<'_> {
             node.joined_at <= self.now && node.died_at.is_none_or(|died_at| self.now < died_at + lost_after)
         };
         let on_ring: Vec<usize> = (0..self.nodes.len()).filter(|node| is_member(&self.nodes[*node])).collect();
-        // Both lists are sorted.
+        // Count the nodes that have joined or left. Both lists are sorted.
         let common_count = self.ring_members.iter().filter(|node| on_ring.binary_search(node).is_ok()).count();
         let changed_count = self.ring_members.len() + on_ring.len() - 2 * common_count;
         let is_ring_recent = self.now < self.ring_built_at + RING_DAYS * DAY;
@@ -66,21 +65,21 @@ impl World<'_> {
             return false;
         }
         self.ring_built_at = self.now;
-        // Without repair the ring is never used again.
+        // Without repair, the ring is needed only to place the sample, so build it only the first time.
         if self.model.repair_bytes_per_second == 0 && !self.ring_members.is_empty() {
             self.ring_members = on_ring;
             return true;
         }
-        // This made-up capacity gives each node its share of `RING_POINTS`. It goes by the model's number of nodes,
-        // since shards would move for nothing if a node's points changed with each join.
-        let capacity =
-            (RING_POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
+        // The ring weights nodes by capacity. A node whose disk never fills gets a capacity worth an equal share of
+        // `RING_POINTS`. The share goes by the model's fixed number of nodes, or each join would move shards.
+        let points_per_node = (RING_POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN);
+        let default_capacity = points_per_node * BYTES_PER_POINT;
         let ring = Ring::rebuild_if_changed(
             &self.ring,
             on_ring.iter().map(|node_index| RingEntry {
                 node: self.nodes[*node_index].id,
                 zone: if self.model.zones == 0 { String::new() } else { (node_index % self.model.zones).to_string() },
-                capacity: self.nodes[*node_index].capacity.unwrap_or(capacity),
+                capacity: self.nodes[*node_index].capacity.unwrap_or(default_capacity),
             }),
         );
         self.up_nodes_on_ring = ring.present(|node| self.nodes[node_index_of(node)].is_up);

@@ -13,7 +13,7 @@ use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, World, node_index_of};
 use crate::repair::policy::grace;
 use crate::repair::policy::plan::{RepairPlan, RepairStep, StripeFacts, plan};
 
-/// A plan considers the first three nodes per shard of the preference list, plus this many. No repair goes further.
+/// For a stripe of n shards, a plan considers the first 3n nodes of the preference list, plus this many.
 const EXTRA_CANDIDATES: usize = 16;
 
 impl World<'_> {
@@ -24,13 +24,14 @@ impl World<'_> {
             return;
         }
         stripe.next_assessment = None;
-        // This schedules the next assessment, from whose time `is_repair_due` tells whether repair still waits.
+        // This sets `next_assessment` anew, which `is_repair_due` reads.
         self.update_stripe(stripe_index);
         if !is_repair_due(self, stripe_index) {
             return;
         }
         let plan = self.plan(stripe_index);
-        let Some(leader) = plan.leaders.first().map(node_index_of).filter(|_| !plan.steps.is_empty()) else {
+        let leader = if plan.steps.is_empty() { None } else { plan.leaders.first() };
+        let Some(leader) = leader.map(node_index_of) else {
             // Nothing can be done until a node comes or goes, so replace the assessment that `update_stripe` has just
             // scheduled by a much later one.
             self.stripes[stripe_index].next_assessment = None;
@@ -43,7 +44,8 @@ impl World<'_> {
         self.start_next_job(leader, Some((stripe_index, plan.steps)));
     }
 
-    /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
+    /// Starts an idle node's next job, and skips queued stripes that cannot be repaired. `planned` may have a stripe
+    /// and its steps, to save planning it again.
     fn start_next_job(&mut self, leader: usize, mut planned: Option<(usize, Vec<RepairStep>)>) {
         while self.nodes[leader].job.is_none()
             && let Some((_, stripe)) = self.nodes[leader].queue.pop_first()
@@ -55,7 +57,8 @@ impl World<'_> {
             let rebuilt_count = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
             // The plan trusts the claims of holders that have silently lost their shards. So it may have a rebuild
             // although the stripe is really unreadable, and that rebuild fails.
-            if steps.is_empty() || (rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some()) {
+            let would_rebuild_fail = rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some();
+            if steps.is_empty() || would_rebuild_fail {
                 self.stripes[stripe].is_repair_queued = false;
                 self.update_stripe(stripe);
                 continue;
@@ -73,8 +76,8 @@ impl World<'_> {
             self.busy_nodes += 1;
             let working_nodes =
                 (self.ring_members.len() as f64 / self.busy_nodes as f64).min(self.real_stripes_per_sample).max(1.0);
-            let until =
-                self.now + (bytes / working_nodes / self.model.repair_bytes_per_second as f64).ceil().max(1.0) as u64;
+            let seconds = bytes / working_nodes / self.model.repair_bytes_per_second as f64;
+            let until = self.now + seconds.ceil().max(1.0) as u64;
             self.nodes[leader].job = Some(RunningRepair { stripe, steps, until });
             self.schedule(until, Event::Done(leader));
         }
@@ -88,9 +91,10 @@ impl World<'_> {
     /// Places the shards of a node's finished repair, and starts its next one.
     pub(super) fn finish_job(&mut self, leader: usize) {
         let now = self.now;
+        // Ignore the event if the node has gone down since, and so has dropped this job.
         let Some(job) = self.nodes[leader].job.take_if(|job| job.until == now) else { return };
         self.busy_nodes -= 1;
-        let since = self.stripes[job.stripe].lacking_since;
+        let lacked_shards_since = self.stripes[job.stripe].lacking_since;
         for step in job.steps {
             match step {
                 RepairStep::Revive { node, index } => self.add_shard(job.stripe, node_index_of(&node), index),
@@ -105,7 +109,8 @@ impl World<'_> {
         }
         self.stripes[job.stripe].is_repair_queued = false;
         self.update_stripe(job.stripe);
-        if let (Some(since), None) = (since, self.stripes[job.stripe].lacking_since) {
+        let is_repaired = self.stripes[job.stripe].lacking_since.is_none();
+        if is_repaired && let Some(since) = lacked_shards_since {
             self.report.repair_times.count(now - since);
         }
         self.start_next_job(leader, None);
@@ -155,18 +160,20 @@ impl World<'_> {
     pub(super) fn with_facts<T>(&self, stripe_index: usize, use_facts: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
         let stripe = &self.stripes[stripe_index];
         let scheme = self.model.scheme;
-        let [preference_list, mut fallbacks] = self.preference_lists(stripe_index);
+        let [preference_list, mut rebuild_targets] = self.preference_lists(stripe_index);
+        // The planner needs to know only these nodes as up: those early in either list, and the holders.
         let preferred_up = preference_list.iter().filter(|node| self.nodes[node_index_of(node)].is_up);
-        let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
-        fallbacks.retain(|node| self.has_space(node_index_of(node)));
+        let mut up: BTreeSet<NodeId> = preferred_up.chain(&rebuild_targets).copied().collect();
+        rebuild_targets.retain(|node| self.has_space(node_index_of(node)));
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         let mut trash: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
+        // This is a bit set of the shards that are up and not in the trash.
         let mut reachable_indices = 0_u128;
         for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].is_up) {
             let node = self.nodes[shard.node].id;
             up.insert(node);
-            reachable_indices |= u128::from(shard.trash_expires_at.is_none()) << shard.index;
-            let held = if shard.trash_expires_at.is_none() { &mut live } else { &mut trash };
+            reachable_indices |= u128::from(!shard.is_in_trash()) << shard.index;
+            let held = if shard.is_in_trash() { &mut trash } else { &mut live };
             held.entry(node).or_default().insert(shard.index);
         }
         let absent = self.shards_on_absent_nodes(stripe_index, reachable_indices);
@@ -175,7 +182,7 @@ impl World<'_> {
         use_facts(&StripeFacts {
             scheme,
             preference_list: &preference_list,
-            rebuild_targets: &fallbacks,
+            rebuild_targets: &rebuild_targets,
             up: &up,
             live: &live,
             absent: &absent,
@@ -209,8 +216,8 @@ impl World<'_> {
 /// Returns whether a stripe that was just updated lacks shards, and repair has waited long enough for them.
 fn is_repair_due(world: &World<'_>, stripe_index: usize) -> bool {
     let stripe = &world.stripes[stripe_index];
-    // `update_stripe` schedules a stripe that is due for the next pass, in `SURVEY_INTERVAL`. Any later time means
-    // that repair is still waiting.
+    // `update_stripe` schedules the next assessment for the end of the wait, but at least `SURVEY_INTERVAL` ahead. So
+    // any later time means that repair is still waiting.
     let is_waiting = stripe.next_assessment.is_some_and(|scheduled| scheduled > world.now + SURVEY_INTERVAL);
     stripe.lacking_since.is_some() && !stripe.is_lost && !stripe.is_repair_queued && !is_waiting
 }

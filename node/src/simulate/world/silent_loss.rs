@@ -44,9 +44,8 @@ impl World<'_> {
         for _ in 0..PRIOR_AUDITS {
             scores.record_audit(node, true);
         }
-        // Each shard is audited once in an `AUDIT_CYCLE`, up to a limit. So this is also the node's number of audits in
-        // a cycle, which its peers share equally.
-        let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
+        // Each of the node's shards is audited once in an `AUDIT_CYCLE`, up to a limit. Its peers share those audits.
+        let audits_per_cycle = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
         let peers = self.member_count().saturating_sub(1).max(1);
         let uptime_fraction = match self.model.churn {
             Churn::Random { away, .. } => 1.0 - away,
@@ -56,7 +55,7 @@ impl World<'_> {
         loop {
             // The mean seconds between two audits by one peer. A suspect node is audited far more often.
             let pause = match scores.trust(&node) {
-                Trust::Full => AUDIT_CYCLE.as_secs_f64() * peers as f64 / shards as f64,
+                Trust::Full => AUDIT_CYCLE.as_secs_f64() * peers as f64 / audits_per_cycle as f64,
                 Trust::Suspect => ROUND_INTERVAL.as_secs_f64() / FAILING_PEER_AUDITS_PER_ROUND as f64,
                 Trust::Excluded => return Duration::from_secs(time),
             };

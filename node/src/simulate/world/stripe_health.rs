@@ -133,9 +133,14 @@ impl World<'_> {
         let stripe = &mut self.stripes[stripe_index];
         // The simulation treats all shards as being on separate nodes, and all uploads as finished.
         let on_separate_nodes = counts.claimed;
-        let is_complete = true;
-        let condition =
-            StripeCondition::classify(scheme, counts.claimed, on_separate_nodes, counts.within_grace, is_complete);
+        let was_ever_readable = true;
+        let condition = StripeCondition::classify(
+            scheme,
+            counts.claimed,
+            on_separate_nodes,
+            counts.within_grace,
+            was_ever_readable,
+        );
         // With nothing to rebuild or revive, a plan would be empty.
         let only_waits_for_absent_nodes = counts.claimed + counts.within_grace == scheme.n()
             && !stripe.shards.iter().any(|shard| shard.is_in_trash());
