@@ -157,8 +157,8 @@ impl<'a> ClusterFacts<'a> {
         let replica_count = head_replicas(self.table.members().filter(|record| !record.leaving).count());
         let half_of_replicas = replica_count.div_ceil(2).max(1);
         let is_every_stripe_listed = self.is_every_stripe_listed(&reports, half_of_replicas);
-        let all_may_have_missed_commits =
-            !self.has_majority && reports.iter().all(|report| report.may_have_missed_commits());
+        // No majority answers, and every replica that does may have missed commits to the others.
+        let is_lagging_minority = !self.has_majority && reports.iter().all(|report| report.may_have_missed_commits());
 
         // Find the weakest data among the stripes that the reports list.
         let rate = |report: &ReplicaReport<'_>| {
@@ -177,7 +177,7 @@ impl<'a> ClusterFacts<'a> {
         let unreachable_nodes = self.unreachable_nodes(nodes);
         let answering_nodes_are_empty = self.stripes.shards == 0;
         let are_enough_for_a_stripe = unreachable_nodes.len() >= self.min_stripe_width;
-        let may_hide_stripes = answering_nodes_are_empty || are_enough_for_a_stripe || all_may_have_missed_commits;
+        let may_hide_stripes = answering_nodes_are_empty || are_enough_for_a_stripe || is_lagging_minority;
         if !unreachable_nodes.is_empty() && may_hide_stripes {
             findings.possible_sole_holders = unreachable_nodes;
             findings.may_understate_amounts = true;
@@ -197,9 +197,11 @@ impl<'a> ClusterFacts<'a> {
     /// Normally half of the replicas must have all stripes. Every commit has reached a majority, so it has reached at
     /// least one replica of any half.
     ///
-    /// While too few nodes answer for a quorum, one such replica is enough, because the nodes that answer cannot have
-    /// accepted a commit by themselves. This is a known limit (README.md in this folder): in a partition, the other
-    /// side may have committed newer stripes. The missing quorum keeps the verdict at "careful" or worse anyway.
+    /// If too few nodes answer for a quorum, one such replica is enough. Those nodes cannot accept a commit by
+    /// themselves, so the replica's list stays current for as long as the others are off.
+    ///
+    /// That is no proof in a partition, where the other side may commit newer stripes. verdict/README.md lists this
+    /// among the limits.
     fn is_every_stripe_listed(&self, reports: &[ReplicaReport<'_>], half_of_replicas: usize) -> bool {
         let with_all_stripes = reports.iter().filter(|report| report.has_all_stripes()).count();
         let answering_replicas = reports.iter().filter(|report| !report.status.leaving).count();

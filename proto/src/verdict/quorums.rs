@@ -20,8 +20,8 @@ use crate::wire::Stall;
 /// Too few of a vault's head replicas answer, so no backup of that vault can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingQuorum {
-    /// The size of a quorum, minus the number of nodes that must return. Without a stall, that is the number of
-    /// replicas that answer. With one, only the difference from `quorum_size` means anything.
+    /// The number of replicas that answer, so that `quorum_size - up` nodes must return. If the cause is a stall, this
+    /// is no count of replicas, but is chosen to make that difference right.
     pub up: usize,
     /// The size of a quorum.
     pub quorum_size: usize,
@@ -77,6 +77,7 @@ impl<'a> Quorums<'a> {
         let stalls = self.stalls.get(&vault_prefix(vault));
         let unusable_count = self.silent_count + stalls.map_or(0, BTreeMap::len);
         let replicas = if replica_count == self.ring_nodes.len() {
+            // In a small cluster, every node is a replica.
             self.ring_nodes.clone()
         } else if unusable_count + head_quorum(replica_count) <= replica_count {
             // There is a quorum even if all silent and stalled nodes are replicas of this vault.
@@ -109,8 +110,7 @@ impl<'a> Quorums<'a> {
         // In the example, `lacking` is 2 and A has returned, which leaves a claim for one more node.
         let returned_count = stall.awaited.len().saturating_sub(awaited_nodes.len());
         let claimed_count = (stall.lacking as usize).saturating_sub(returned_count);
-        // The stall is another node's claim. No more nodes can return than are away, and no more than a quorum are
-        // needed.
+        // The stalled replica may exaggerate, so cap its claim at the nodes that are away, and at a quorum.
         let must_return_count = claimed_count.min(awaited_nodes.len()).min(quorum);
         (must_return_count > 0).then_some(MissingQuorum {
             up: quorum - must_return_count,

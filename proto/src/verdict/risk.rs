@@ -54,15 +54,18 @@ impl RiskEstimate {
     }
 }
 
-/// Returns, for each k of the stored stripes, the scheme that the weakest of them amount to without the silent nodes.
-/// The verdict has proven that all data tolerates `tolerated_failures`, and no more than that is sure.
+/// Returns an *effective* scheme for each k of the stored stripes: k, plus the fewest parity shards that such a stripe
+/// has on the nodes that answer. For example, 4+4 with two holders away is effectively 4+2.
+///
+/// `tolerated_failures` is what the verdict has proven for all data. No effective scheme has less parity than that.
 fn effective_schemes(replies: &Replies<'_>, scheme: Scheme, tolerated_failures: Option<u64>) -> Vec<Scheme> {
     let Some(proven_parity) = tolerated_failures.map(|count| count as usize) else { return Vec::new() };
     let answering = BTreeSet::from_iter(replies.keys().map(|node| id_prefix(&node.0)));
     let mut parity_by_k = BTreeMap::new();
     for report in replies.values().filter_map(|status| status.count.as_ref()) {
         let is_up = |index: u32| report.sources.get(index as usize).is_some_and(|it| answering.contains(&it.node));
-        // The weakest sets come first, so the merged rest adds nothing. Its `needed` is no real k either.
+        // A report groups the stripes by their set of holders, and `needed` is their k. Skip possibly interrupted
+        // uploads (`is_doubtful`), and the entry that merges all but the weakest sets (`is_rest`), which has no real k.
         for set in report.vaults.iter().flat_map(|vault| &vault.sets).filter(|set| !set.is_rest && !set.is_doubtful) {
             let k = set.needed as usize;
             let up_count = set.holders.iter().filter(|index| is_up(**index)).count();
@@ -70,8 +73,8 @@ fn effective_schemes(replies: &Replies<'_>, scheme: Scheme, tolerated_failures: 
             parity_by_k.entry(k).and_modify(|least| *least = parity.min(*least)).or_insert(parity);
         }
     }
-    // The verdict also knows of shards that a holder has lost since the reports were made. It does not say of which
-    // stripes, so assume those with the largest k, which are the most likely to lose further shards.
+    // If the verdict is worse than all of these, a holder has lost shards since the reports were made. The verdict does
+    // not say of which stripes, so assume those with the largest k, which are the most likely to lose further shards.
     if parity_by_k.values().all(|parity| *parity > proven_parity) {
         let largest_k = parity_by_k.keys().copied().fold(scheme.k(), usize::max);
         parity_by_k.insert(largest_k, proven_parity);

@@ -7,7 +7,8 @@
 //! | if | the answer is |
 //! |---|---|
 //! | some data cannot be read | No |
-//! | it is not proven that all data can be read, or some shows no spare shard while the nodes count | Unknown |
+//! | it is not proven that all data can be read | Unknown |
+//! | some data shows no spare shard, but the nodes are still counting their shards | Unknown |
 //! | some data tolerates no failure | Careful |
 //! | the nodes are still counting their shards | not known yet, an Unknown that will pass in a moment |
 //! | some data tolerates one failure, and repair needs a person's help | Careful |

@@ -17,7 +17,7 @@ pub const SPARE_BUCKETS: usize = 16;
 /// A survey that is older than this is stale. Nodes survey once a minute by default.
 const MAX_SURVEY_AGE_MS: u64 = 10 * 60_000;
 
-/// A stripe with three copies may be whole with two, if the cluster's scheme is 1+1.
+/// A stripe of up to this many shards may be whole on fewer nodes: under the scheme 1+1, its third copy is optional.
 const MAX_WIDTH_WITH_OPTIONAL_COPY: usize = 3;
 
 /// Stripes by condition, summed over the nodes that answered.
@@ -77,7 +77,8 @@ impl StripeTotals {
         // A reply's `margin` is the node's summary of its stripes and its repair work.
         let unblocked_repair_times = replies.values().filter_map(|status| Some(status.margin.as_ref()?.repairing_ms));
         let mut shortfalls = shortfall::sum(replies.values().flat_map(|status| &status.shortfalls));
-        // Version 0.6 does not report blocked stripes. But all are blocked if even the narrowest lacks nodes.
+        // A stripe is *blocked* if the nodes that are up could not make it whole. Version 0.6 does not report that. But
+        // all waiting stripes are blocked if even the narrowest has more shards than there are answering nodes.
         let narrowest = replies.values().filter_map(|status| status.margin.as_ref()?.narrowest).min();
         if narrowest.is_some_and(|width| width as usize > replies.len().max(MAX_WIDTH_WITH_OPTIONAL_COPY)) {
             for shortfall in shortfalls.iter_mut().filter(|shortfall| shortfall.reason() == Reason::Away) {

@@ -24,8 +24,8 @@ pub struct VerdictAdvice {
 }
 
 impl VerdictAdvice {
-    pub(super) fn with_remedy(self, cure: VerdictRemedy) -> Self {
-        Self { remedy: Some(cure), ..self }
+    pub(super) fn with_remedy(self, remedy: VerdictRemedy) -> Self {
+        Self { remedy: Some(remedy), ..self }
     }
 }
 
@@ -43,13 +43,13 @@ pub struct VerdictText {
     /// Whether the answer is unknown only because the nodes are still counting.
     pub(crate) is_counting: bool,
     /// How many more node failures the data tolerates, if that is known.
-    may_fail: Option<u64>,
+    tolerated_failures: Option<u64>,
 }
 
 impl VerdictText {
     pub(super) fn new(answer: SafetyAnswer, reason: String, advice: Option<VerdictAdvice>, spare: Option<i64>) -> Self {
-        let may_fail = spare.and_then(|spare| spare.try_into().ok());
-        Self { answer, reason, advice, is_qualified: false, is_counting: false, may_fail }
+        let tolerated_failures = spare.and_then(|spare| spare.try_into().ok());
+        Self { answer, reason, advice, is_qualified: false, is_counting: false, tolerated_failures }
     }
 
     /// Returns the text "not known yet", for a `reason` that is temporary.
@@ -82,7 +82,7 @@ impl From<VerdictText> for Verdict {
             answer: wording.answer,
             text: format!("{} {}", wording.lead(), wording.reason),
             advice: wording.advice.map(|advice| advice.text),
-            tolerated_failures: wording.may_fail,
+            tolerated_failures: wording.tolerated_failures,
             is_count_pending: wording.is_counting,
         }
     }

@@ -103,8 +103,10 @@ pub fn make_inner_folder(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
-/// root, so that nobody else gets its keys. The new parents go to the user, who needs them too.
+/// Creates a vault's folder and its missing parents, open to their owner only.
+///
+/// If root runs this, the vault's folder stays root's, so that nobody else gets its keys. Each new parent is given to
+/// the owner of the folder above it, who needs it too.
 pub fn make_folder(folder: &Path) -> io::Result<()> {
     let missing = missing_folders(folder);
     for above in missing.iter().skip(1).rev() {

@@ -78,7 +78,8 @@ impl HttpAccess {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
         let is_ours = |origin: &str| origin.split_once("://").is_some_and(|(_, site)| site.eq_ignore_ascii_case(host));
-        if !text(header::ORIGIN).is_none_or(is_ours) {
+        let is_cross_origin = text(header::ORIGIN).is_some_and(|origin| !is_ours(origin));
+        if is_cross_origin {
             return Err(AccessRefusal::Origin);
         }
 
@@ -87,7 +88,7 @@ impl HttpAccess {
             return Ok(());
         }
 
-        // This is checked first, so that the web UI does not ask for a token that would be sent unencrypted.
+        // TLS is checked before the token, so that the web UI never asks for a token to be sent unencrypted.
         if self.tls.is_some() && !caller.encrypted {
             return Err(AccessRefusal::Unencrypted);
         }

@@ -1,7 +1,11 @@
 //! The advice that comes with a verdict on the data's safety.
 //!
 //! Most advice has two versions: one for the terminal, which names commands, and one for the web UI, which avoids
-//! technical terms. Repair is *stuck* if it needs a person's help. An *entry point* is a publicly reachable node.
+//! technical terms. An *entry point* is a publicly reachable node.
+//!
+//! Repair is *blocked* as soon as the nodes that are up have no room for the shards to rebuild. It is *stuck* once it
+//! needs a person's help, for that or another reason. While it still waits for absent nodes, it can be blocked without
+//! being stuck.
 
 use super::SentenceBuilder;
 use crate::verdict::entry_points::EntryPoints;
@@ -31,6 +35,7 @@ impl SentenceBuilder<'_> {
     pub(super) fn advise_more_redundancy(&self) -> VerdictAdvice {
         const WEB_UI_ADVICE: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
+        // The second value is `Some` while repair is running.
         match (self.cluster.stuck_reason, self.describe_repair()) {
             _ if self.has_no_entry_point() => self.advise_opening_port(),
             (Some(reason), _) => self.advise_on_stuck_repair(reason),
@@ -61,8 +66,10 @@ impl SentenceBuilder<'_> {
         }
     }
 
-    /// Returns the remedies if repair has no node to rebuild onto. Without a majority, the absent nodes must return in
-    /// any case, or the fault is in the reader's network.
+    /// Returns the remedies if repair is blocked.
+    ///
+    /// Returns `None` if no majority answers. More room would not help then: either the absent nodes must return, or
+    /// the fault is in the reader's network.
     fn advise_on_blocked_repair(&self) -> Option<VerdictAdvice> {
         let shortage = self.cluster.spare_nodes.blocked_repair()?;
         if !self.cluster.has_majority {
@@ -112,7 +119,7 @@ impl SentenceBuilder<'_> {
         if is_small_cluster { None } else { self.advise_on_blocked_repair() }
     }
 
-    /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
+    /// Returns the advice for the reason why repair is stuck. If all nodes are up, it never says to bring one back.
     pub(super) fn advise_on_stuck_repair(&self, reason: Reason) -> VerdictAdvice {
         if matches!(reason, Reason::TooFewNodes | Reason::Full)
             && let Some(advice) = self.advise_on_blocked_repair()

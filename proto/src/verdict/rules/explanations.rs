@@ -24,6 +24,7 @@ impl SentenceBuilder<'_> {
         let verb = if needed == 1 { "is" } else { "are" };
         let bring_back_advice = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
         let (condition, advice) = if awaited.len() < needed {
+            // Even the return of all absent holders would not be enough.
             let advice = self.advise(
                 "'potluck check' names the files: back them up again.",
                 "Keep your files as they are: the next backups store again what you still have.",

@@ -21,7 +21,7 @@ pub(super) struct Threads {
     limit: usize,
     queue: Mutex<JobQueue>,
     /// Notified when a worker has ended.
-    has_ended: Notify,
+    worker_ended: Notify,
 }
 
 /// Jobs must be dropped outside this queue's lock, because dropping one runs its caller's destructors.
@@ -31,14 +31,13 @@ struct JobQueue {
     waiting: BTreeMap<u64, BlockingJob>,
     /// The number of the last ticket that was issued.
     tickets: u64,
-    /// The number of workers.
-    threads: usize,
+    worker_count: usize,
     is_closed: bool,
 }
 
 impl Threads {
     pub(super) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { limit: limit.max(1), queue: Mutex::default(), has_ended: Notify::new() })
+        Arc::new(Self { limit: limit.max(1), queue: Mutex::default(), worker_ended: Notify::new() })
     }
 
     /// Queues a job, and starts a worker if the limit allows it. Returns `None` if the queue is closed.
@@ -50,8 +49,8 @@ impl Threads {
         queue.tickets += 1;
         let number = queue.tickets;
         queue.waiting.insert(number, job);
-        if queue.threads < self.limit {
-            queue.threads += 1;
+        if queue.worker_count < self.limit {
+            queue.worker_count += 1;
             drop(queue);
             let worker = Worker { threads: self.clone(), has_ended: false };
             tokio::task::spawn_blocking(move || worker.work());
@@ -65,11 +64,11 @@ impl Threads {
         self.queue.lock().is_closed = true;
         let all_ended = async {
             loop {
-                let has_ended = self.has_ended.notified();
-                if self.queue.lock().threads == 0 {
+                let worker_ended = self.worker_ended.notified();
+                if self.queue.lock().worker_count == 0 {
                     return;
                 }
-                has_ended.await;
+                worker_ended.await;
             }
         };
         let is_in_time = tokio::time::timeout(deadline, all_ended).await.is_ok();
@@ -120,7 +119,7 @@ impl Worker {
         let mut queue = self.threads.queue.lock();
         self.has_ended = queue.waiting.is_empty();
         if self.has_ended {
-            queue.threads -= 1;
+            queue.worker_count -= 1;
         }
         queue.waiting.pop_first().map(|(_, job)| job)
     }
@@ -131,10 +130,10 @@ impl Drop for Worker {
         if !self.has_ended {
             // A runtime that shuts down drops its workers unrun. The jobs' callers must not wait for ever.
             let mut queue = self.threads.queue.lock();
-            queue.threads -= 1;
+            queue.worker_count -= 1;
             let _jobs = std::mem::take(&mut queue.waiting);
             drop(queue);
         }
-        self.threads.has_ended.notify_waiters();
+        self.threads.worker_ended.notify_waiters();
     }
 }

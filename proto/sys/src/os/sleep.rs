@@ -20,6 +20,7 @@ pub fn sleep_warning() -> Option<String> {
             return None;
         }
         let get = |key| command_output("gsettings", &["get", "org.gnome.settings-daemon.plugins.power", key]);
+        // Return `None` unless the action on idleness is to sleep.
         get("sleep-inactive-ac-type").filter(|kind| kind.contains("suspend") || kind.contains("hibernate"))?;
         (get("sleep-inactive-ac-timeout")?.trim().parse().ok()?, "Settings, Power")
     };
