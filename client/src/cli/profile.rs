@@ -158,27 +158,29 @@ pub(super) async fn run_outside_agent(
     screen: &Screen,
 ) -> anyhow::Result<ExitCode> {
     let context = &CommandContext::new(options.clone(), screen)?;
-    let mut report = ProfileRun { context, path, is_agent_run: false, retry_timeout, disk_gone }.run().await;
+    let mut tracker = ProfileRun { context, path, is_agent_run: false, retry_timeout, disk_gone }.run().await;
     if let Some((_, vault)) = nightly_vault(path) {
         // Only the agent runs maintenance (retention, pruning and checks), so this run has no result for that step.
-        // After a good run with a key that needs no passphrase, an earlier failure of it is cleared from the journal.
-        if report.outcome().is_good() && !lacks_key(&vault) {
-            report.record_step_health(StepKind::Maintenance, ExitCode::Success);
+        // But if the backup was good and the agent has a usable key, clear an earlier failure of maintenance.
+        if tracker.outcome().is_good() && !lacks_key(&vault) {
+            tracker.record_step_health(StepKind::Maintenance, ExitCode::Success);
         }
         let mut journal = AgentJournal::read(&vault);
-        // Write the journal only if its gaps, or its list of the steps that need the user's help, have changed.
-        if report.record_gaps_and_stuck_steps(&mut journal, (context.environment.clock)())
-            && let Err(why) = journal.write(&vault)
-        {
+        // A step is stuck if it needs the user's help.
+        let has_journal_changed = tracker.record_gaps_and_stuck_steps(&mut journal, (context.environment.clock)());
+        if has_journal_changed && let Err(why) = journal.write(&vault) {
             screen.warn(why);
         }
     }
-    // If the run has ended in a lost computer's recovery or in the `before` command, their error is the last line.
-    if report.finished_steps().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
+    // A lost computer's recovery and the `before` command are listed as finished only if they have failed. Their error
+    // then stays the last line, and no summary follows.
+    let has_failed_early =
+        tracker.finished_steps().iter().any(|done| matches!(done.step.kind, StepKind::Recover | StepKind::Before));
+    if !has_failed_early {
         let _ = screen
-            .remark(format!("== {}", Vec::from_iter(report.finished_steps().iter().map(describe_step)).join(", ")));
+            .remark(format!("== {}", Vec::from_iter(tracker.finished_steps().iter().map(describe_step)).join(", ")));
     }
-    Ok(report.exit_code())
+    Ok(tracker.exit_code())
 }
 
 fn steps(profile: &Path, options: &CommonOptions) -> anyhow::Result<Vec<ProfileStep>> {
@@ -229,6 +231,7 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
     }
     if args.install {
         job.install()?;
+        // Record in each backed-up vault that the profile has a timer.
         let failures =
             ProfileRecord::update_all(&job.profile, &backup_vaults(&steps, screen), ProfileEvent::Installed, now_ms());
         for why in &failures {
@@ -251,15 +254,15 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
 /// Returns a job name that is unique for each profile and vault, such as `potluck-photos-3f2a91` for `photos.toml`. The
 /// default profile of the default vault gets `potluck`. The job will pass `extra_options`.
 fn job_name(profile: &Path, extra_options: &[(&str, String)]) -> String {
-    let vault: Vec<_> = extra_options.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
-    if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault.is_empty() {
+    let vault_options: Vec<_> = extra_options.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
+    if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault_options.is_empty() {
         return "potluck".into();
     }
     let plain = |letter: &char| letter.is_ascii_alphanumeric();
     let stem: String = profile.file_stem().unwrap_or_default().to_string_lossy().chars().filter(plain).collect();
-    let all = format!("{}{vault:?}", profile.display());
+    let identity = format!("{}{vault_options:?}", profile.display());
     let name = if stem == "potluck" { stem } else { format!("potluck-{stem}") };
-    format!("{name}-{}", &blake3::hash(all.as_bytes()).to_hex()[..6])
+    format!("{name}-{}", &blake3::hash(identity.as_bytes()).to_hex()[..6])
 }
 
 /// Returns whether the step would stop at a passphrase prompt, or `false` if there is no vault yet.

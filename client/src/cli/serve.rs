@@ -1,6 +1,8 @@
 //! `potluck serve`: runs the *gateway*, which serves the vault's live files over S3, WebDAV and restic's REST protocol.
 //!
-//! With `--agent`, the settings are saved instead, and the agent runs the gateway from then on.
+//! With `--agent`, the settings are saved instead, and the agent runs the gateway from then on, in a child process.
+//! That process holds the `GatewayLock` while it serves, which is how this command sees it start and stop. `serve stop`
+//! clears the saved settings, and `serve key` manages the access keys.
 
 pub(super) mod drive;
 mod key;
@@ -120,7 +122,8 @@ impl ServeArgs {
         settings.tls = self.tls;
         settings.certificate = chain?.zip(key?);
         settings.names = self.tls_name;
-        if !settings.names.is_empty() && !settings.listen.iter().any(|(_, at)| settings.needs_tls(*at)) {
+        let uses_tls = settings.listen.iter().any(|(_, address)| settings.needs_tls(*address));
+        if !settings.names.is_empty() && !uses_tls {
             return Err(UsageError("--tls-name needs --tls, or --listen with an address beyond loopback".into()).into());
         }
         Ok(settings)
@@ -241,7 +244,9 @@ async fn hand_over_to_agent(
     {
         return Err(anyhow::anyhow!("{} is no address of this machine. Nothing was changed", address.ip()));
     }
+
     let previous = GatewaySettings::read(vault)?.unwrap_or_default();
+    // Keep the other protocols that the agent already serves.
     settings.merge_earlier(&previous)?;
     stop_agent_gateway(vault).await?;
     // Open the ports once as a test. If that fails, restore the previous settings.

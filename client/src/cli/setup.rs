@@ -1,5 +1,7 @@
 //! The commands `potluck join` and `potluck found`: their flags, the first backup and the final summary.
 //!
+//! Both commands go through `run_terminal_wizard`, which runs the setup wizard and then `finish_setup`.
+//!
 //! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal_prompter` and
 //! `web_prompter`), the related commands `invite`, `leave` and `recover`, and the web UI's actions.
 //!
@@ -269,6 +271,7 @@ async fn finish_setup(
     let vault = &outcome.join.vault;
     let is_recovery = outcome.is_recovery;
     let mut exit_code = ExitCode::Success;
+    // The first backup is skipped while the cluster has no second node, and when files are being recovered.
     if waits_for_first_friend(vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
     } else if first_run == FirstRun::Wait
@@ -280,6 +283,7 @@ async fn finish_setup(
 
     print_summary(screen, outcome)?;
     print_advice(screen, &outcome.join_outcome);
+    // `LeftOut` means that the backup has finished, but without some files.
     if !matches!(exit_code, ExitCode::Success | ExitCode::LeftOut) {
         screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
@@ -350,12 +354,14 @@ impl SetupArgs {
             space: self.space,
             disks: self.disk.clone(),
             moves_shards: self.moves,
+            // `None` leaves the choice to the wizard, and an empty list means no nightly backup.
             folders: (self.no_folders || !self.folder.is_empty()).then(|| self.folder.clone()),
             time: self.time,
             settings: settings.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect(),
             secret_files: self.sheet.iter().cloned().chain(options.passphrase_file.clone().map(expanded)).collect(),
             data: self.data.clone(),
             no_service: self.no_service,
+            // `None` if neither flag is given.
             lock: (self.lock || self.no_lock).then_some(self.lock),
             searches_dht: dht.as_deref().and_then(|text| parse_switch(text).ok()),
             has_phrase: options.words.is_some(),

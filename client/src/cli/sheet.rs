@@ -95,7 +95,9 @@ impl SheetInput {
                     .into())
             }
             (Ok(sheet), _) => Ok(Self::Whole(sheet)),
+            // The text is no valid sheet. Use its words if possible, or else report the error that helps most.
             (Err(_), Ok(secret)) if has_address => Ok(Self::Words(secret)),
+            // Without a cluster's id, the user has probably meant to give only the words.
             (Err(SheetError::NoCluster), Err(error)) if has_address => {
                 Err(KeyError(format!("the words cannot be read: {error}")).into())
             }

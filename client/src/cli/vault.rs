@@ -333,6 +333,7 @@ impl GivenToken {
         match text.parse::<ShortToken>() {
             Ok(token) if token.scope == TokenScope::Device => Ok(Self::Short(token)),
             Ok(_) => Err(invalid_token("this token is an invite: give it to 'potluck join'")),
+            // The text has the short form's prefix, and not the long form's.
             Err(short_error) if matches!(long_error, DeviceTokenError::Prefix) && short_error != TokenError::Prefix => {
                 Err(invalid_token(short_error))
             }
@@ -352,7 +353,7 @@ async fn join(context: &CommandContext<'_>, args: VaultJoinArgs) -> anyhow::Resu
             waiting(context.screen, "the device's keys", setup::fetch_device_token(&context.environment, short)).await?
         }
     };
-    // A guest device cannot change live files, so it could never upload the pending changes of a mount here.
+    // A guest device may only read or add snapshots, so it could never upload the pending changes of a mount here.
     let is_guest = token.cert.guest_number().is_some();
     if is_guest
         && folder.is_set_up()
@@ -406,7 +407,9 @@ async fn print_vault_summary(context: &CommandContext<'_>, session: &Session, st
         if let Some(newest) = contents.newest() {
             screen.remark(format!("The newest snapshot is {newest}: 'potluck snapshots' lists all."))?;
         }
-        if let Some(scheme) = session.scheme_choice().chosen().filter(|_| session.rights().contains(Rights::WRITE)) {
+        if let Some(scheme) = session.scheme_choice().chosen()
+            && session.rights().contains(Rights::WRITE)
+        {
             screen.remark(format!(
                 "New data is coded {scheme}, as its newest data is: 'potluck vault scheme' shows and changes that."
             ))?;
@@ -422,6 +425,7 @@ async fn print_vault_summary(context: &CommandContext<'_>, session: &Session, st
 
 async fn change_passphrase(context: &CommandContext<'_>, args: PassphraseArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
+    // The record exists if the nightly backup runs with this key.
     if !args.no_passphrase && ProfileRecord::exists(session.folder(), &session.folder().nightly_profile()) {
         let why = "the nightly backup uses this key, and nobody types a passphrase at night. Note your folders, and run \
                    'potluck join --no-folders' first. Afterwards 'potluck join --folder DIR' starts the backups again, \

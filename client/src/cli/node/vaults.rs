@@ -102,6 +102,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let admin_client = super::connect(data)?;
     let table = admin_client.members().await?;
     let endings = Endings::open(data)?;
+    // The total time for which this node has run. The countdown of an ended vault goes by that, not by the wall clock.
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
         // A vault that was just ended has no countdown yet (it starts within a minute), so the full time is left.
@@ -180,10 +181,8 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
             args.size
         ),
     }
-    if bytes > 0
-        && before.admin_records().is_limited_by_share(&vault)
-        && let Some(member) = before.admin_records().owner_name(&vault)
-    {
+    let quota_replaces_share = bytes > 0 && before.admin_records().is_limited_by_share(&vault);
+    if quota_replaces_share && let Some(member) = before.admin_records().owner_name(&vault) {
         say!(
             "That includes parity, and takes the place of the share of {member:?}, even if that is larger. 0 undoes it."
         );

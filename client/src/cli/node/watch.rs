@@ -45,6 +45,7 @@ pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
         let old = watches
             .remove(&vault)
             .unwrap_or(VaultWatch { after_ms: DEFAULT_AFTER_MS, notify: NotificationTargets::default() });
+        // With `--off` the watch stays removed. Otherwise it is inserted again, with the flags applied to it.
         if !args.off {
             let notify = args.targets.apply_to(old.notify)?;
             ensure!(!notify.channels().is_empty(), "say where notices go: --mail, --ntfy, --webhook or --ping");

@@ -6,9 +6,12 @@
 //! - If `potluck recover` could not revoke the lost computer's keys, each run tries again.
 //! - Each nightly snapshot carries this computer's settings, from which a later recovery sets up its replacement.
 //!
-//! A recovery is *pending*, and backups wait for it, until every file has been tried once. It is *provisional* while a
-//! newer backup of the lost computer may still appear. It is *unfinished* while it is provisional, files are missing,
-//! or restored folders remain to be added to the nightly backup.
+//! `continue_recovery` does the first two, and `encode_setup_record` the third. A recovery can be:
+//!
+//! - *pending*: not every file has been tried once. Backups wait for this.
+//! - *provisional*: a newer backup of the lost computer may still appear.
+//! - *unfinished*: it is provisional, files are missing, or restored folders remain to be added to the nightly backup.
+//!   Each run continues it, but backups need not wait.
 
 use std::path::Path;
 use std::time::Instant;
@@ -42,6 +45,7 @@ use crate::system::{OWN_NODE, SystemError};
 pub(super) fn encode_setup_record(profile: &Path, completes_clean_run: bool, screen: &Screen) -> Option<Bytes> {
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
+    // `OWN_NODE` exists in the home folder if this computer has a node.
     setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
     setup.is_final_backup = completes_clean_run;
     let (record, has_all_settings) = setup.encode();
@@ -74,13 +78,13 @@ pub(super) async fn continue_recovery(
     context: &CommandContext<'_>,
     profile: &Path,
     is_agent_run: bool,
-    report: &mut RunTracker,
+    tracker: &mut RunTracker,
 ) {
     let CommandContext { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let has_work = has_unfinished_recovery(&vault) || has_unfinished_revocation(&vault);
     // `try_begin` returns an error if the step is to be skipped.
-    let Ok(step) = report.try_begin(StepKind::Recover, StepFacts { has_work, ..StepFacts::default() }) else { return };
+    let Ok(step) = tracker.try_begin(StepKind::Recover, StepFacts { has_work, ..StepFacts::default() }) else { return };
     // Use the options of the profile's first step, which every valid profile has. An error in the profile stops the
     // backup, but not the recovery.
     let options = match super::steps(profile, options) {
@@ -96,25 +100,25 @@ pub(super) async fn continue_recovery(
 
     // `record_step_health` only informs `status`. `finish_step` records a failed step, which makes the backup wait.
     match &result {
-        Ok(ExitCode::Success) => report.record_step_health(step.kind, ExitCode::Success),
+        Ok(ExitCode::Success) => tracker.record_step_health(step.kind, ExitCode::Success),
         Err(error) if !must_delay_backup(&vault, error) => {
             screen.warn(format!("the recovery is not finished: {}", failure::text(error)));
-            report.record_step_health(step.kind, failure::exit_code(error));
+            tracker.record_step_health(step.kind, failure::exit_code(error));
         }
         _ => {
             // The recovery was interrupted, or has failed in a way that the backup must wait for.
-            report.failure_reason = Some(failure_summary(result.as_ref().err()));
+            tracker.failure_reason = Some(failure_summary(result.as_ref().err()));
             let step_result = StepResult::of_error(exit_code(result, screen));
-            report.finish_step(FinishedStep { step, result: step_result, took: start_time.elapsed() });
+            tracker.finish_step(FinishedStep { step, result: step_result, took: start_time.elapsed() });
         }
     }
 }
 
 /// Returns whether the backup must wait after this `error` of the recovery.
 ///
-/// It waits if the recovery is still pending. It also waits if the recovery could not ask a quorum for the lost
-/// computer's newest backup: the quorum might return in time for this backup, which would make outdated files the
-/// latest.
+/// The backup waits if the recovery is still pending, or if there was no quorum to look for the lost computer's newest
+/// backup. In the second case the restored files may be outdated. If the quorum returned a moment later, the backup
+/// would succeed and store those files as the latest version.
 fn must_delay_backup(vault: &VaultFolder, error: &anyhow::Error) -> bool {
     Recovery::is_pending(vault) || error.downcast_ref().is_some_and(lacks_quorum)
 }

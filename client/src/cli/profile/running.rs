@@ -1,10 +1,17 @@
 //! Runs the steps of a profile, for `potluck run`, the agent and `join`.
 //!
-//! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
-//! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunTracker` (`report`) collects the results, and decides from them whether
-//! the next step may begin. An *erased* path was removed from all backups by the user, and is excluded from new ones
-//! until `potluck undelete` undoes the erase.
+//! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's.
+//! `ProfileRun::run` takes the steps in this order:
+//!
+//! 1. continue the recovery of a lost computer, if there is one;
+//! 2. the profile's `before` command;
+//! 3. upload what stopped mounts have left (flush), backup, forget, prune, check, and add parity to old data (recode);
+//! 4. the profile's `after` command.
+//!
+//! The engine's `RunTracker` collects the results, and decides from them whether the next step may begin.
+//!
+//! The nightly run also keeps its exclusions current. A path that the user has *erased* from all backups is excluded
+//! from new ones, until `potluck undelete` undoes the erase or the path is gone from the disk.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -50,17 +57,17 @@ pub(in crate::cli) struct ProfileRun<'a> {
 impl ProfileRun<'_> {
     /// Runs all steps and prints their errors. It does not run the maintenance that the agent does afterwards.
     pub(in crate::cli) async fn run(&self) -> RunTracker {
-        let mut report = RunTracker::new(self.retry_timeout);
+        let mut tracker = RunTracker::new(self.retry_timeout);
         // This comes first, as it adds folders to the profile.
-        Box::pin(recovering::continue_recovery(self.context, self.path, self.is_agent_run, &mut report)).await;
-        if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
-            self.abort_run(error, Duration::ZERO, &mut report);
+        Box::pin(recovering::continue_recovery(self.context, self.path, self.is_agent_run, &mut tracker)).await;
+        if let Err(error) = Box::pin(self.run_profile(&mut tracker)).await {
+            self.abort_run(error, Duration::ZERO, &mut tracker);
         }
-        report
+        tracker
     }
 
     /// Loads the profile, runs all steps after the recovery, and records their results.
-    async fn run_profile(&self, report: &mut RunTracker) -> anyhow::Result<()> {
+    async fn run_profile(&self, tracker: &mut RunTracker) -> anyhow::Result<()> {
         // This is `None` unless the profile is the nightly one.
         let nightly = nightly_vault(self.path).map(|(_, vault)| vault);
         let profile = match &nightly {
@@ -68,26 +75,26 @@ impl ProfileRun<'_> {
             None => Profile::load(self.path)?,
         };
         let steps = ProfileStep::all(&profile, &self.context.options)?;
-        report.is_idle = self.check_if_idle(&profile, nightly.as_ref())?;
+        tracker.is_idle = self.check_if_idle(&profile, nightly.as_ref())?;
 
-        // `signal_received` also installs the signal handler, because from here on no signal may end the process before
-        // `after` has run. An earlier signal is recorded as a failure of the first step, so that the others are
-        // skipped.
+        // From here on, no signal may end the process before the `after` command has run. `signal_received` installs
+        // the handler for that. If a signal has already arrived, record it as a failure of the `before` step, so that
+        // the later steps are skipped.
         let is_interrupted = interruption::signal_received();
         let has_work = true;
-        if is_interrupted && begin_step(report, StepKind::Before, has_work).is_ok() {
-            self.abort_run(Interrupted.into(), Duration::ZERO, report);
+        if is_interrupted && begin_step(tracker, StepKind::Before, has_work).is_ok() {
+            self.abort_run(Interrupted.into(), Duration::ZERO, tracker);
         }
-        if let Some(command) = begin_command_step(report, StepKind::Before, profile.before.as_deref()) {
-            self.run_before_command(command, report);
+        if let Some(command) = begin_command_step(tracker, StepKind::Before, profile.before.as_deref()) {
+            self.run_before_command(command, tracker);
         }
-        self.run_vault_steps(&steps, report).await;
+        self.run_vault_steps(&steps, tracker).await;
         if let Some(vault) = &nightly {
-            self.finish_nightly_run(vault, &profile, report);
+            self.finish_nightly_run(vault, &profile, tracker);
         }
-        self.save_report(&profile, &steps, nightly.as_ref(), report);
-        if let Some(command) = begin_command_step(report, StepKind::After, profile.after.as_deref()) {
-            self.run_after_command(command, report);
+        self.save_results(&profile, &steps, nightly.as_ref(), tracker);
+        if let Some(command) = begin_command_step(tracker, StepKind::After, profile.after.as_deref()) {
+            self.run_after_command(command, tracker);
         }
         Ok(())
     }
@@ -105,12 +112,15 @@ impl ProfileRun<'_> {
         let may_be_missing = self.is_agent_run && !has_nightly_setup(vault);
         let mut profile = if may_be_missing { Profile::nightly(vault)? } else { Profile::load(self.path)? };
         self.update_moved_disks(&mut profile, vault);
+        // The `SelectionLog` records which folders the nightly backup covers.
         self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
         Ok(profile)
     }
 
-    /// Returns whether the run skips all steps, because the computer was replaced, has no folders, or waits for the
-    /// cluster's second node. Outside the agent, a replaced computer is an error, and the run is never idle.
+    /// Returns whether the run is *idle*, which means that it skips all steps.
+    ///
+    /// An agent's run is idle if another computer has replaced this one, no folders are selected, or the cluster has no
+    /// second node yet. Any other run is never idle, but fails on a replaced computer.
     fn check_if_idle(&self, profile: &Profile, nightly: Option<&VaultFolder>) -> anyhow::Result<bool> {
         let was_replaced = nightly.is_some_and(|vault| ComputerLineage::of(vault).retired.is_some());
         anyhow::ensure!(
@@ -123,30 +133,30 @@ impl ProfileRun<'_> {
     }
 
     /// Logs which folders the nightly run has backed up, and ends the exclusions that are no longer needed.
-    fn finish_nightly_run(&self, vault: &VaultFolder, profile: &Profile, report: &RunTracker) {
-        if matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace) {
+    fn finish_nightly_run(&self, vault: &VaultFolder, profile: &Profile, tracker: &RunTracker) {
+        if matches!(tracker.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace) {
             self.warn_if_not_logged(SelectionLog::note_saved(vault, profile, (self.context.environment.clock)()));
         }
-        self.stop_excluding_deleted_paths(vault, report);
+        self.stop_excluding_deleted_paths(vault, tracker);
     }
 
     /// Saves the run's results for `status` and the metrics, unless the run has not begun or the agent will resume it.
-    fn save_report(
+    fn save_results(
         &self,
         profile: &Profile,
         steps: &[ProfileStep],
         nightly: Option<&VaultFolder>,
-        report: &mut RunTracker,
+        tracker: &mut RunTracker,
     ) {
         let CommandContext { screen, environment, .. } = self.context;
-        let has_begun = report.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
-        let is_postponed = self.is_agent_run && report.exit_code() == ExitCode::Interrupted;
+        let has_begun = tracker.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
+        let is_postponed = self.is_agent_run && tracker.exit_code() == ExitCode::Interrupted;
         if !has_begun || is_postponed {
             return;
         }
         // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
         let is_scheduled = !self.retry_timeout.is_zero() || nightly.is_some();
-        let failures = report.write_metrics_and_records(
+        let failures = tracker.write_metrics_and_records(
             profile,
             &backup_vaults(steps, screen),
             is_scheduled,
@@ -158,15 +168,15 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps between the `before` and `after` commands, as far as they are due.
-    async fn run_vault_steps(&self, configured_steps: &[ProfileStep], report: &mut RunTracker) {
+    async fn run_vault_steps(&self, configured_steps: &[ProfileStep], tracker: &mut RunTracker) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
             let steps = self.steps_of(kind, configured_steps).await;
             let warn_of_skip = |why: &str| self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
             let has_work = !steps.is_empty();
-            match begin_step(report, kind, has_work) {
-                Ok(_) => self.run_steps(steps, report).await,
+            match begin_step(tracker, kind, has_work) {
+                Ok(_) => self.run_steps(steps, tracker).await,
                 Err(SkipReason::OutOfSpace) => warn_of_skip("some files had no room, so no snapshot is forgotten"),
                 Err(SkipReason::BackupFailed) => warn_of_skip("a backup failed, so no snapshot is forgotten or pruned"),
                 Err(_) => {}
@@ -195,13 +205,14 @@ impl ProfileRun<'_> {
 
     /// Stops excluding erased paths that no longer exist on the disk, so that a later file of the same name is backed
     /// up.
-    fn stop_excluding_deleted_paths(&self, vault: &VaultFolder, report: &RunTracker) {
+    fn stop_excluding_deleted_paths(&self, vault: &VaultFolder, tracker: &RunTracker) {
         let screen = self.context.screen;
-        let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
-        if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
+        let backups = Vec::from_iter(tracker.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
+        let have_backups_finished = !backups.is_empty() && backups.iter().all(|done| done.result.is_finished);
+        if !have_backups_finished {
             return;
         }
-        match exclusions::end_exclusions_of_deleted(vault, &report.gaps) {
+        match exclusions::end_exclusions_of_deleted(vault, &tracker.gaps) {
             Ok(paths) => {
                 for path in paths {
                     let name = human::name(path.as_bytes());
@@ -272,44 +283,43 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the steps of one kind, and records their results.
-    async fn run_steps(&self, steps: Vec<ProfileStep>, report: &mut RunTracker) {
+    async fn run_steps(&self, steps: Vec<ProfileStep>, tracker: &mut RunTracker) {
         let screen = self.context.screen;
         let step_count = steps.len();
         for mut step in steps {
-            let Ok(id) = report.try_begin_with_work(step.kind) else { return };
+            let Ok(id) = tracker.try_begin_with_work(step.kind) else { return };
             if let StepCommand::Backup(backup) = &mut step.command {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
-                // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
-                // recovery must know whether the snapshot ends a run that has stored everything.
-                // A gap is a path that a backup has failed to store. Those that are accepted do not count.
+                // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. They also
+                // say whether the snapshot is the last of a clean run: one without a failure or an unaccepted gap.
                 let is_clean_so_far =
-                    report.exit_code() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
+                    tracker.exit_code() == ExitCode::Success && tracker.gaps.iter().all(|gap| gap.accepted);
                 let is_last_backup = id.number == step_count;
                 backup.setup = recovering::encode_setup_record(self.path, is_clean_so_far && is_last_backup, screen);
             }
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
-            let result = self.run_with_retries(&step, id, report).await;
-            report.finish_step(FinishedStep { step: id, result, took: start_time.elapsed() });
+            let result = self.run_with_retries(&step, id, tracker).await;
+            tracker.finish_step(FinishedStep { step: id, result, took: start_time.elapsed() });
         }
     }
 
     /// Runs one step, and retries it while too few nodes answer. Prints and records the error of each attempt.
-    async fn run_with_retries(&self, step: &ProfileStep, id: StepId, report: &mut RunTracker) -> StepResult {
+    async fn run_with_retries(&self, step: &ProfileStep, id: StepId, tracker: &mut RunTracker) -> StepResult {
         let screen = self.context.screen;
         loop {
-            let result = match step.clone().run(report, screen).await {
+            let result = match step.clone().run(tracker, screen).await {
                 Ok(result) => result,
                 Err(error) => {
-                    report.errors.push((id, failure::text(&error)));
+                    tracker.errors.push((id, failure::text(&error)));
                     if id.kind == StepKind::Backup {
-                        report.failure_reason = Some(failure_summary(&error));
+                        tracker.failure_reason = Some(failure_summary(&error));
                     }
                     StepResult::of_error(exit_code(Err(error), screen))
                 }
             };
-            let Some(pause) = report.retry_delay(&result) else { return result };
+            let Some(pause) = tracker.retry_delay(&result) else { return result };
             screen.warn(format!("trying again in {}", human::span(pause)));
             let is_interrupted = tokio::time::timeout(pause, signalled()).await.is_ok();
             if is_interrupted {
@@ -319,7 +329,7 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the `before` command, and aborts the run if it fails.
-    fn run_before_command(&self, command: &str, report: &mut RunTracker) {
+    fn run_before_command(&self, command: &str, tracker: &mut RunTracker) {
         let start_time = Instant::now();
         // `ExitCode::Success` is the run's exit code so far, which the command gets in its environment.
         let error = match shell(command, ExitCode::Success) {
@@ -329,16 +339,16 @@ impl ProfileRun<'_> {
             Ok(status) => anyhow::anyhow!("the command before the run failed ({status}): nothing was done"),
             Err(error) => error,
         };
-        self.abort_run(error, start_time.elapsed(), report);
+        self.abort_run(error, start_time.elapsed(), tracker);
     }
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
-    fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunTracker) {
+    fn abort_run(&self, error: anyhow::Error, took: Duration, tracker: &mut RunTracker) {
         let step_result = StepResult::of_error(exit_code(Err(error), self.context.screen));
         if step_result.code != ExitCode::Interrupted {
-            report.failure_reason.get_or_insert(CANNOT_START);
+            tracker.failure_reason.get_or_insert(CANNOT_START);
         }
-        report.finish_step(FinishedStep {
+        tracker.finish_step(FinishedStep {
             step: StepId { kind: StepKind::Before, number: 1 },
             result: step_result,
             took,
@@ -346,28 +356,28 @@ impl ProfileRun<'_> {
     }
 
     /// Runs the `after` command.
-    fn run_after_command(&self, command: &str, report: &mut RunTracker) {
+    fn run_after_command(&self, command: &str, tracker: &mut RunTracker) {
         // Ignore the command's own exit code, because one such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every
         // good night. Only 126 and 127 count, with which the shell says that it cannot run a program.
-        let result = shell(command, report.exit_code()).map(|status| match status.code() {
+        let result = shell(command, tracker.exit_code()).map(|status| match status.code() {
             Some(126 | 127) => ExitCode::Missing,
             _ => ExitCode::Success,
         });
-        report.record_step_health(StepKind::After, exit_code(result, self.context.screen));
+        tracker.record_step_health(StepKind::After, exit_code(result, self.context.screen));
     }
 }
 
-/// Returns the id with which a step of this `kind` may begin, or why it is skipped. It may be called again for the same
-/// step. In an idle run, no step has work.
-fn begin_step(report: &mut RunTracker, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
-    let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
-    report.try_begin(kind, facts)
+/// Asks the tracker whether a step of this `kind` may begin. Returns the step's id, or why it is skipped. Asking again
+/// for the same step is harmless. In an idle run, no step has work.
+fn begin_step(tracker: &mut RunTracker, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
+    let facts = StepFacts { has_work: has_work && !tracker.is_idle, ..StepFacts::default() };
+    tracker.try_begin(kind, facts)
 }
 
 /// Begins the step of the profile's `before` or `after` command, and returns that command. Returns `None` if there is
 /// none, or the step is skipped.
-fn begin_command_step<'a>(report: &mut RunTracker, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
-    let is_due = begin_step(report, kind, command.is_some()).is_ok();
+fn begin_command_step<'a>(tracker: &mut RunTracker, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
+    let is_due = begin_step(tracker, kind, command.is_some()).is_ok();
     if is_due { command } else { None }
 }
 

@@ -77,7 +77,7 @@ impl ProfileStep {
     }
 
     /// Runs the step once, without retries.
-    pub(super) async fn run(self, report: &mut RunTracker, screen: &Screen) -> anyhow::Result<StepResult> {
+    pub(super) async fn run(self, tracker: &mut RunTracker, screen: &Screen) -> anyhow::Result<StepResult> {
         const INTERRUPT_HINT: &str = "Nothing is lost: the next run goes on from there.";
         let Self { kind, options, command } = self;
         let has_from_flag = !options.sources.is_empty();
@@ -88,8 +88,8 @@ impl ProfileStep {
             StepCommand::Backup(args) => {
                 let BackupOutcome { step_result, backup_result } = Box::pin(backup(context, *args)).await?;
                 if let Some(backup_result) = backup_result {
-                    report.gaps.extend(backup_result.stats.gaps.all().iter().cloned());
-                    report.snapshot_ids.push(backup_result.id);
+                    tracker.gaps.extend(backup_result.stats.gaps.all().iter().cloned());
+                    tracker.snapshot_ids.push(backup_result.id);
                 }
                 return Ok(step_result);
             }

@@ -75,13 +75,22 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
     let keys = AccessKeyStore::for_vault(vault);
     match command {
         KeyCommand::Add { name, read_only, append_only, folder, rotates, snapshots, .. } => {
-            let rights = if append_only { AccessRights::AppendOnly } else { AccessRights::ReadWrite };
+            let rights = if read_only {
+                AccessRights::ReadOnly
+            } else if append_only {
+                AccessRights::AppendOnly
+            } else {
+                AccessRights::ReadWrite
+            };
             let folder = folder.replace(std::path::MAIN_SEPARATOR, "/");
-            let may_rotate = !read_only && !append_only && !folder.trim_matches('/').is_empty();
+
+            // Only a key that may delete, and is limited to a folder, can rotate. Without `--rotates`, ask about that.
+            let is_whole_vault = folder.trim_matches('/').is_empty();
+            let may_rotate = !read_only && !append_only && !is_whole_vault;
             anyhow::ensure!(may_rotate || !rotates, UsageError("only a folder can rotate, not the whole vault".into()));
             let is_asked = may_rotate && !rotates && !screen.json && stdin().is_terminal() && stderr().is_terminal();
             let rotates = rotates || (is_asked && prompt::ask_yes_no(ROTATION_QUESTION, false)?);
-            let rights = if read_only { AccessRights::ReadOnly } else { rights };
+
             let key =
                 if snapshots { keys.add_with_snapshots(&name, rights) } else { keys.add(&name, rights, &folder) }?;
             let mut object = object(&key);

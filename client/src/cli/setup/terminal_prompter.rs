@@ -98,7 +98,7 @@ fn choose_computer(
 }
 
 /// Offers the backup from before each mass deletion. Returns the chosen id, or `None` for the last backup.
-fn backup_before_loss(plan: &RecoveryPreview) -> anyhow::Result<Option<String>> {
+fn ask_for_backup_before_loss(plan: &RecoveryPreview) -> anyhow::Result<Option<String>> {
     let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
     eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
     for (number, BackupSummary { time_ms, lost_after: deleted_file_count, .. }) in (2..).zip(&offers) {
@@ -107,6 +107,7 @@ fn backup_before_loss(plan: &RecoveryPreview) -> anyhow::Result<Option<String>> 
     }
     // Each choice lacks some files that the other has, so there is no default.
     let number = ask_number("Which backup do you want?", 1..=offers.len() + 1, None)?;
+    // Number 1 is the last backup, and number 2 is `offers[0]`.
     Ok(number.checked_sub(2).map(|index| offers[index].id.clone()))
 }
 
@@ -132,6 +133,7 @@ fn confirm_recovery(plan: &RecoveryPreview, lacks_space: bool) -> anyhow::Result
         }
     }
     let allows_commands = !plan.commands.is_empty() && confirm_commands(&plan.commands)?;
+    // Beginning also revokes the old computer, unless it is revoked already or is only being replaced.
     let question = if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
     Ok(if prompt::ask_yes_no(question, true)? {
         RecoveryAnswer::Begin { allows_commands }
@@ -311,7 +313,8 @@ impl Prompter for TerminalPrompter<'_> {
     ) -> anyhow::Result<LostComputerAnswer> {
         print_rejection(rejection);
         let index = if question.asks_which { choose_computer(question)? } else { None };
-        let is_lost = !question.replaces && (!question.asks_which || index.is_some());
+        let has_chosen_none = question.asks_which && index.is_none();
+        let is_lost = !question.replaces && !has_chosen_none;
         // The wizard leaves this question out if `--stolen` has already answered it with a yes.
         let is_theft_known = !question.asks_theft;
         let was_stolen = is_lost
@@ -343,7 +346,7 @@ impl Prompter for TerminalPrompter<'_> {
 
         eprintln!("{}", plan_text(plan));
         if plan.asks_backup
-            && let Some(id) = backup_before_loss(plan)?
+            && let Some(id) = ask_for_backup_before_loss(plan)?
         {
             return Ok(RecoveryAnswer::OtherBackup(id));
         }
@@ -366,6 +369,7 @@ impl Prompter for TerminalPrompter<'_> {
             let default = if default.is_empty() { "none".into() } else { default };
             answer.folders = match ask_line("Which folders do you want to keep? Put commas between them", &default)? {
                 typed if typed == default => folders.iter().map(|path| path.to_string_lossy().into()).collect(),
+                // The wizard splits the line at its commas.
                 typed => vec![typed],
             };
         }
@@ -410,9 +414,11 @@ impl Prompter for TerminalPrompter<'_> {
         if for_locking { sheet::require_phrase(self.context) } else { self.context.recovery_phrase() }
     }
 
-    /// Obtains the vault's passphrase. Opening the vault needs it. For a revocation, the result is `None` if there is
-    /// no way to ask. To protect a new key file it is optional, and the user is asked to choose one only if `may_ask`
-    /// is set.
+    /// Obtains the vault's passphrase for a `purpose`:
+    ///
+    /// - `Opening` needs it, and fails if there is no way to ask.
+    /// - `Revoking` gets `None` if there is no way to ask.
+    /// - `Protecting` a new key file makes it optional. The user is asked to choose one only if `may_ask` is set.
     fn passphrase(&self, purpose: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> anyhow::Result<Passphrase> {
         match purpose {
             PassphraseUse::Opening => passphrase::ask(&self.context.options, vault).map(Some),
@@ -462,9 +468,11 @@ impl Prompter for TerminalPrompter<'_> {
                  invite. Write them down too.\n{}",
                 *words
             );
-            return Ok(sheet::quiz_word(screen, &VaultSecret::from_words(&words)?)?.then_some(words));
+            let is_on_paper = sheet::quiz_word(screen, &VaultSecret::from_words(&words)?)?;
+            return Ok(is_on_paper.then_some(words));
         };
-        if !std::fs::read(&file).is_ok_and(|earlier| earlier == words.as_bytes()) {
+        let is_already_written = std::fs::read(&file).is_ok_and(|earlier| earlier == words.as_bytes());
+        if !is_already_written {
             NewSheetFile::at(&file)?.write_text(&words)?;
         }
         screen.remark(format!("The cluster's key is in {}: print it too, and delete the file.", file.display()))?;

@@ -98,7 +98,9 @@ fn add_agent(agent: &AgentReport, table: &mut Table) {
 fn add_theft_protection(status: &HealthStatus, table: &mut Table) {
     if let Some(protection) = &status.theft_protection {
         table.labelled_row("theft", human::name(protection.text().as_bytes()));
-        if !protection.is_search_complete && protection.grace_period_seconds > 0 && status.backups.is_some() {
+        // The history is searched only if the vault has a deletion grace period and could be read.
+        let is_search_due = protection.grace_period_seconds > 0 && status.backups.is_some();
+        if is_search_due && !protection.is_search_complete {
             let unchecked_signs = if protection.unchecked.is_empty() {
                 "large deletions".into()
             } else {
@@ -149,16 +151,19 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         };
         table.labelled_row(label, human::name(problem.terminal_text().as_bytes()));
     }
-    if problems.iter().all(|problem| problem.kind != ProblemKind::NodeJoined)
-        && let Some(text) = status.unvetted_nodes_line()
-    {
+    // Name the new nodes on which the others do not rely yet, unless a problem has already done so.
+    let has_named_new_nodes = problems.iter().any(|problem| problem.kind == ProblemKind::NodeJoined);
+    if !has_named_new_nodes && let Some(text) = status.unvetted_nodes_line() {
         table.labelled_row("new machines", text);
     }
     add_differing_verdicts(status, table);
 }
 
-/// Adds the nodes' verdicts on this vault's data and on the whole cluster, where they differ from what is shown above
-/// them. The overall verdict can differ from the nodes', because it includes local problems.
+/// Adds the verdicts that differ from the one before them in this list:
+///
+/// 1. the overall verdict, which includes this computer's problems, and is always printed above the table;
+/// 2. the nodes' verdict on this vault's data;
+/// 3. the nodes' verdict on the whole cluster.
 fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
     let overall_verdict = status.vault_answer();
     let vault_verdict = status.nodes_vault_verdict();
@@ -212,7 +217,9 @@ fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReport
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let may_borrow = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
     let cluster_free_bytes = reports.free_capacity();
-    let (free_bytes, limit) = match status.free_quota().filter(|free_bytes| *free_bytes <= cluster_free_bytes) {
+    // `free_quota` is what the share or the quota still allows. It is the limit unless the cluster has less.
+    let limiting_quota = status.free_quota().filter(|free_bytes| *free_bytes <= cluster_free_bytes);
+    let (free_bytes, limit) = match limiting_quota {
         Some(free_bytes) if may_borrow => (free_bytes, ", by your share and what you can borrow now".into()),
         Some(free_bytes) if has_share => (free_bytes, ", by your share".into()),
         Some(free_bytes) => (free_bytes, ", by this vault's quota".into()),
@@ -222,6 +229,7 @@ fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReport
         }
     };
     table.labelled_row("room for files", format!("about {}{limit}", human::size(free_bytes)));
+    // Space that is in use for now: old copies of shards that have moved, and data that can be freed.
     if let Some(copies) = reports.old_copies() {
         table.labelled_row("", copies.to_string());
     }

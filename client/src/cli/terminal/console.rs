@@ -66,7 +66,7 @@ impl<'a> JobReporter<'a> {
     }
 
     /// Shows the `nth` warning of one kind, unless too many have been shown.
-    fn warn(&self, nth: u64, text: String) {
+    fn warn_limited(&self, nth: u64, text: String) {
         if nth <= MAX_NAMED {
             self.warn_always(text);
         }
@@ -85,8 +85,9 @@ impl<'a> JobReporter<'a> {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let label = if self.job == JobKind::Backup { "not read" } else { "left out" };
         let path = human::path(path);
+        let is_restore = matches!(self.job, JobKind::Restore { .. });
         // A restore names every file that it cannot read from the vault, however many there are.
-        let is_lost = matches!((self.job, &reason), (JobKind::Restore { .. }, FileError::Session(_)));
+        let is_unreadable_in_vault = is_restore && matches!(reason, FileError::Session(_));
         let description = match reason {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
             FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),
@@ -98,9 +99,9 @@ impl<'a> JobReporter<'a> {
             }
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };
-        if is_lost || nth <= MAX_NAMED {
+        if is_unreadable_in_vault || nth <= MAX_NAMED {
             self.warn_always(format!("{label}: {description}"));
-        } else if nth == MAX_NAMED + 1 && !matches!(self.job, JobKind::Restore { .. }) {
+        } else if nth == MAX_NAMED + 1 && !is_restore {
             self.warn_always(format!("{label}: more, not named here"));
         }
     }
@@ -120,8 +121,10 @@ impl Reporter for JobReporter<'_> {
             Event::Lost { nth, .. } if nth == MAX_NAMED + 1 => {
                 self.warn_always("more files are stored anew, not named here".into())
             }
-            Event::Lost { path, nth } => self
-                .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
+            Event::Lost { path, nth } => self.warn_limited(
+                nth,
+                format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path)),
+            ),
             Event::Replaced { path, moved_to, .. } if self.job == (JobKind::Restore { dry_run: true }) => {
                 let verb = if moved_to.is_some() { "move aside and replace" } else { "replace" };
                 // If standard output cannot be written, printing the summary fails too and ends the command.
@@ -136,13 +139,13 @@ impl Reporter for JobReporter<'_> {
             Event::Renamed { key, path, nth } => {
                 let key = human::key(key);
                 let path = human::path(path);
-                self.warn(
+                self.warn_limited(
                     nth,
                     format!("{key} is restored as {path}: the target cannot tell its name from another, or hold it"),
                 );
             }
             Event::XattrsMissing { key, nth } => {
-                self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
+                self.warn_limited(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
             }
             Event::Protected(why) => self.warn_always(why.to_string()),
             event => meter.suspend(|| screen.report(event)),

@@ -77,6 +77,7 @@ fn correct_typos(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String
 fn find_word(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
     let line = text.lines().nth(line.checked_sub(1)?)?;
     let found = line.split(|letter: char| !letter.is_alphabetic()).find(|other| other.to_lowercase() == word)?;
+    // `found` is a slice of `text`, so the difference of their addresses is its offset.
     let start = found.as_ptr().addr() - text.as_ptr().addr();
     Some(start..start + found.len())
 }

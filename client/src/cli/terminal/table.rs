@@ -82,9 +82,10 @@ impl Table {
             }
         }
         let total = self.indent + widths.iter().sum::<usize>() + GAP * columns.saturating_sub(1);
-        for _ in max_width.unwrap_or(total)..total {
-            let yielding = (0..columns).filter(|column| widths[*column] > min_widths[*column]);
-            let Some(widest) = yielding.max_by_key(|column| widths[*column]) else { break };
+        let excess = total.saturating_sub(max_width.unwrap_or(total));
+        for _ in 0..excess {
+            let shrinkable = (0..columns).filter(|column| widths[*column] > min_widths[*column]);
+            let Some(widest) = shrinkable.max_by_key(|column| widths[*column]) else { break };
             widths[widest] -= 1;
         }
         widths

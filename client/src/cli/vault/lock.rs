@@ -60,8 +60,9 @@ fn parse_delay(text: &str) -> Result<Duration, String> {
 
 /// Returns the passphrase that protects the key file after the lock.
 ///
-/// Nobody can type a passphrase at night, so a vault with one has a second device for the nightly backup. After the
-/// lock, one key serves for both, and so must have no passphrase, unless the user wants to keep both devices.
+/// Nobody can type a passphrase at night, so a vault with a passphrase has a second device key for the nightly backup.
+/// Locking replaces both keys by a single one, which therefore gets no passphrase. The passphrase stays if there is no
+/// nightly key, or if `--keep-passphrase` keeps the two keys separate.
 fn passphrase_after_lock<T: Clone>(session: &Session, args: &LockArgs, passphrase: &Option<T>) -> Option<T> {
     let has_nightly_device = session.folder().nightly_home().path().exists();
     if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None }

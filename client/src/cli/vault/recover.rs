@@ -5,8 +5,10 @@
 //! has the results. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
 //! Each piece of advice is a `Message` with two wordings: first for the web UI, then for a terminal.
 //!
-//! To *lock* this computer is to remove the phrase from it, which leaves it a revocable device key. That is unrelated
-//! to *locking out* a thief, which is the response to a theft described above.
+//! Two similar terms are unrelated:
+//!
+//! - to *lock* this computer is to remove the phrase from it, which leaves it a revocable device key;
+//! - a *lockout* is the response to a theft described above.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -103,7 +105,8 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
         _ => context.read_state_checked(&session, must_be_newest).await?,
     };
     print_vault_summary(context, &session, &state).await?;
-    if !lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed) {
+    let thief_may_have_phrase = lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed);
+    if !thief_may_have_phrase {
         screen.remark(
             "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;
@@ -263,9 +266,9 @@ pub(crate) fn theft_advice(vault: &VaultFolder, lockout: &LockOutReport) -> [Mes
 
 /// Explains how to remove the stolen computer's node from the cluster.
 fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
-    // If the node is unknown, the text has placeholders. No node has the id "NAME", so the search below then fails.
+    // First the wording for a terminal. It has placeholders if the stolen computer's node is unknown.
     let (label, id) = lockout.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
-    let mut text = format!(
+    let mut terminal_text = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
          the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
@@ -274,14 +277,17 @@ fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     if !lockout.admitted.is_empty() {
         let names = human::name(lockout.admitted.join(", ").as_bytes());
         admitted_nodes_question = format!("It has admitted {names}. Is any of them the thief's?");
-        text += &format!("\n{admitted_nodes_question}");
+        terminal_text += &format!("\n{admitted_nodes_question}");
     }
+
+    // The wording for the web UI names the node and offers to evict it, if the member table has that node. The
+    // placeholder matches no node.
     let table = vault.known_members().ok();
     let node = table.iter().flat_map(|table| table.names().labels().into_keys()).find(|node| node.short() == id);
     let Some((node, table)) = node.zip(table.as_ref()) else {
         return Message::new(
             "If the stolen computer gave space, ask the founder to remove its machine from the club.",
-            text,
+            terminal_text,
         );
     };
     let name = table.names().plain_label(&node);
@@ -296,7 +302,7 @@ fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     let ui_text = format!(
         "{step} If you have the founder's paper with the club's key, you can do that here yourself. {admitted_nodes_question}"
     );
-    Message::new(ui_text.trim_end(), text).with_remedy(&Remedy::EvictNode { node })
+    Message::new(ui_text.trim_end(), terminal_text).with_remedy(&Remedy::EvictNode { node })
 }
 
 /// Explains when and how to move to a vault with a new recovery phrase.

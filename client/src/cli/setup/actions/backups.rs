@@ -35,9 +35,9 @@ pub(super) async fn erase(ui: &FormDialogue<'_>, tree_path: &[u8]) -> anyhow::Re
     );
     let path = [b"/", tree_path.strip_suffix(b"/").unwrap_or(tree_path)].concat();
     let mut operation = EraseOperation::plan(&session, &path, None).await?;
-    if operation.preview.is_empty() && !spares_other_computers_files(&operation) {
-        // No backup has the path any more. Only the grace period keeps its data, and that can only be ended for all
-        // data at once.
+    let is_in_any_backup = !operation.preview.is_empty() || spares_other_computers_files(&operation);
+    if !is_in_any_backup {
+        // Only the grace period still keeps the path's data, and that period can only be ended for all data at once.
         session.close().await;
         return free_deleted(ui).await;
     }
@@ -65,6 +65,7 @@ fn spares_other_computers_files(operation: &EraseOperation<'_>) -> bool {
 fn choose_computer(ui: &FormDialogue<'_>, operation: &EraseOperation<'_>) -> anyhow::Result<Option<String>> {
     let ErasePreview { hosts: computers, kept_files: spared_files_by_computer, .. } = &operation.preview;
     let mut form = Form::question("From which computer’s backups?");
+    // `choices[i]` is the result for the form's option `i`.
     let mut choices = Vec::new();
     if !operation.preview.is_empty() {
         form = if spared_files_by_computer.is_empty() {

@@ -146,9 +146,10 @@ pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<(
     ui.show(Form::result("They are confirmed"))
 }
 
-/// Removes nodes and vaults from the cluster. An online node is evicted, and can never rejoin. An offline node is only
-/// declared lost, and counts again if it returns, unless `is_permanent` is set. One that was reported stolen may be
-/// evicted too.
+/// Removes nodes and vaults from the cluster.
+///
+/// A node is evicted, and can never rejoin, if it is online or `is_permanent` is set. An offline node that was reported
+/// stolen may be evicted too. Any other node is only declared lost, and counts again if it returns.
 pub(crate) fn remove(
     ui: &FormDialogue<'_>,
     node_ids: &[String],
@@ -195,6 +196,7 @@ fn confirm_and_remove(
         .consequences(&admin.preview(plan.decisions(ends_vaults_by_default))?)
         .warn_if(plan.is_final, "After this, that machine can never come back.");
     let ending_text = format!("{name} can read them for 90 more days. Then they are deleted, and their room is free.");
+    // If only vaults are removed, they always end. If nodes are removed too, the user chooses.
     if plan.nodes.is_empty() {
         form = form.warn(format!("This ends the backups. {ending_text}"));
     } else if !plan.vaults.is_empty() {

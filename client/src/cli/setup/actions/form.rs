@@ -137,18 +137,21 @@ impl Form {
                 human::count(*tolerated_failures as u64, "machine")
             ),
         });
-        let fuller = consequences.scheme_if_more_data.as_ref();
-        self = self.paragraphs(
-            fuller.map(|scheme| format!("If somewhat more is stored by then, the scheme is {scheme} instead.")),
-        );
-        let late = consequences.scheme_if_successor_is_late.as_ref();
-        self =
-            self.paragraphs(late.map(|scheme| {
-                format!("If the new machine does not run within an hour, the scheme is {scheme} instead.")
-            }));
-        let later = consequences.scheme_if_conditions_improve.as_ref();
-        let condition = "If less is stored, or the machines are on more";
-        self = self.paragraphs(later.map(|later| format!("{condition}, the club moves on to the scheme {later}.")));
+
+        // The predicted scheme may turn out differently.
+        if let Some(scheme) = &consequences.scheme_if_more_data {
+            self = self.paragraph(format!("If somewhat more is stored by then, the scheme is {scheme} instead."));
+        }
+        if let Some(scheme) = &consequences.scheme_if_successor_is_late {
+            self = self
+                .paragraph(format!("If the new machine does not run within an hour, the scheme is {scheme} instead."));
+        }
+        if let Some(later) = &consequences.scheme_if_conditions_improve {
+            let condition = "If less is stored, or the machines are on more";
+            self = self.paragraph(format!("{condition}, the club moves on to the scheme {later}."));
+        }
+
+        // Each member's share after the change.
         for member in members {
             let name = human::name(member.name.as_bytes());
             self = if member.gives_nothing {

@@ -32,12 +32,12 @@ use crate::system::join::record_sheet_shown;
 /// it.
 pub(crate) async fn move_to_new_phrase(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let context = ui.context;
-    let old_profile = context.vault_folder()?.settings()?;
+    let old_settings = context.vault_folder()?.settings()?;
     // The name follows from the old vault's id, so that a later run finds the same new vault.
-    let new_folder = context.home.vault(&format!("after-{}", old_profile.vault.short()))?;
+    let new_folder = context.home.vault(&format!("after-{}", old_settings.vault.short()))?;
     ask_for_old_phrase(ui)?;
     if !new_folder.is_set_up() {
-        let token = ask_for_invitation(ui, &old_profile.cluster.to_string())?;
+        let token = ask_for_invitation(ui, &old_settings.cluster.to_string())?;
         Box::pin(create_vault(context, &new_folder, token)).await?;
     }
     let new_phrase = Box::pin(show_sheet(ui, &new_folder)).await?;

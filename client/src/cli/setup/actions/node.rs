@@ -171,7 +171,8 @@ pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
             .long_field("Paste the invitation")
     };
     let (mode, cluster_key) = ui.ask(form, |answer| {
-        // An invite begins with `potluck1`. From a founder, any other text is taken as an attempt at the key.
+        // The text is the cluster key if it parses as 24 words. For a likely founder, a text that lacks an invite's
+        // prefix also counts as the key, so that a typo gets an error about the words.
         let is_key =
             phrase::parse(&answer.text).is_ok() || (may_be_founder && !has_token_prefix(&answer.text, "potluck1"));
         if !is_key {
@@ -264,8 +265,8 @@ async fn run_leave(
         Backups::Delete => Some(Box::pin(context.open_as_owner()).await?),
         Backups::Keep => None,
     };
-    // Dropping this set aborts the task. A computer that another one has replaced cannot open a session, and leaves
-    // without a progress bar.
+    // The progress bar runs in a task, which is aborted when this set is dropped. The bar needs a session, so a
+    // computer that cannot open one (because another has replaced it) leaves without the bar.
     let mut progress_task = JoinSet::new();
     if checked.drains()
         && backups == Backups::Keep
@@ -275,6 +276,7 @@ async fn run_leave(
         progress_task.spawn(show_drain_progress(session, node_info.node.clone(), context.screen.clone()));
     }
 
+    // `operations` neither prompts nor prints, so it gets callbacks for the steps that do.
     let is_confirmed = true;
     let delete_vault = async |session| Box::pin(delete_all(context, session, is_confirmed)).await;
     let flush_mounts =

@@ -1,8 +1,13 @@
 //! Derives a transfer's speed and remaining time from samples of the engine's counters, and formats them.
 //!
-//! Bytes of files are first *read*. Those that the vault lacks are *new*, and must be uploaded. Read bytes are *done*
-//! once they are uploaded, or if they need no upload. *Sent* bytes are counted in shards, so they include parity. They
-//! are those that nodes have acknowledged, plus an estimate of those *in flight*: transmitted, but not acknowledged.
+//! The meter calls `sample` and `record` at each tick, and then `format_line` or `to_json`. Four amounts are counted:
+//!
+//! - *read*: bytes of files that were read;
+//! - *new*: the read bytes that the vault lacks, and that must be uploaded;
+//! - *done*: the read bytes that are uploaded or need no upload. The bar and the speed show these;
+//! - *sent*: bytes of shards, parity included, that nodes have acknowledged or that are estimated to be in flight.
+//!
+//! For example, if 100 MB are read, 40 MB of them are new, and a quarter of the shards is unsent, 90 MB are done.
 
 mod backlog;
 
@@ -55,8 +60,10 @@ pub(super) struct TransferStats {
     backlog: UploadBacklog,
 }
 
-/// Returns the weight of the latest interval, `interval`, in an exponential moving average that has run for `elapsed`.
-/// Early on, this yields the plain mean.
+/// Returns the weight of the latest `interval` in an exponential moving average that has run for `elapsed`.
+///
+/// The weight is at least `interval / elapsed`, which early on yields the plain mean. For an interval of 0.1 s, it is
+/// 0.1 after one second, and settles at 0.033.
 fn smoothing_weight(interval: Duration, elapsed: Duration) -> f64 {
     let interval = interval.as_secs_f64().max(1e-3);
     let elapsed = elapsed.as_secs_f64().max(1e-3);
@@ -109,7 +116,7 @@ impl TransferStats {
 
     /// Stores the new totals, `interval` after the last sample, and updates the smoothed speed and the timers.
     fn update_speed(&mut self, done_bytes: u64, sent_bytes: u64, interval: Duration) {
-        let has_moved = (done_bytes, sent_bytes) != (self.done_bytes, self.sent_bytes);
+        let has_moved = done_bytes != self.done_bytes || sent_bytes != self.sent_bytes;
         self.since_activity = if has_moved { Duration::ZERO } else { self.since_activity + interval };
         self.elapsed += interval;
         self.since_progress += interval;
@@ -118,9 +125,8 @@ impl TransferStats {
         if done_bytes != self.done_bytes {
             let since_progress = self.since_progress.as_secs_f64().max(1e-3);
             let latest_weight = smoothing_weight(self.since_progress, self.elapsed);
-            self.smoothed_speed += (done_bytes.saturating_sub(self.done_bytes) as f64 / since_progress
-                - self.smoothed_speed)
-                * latest_weight;
+            let latest_speed = done_bytes.saturating_sub(self.done_bytes) as f64 / since_progress;
+            self.smoothed_speed += (latest_speed - self.smoothed_speed) * latest_weight;
             self.since_progress = Duration::ZERO;
         }
         self.done_bytes = done_bytes;
@@ -135,8 +141,8 @@ impl TransferStats {
         self.traffic = traffic;
     }
 
-    /// Returns the speed to show, in bytes per second. During a stall it is capped at the mean, because read-ahead
-    /// inflates it.
+    /// Returns the speed to show, in bytes per second. During a stall the smoothed speed is capped at the overall mean,
+    /// because reading ahead of the upload has inflated it.
     fn speed(&self) -> f64 {
         let mean = self.done_bytes as f64 / self.elapsed.as_secs_f64().max(1e-3);
         if self.since_progress < SLOW_WAIT_THRESHOLD { self.smoothed_speed } else { self.smoothed_speed.min(mean) }

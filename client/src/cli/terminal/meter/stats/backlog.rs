@@ -2,7 +2,7 @@
 //!
 //! Reading runs a few stripes ahead, which is minutes on a slow link, and the engine learns of a stripe's progress only
 //! when the nodes acknowledge it. So the bytes *in flight*, which are transmitted but not acknowledged, are inferred
-//! from the network traffic.
+//! from the network traffic: traffic raises the estimate, and each acknowledgement lowers it.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ impl UploadBacklog {
         }
         let newly_acknowledged = sample.acknowledged.saturating_sub(self.last_sample.acknowledged);
         self.in_flight_estimate = (self.in_flight_estimate - newly_acknowledged as f64).max(0.0);
-        // Retransmissions inflate the estimate over hours, so correct it whenever a stripe is queued. Nothing of that
-        // stripe is transmitted yet, and as a rough bound, at most half of the unacknowledged bytes are.
+        // Retransmissions count as traffic, and so inflate the estimate over hours. Cap it whenever a new stripe is
+        // queued: that stripe is entirely unsent, so roughly at most half of the unacknowledged bytes are in flight.
         let has_new_stripe = sample.unacknowledged > self.last_sample.unacknowledged;
         if has_new_stripe {
             self.in_flight_estimate = self.in_flight_estimate.min(sample.unacknowledged as f64 / 2.0);
