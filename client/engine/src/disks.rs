@@ -52,8 +52,10 @@ impl DiskKind {
     fn of(volume: &Volume) -> Self {
         let file_system = volume.file_system.as_str();
         let is_plain_fuse = ["fuse", "macfuse"].contains(&file_system);
-        let by_source = if is_plain_fuse { volume.source.split('@').next() } else { None };
-        match file_system.strip_prefix("fuse.").or(by_source) {
+        // A FUSE program's name is in the type (`fuse.rclone`), or else at the start of the source (`encfs@macfuse0`).
+        let program_in_source = if is_plain_fuse { volume.source.split('@').next() } else { None };
+        let fuse_program = file_system.strip_prefix("fuse.").or(program_in_source);
+        match fuse_program {
             Some(program) if CLOUD_PROGRAMS.contains(&program) => Self::Cloud,
             Some(program) if DECRYPTING_PROGRAMS.contains(&program) => Self::Decrypted,
             Some(_) => Self::Remote,
@@ -123,6 +125,7 @@ impl MountedDisks {
             // A share's source names its server.
             Some(volume.source.clone()).filter(|source| source.contains([':', '/']))
         };
+        // A mount may show only a subfolder of its file system, as a bind mount does.
         Some(disk_id? + &volume.subfolder)
     }
 
@@ -141,8 +144,9 @@ impl MountedDisks {
             |path: &Path| path.ancestors().find_map(|above| self.volumes.get(above)).map(|(_, volume)| volume);
         let Some(place_volume) = volume_containing(place) else { return false };
         let drives = volumes::drives(place_volume);
-        let inside = self.mount_points().filter(|point| folders.iter().any(|folder| point.starts_with(folder)));
-        let mut others = folders.iter().chain(inside).filter_map(|path| volume_containing(path));
+        let mounts_in_folders =
+            self.mount_points().filter(|point| folders.iter().any(|folder| point.starts_with(folder)));
+        let mut others = folders.iter().chain(mounts_in_folders).filter_map(|path| volume_containing(path));
         others.any(|other| {
             other.path == place_volume.path || volumes::drives(other).iter().any(|item| drives.contains(item))
         })
@@ -182,15 +186,16 @@ impl MountedDisks {
             .collect()
     }
 
-    /// If accessing a path would hang, returns the path that it resolves to. Otherwise returns `None`.
+    /// Checks whether a path leads, perhaps through links, into an unresponsive mount. If so, returns the path with the
+    /// links up to that mount resolved. Otherwise returns `None`.
     #[must_use]
     pub fn hung_target(&self, path: &Path) -> Option<PathBuf> {
         // Only a share or a FUSE program can hang.
-        self.non_device_mounts().next()?;
+        let _any_mount_that_can_hang = self.non_device_mounts().next()?;
         let mut path = std::path::absolute(path).ok()?;
         for _ in 0..MAX_LINKS {
-            // Resolve the path one name at a time, and check each mount before touching it. A link starts the loop
-            // again.
+            // Walk the path one name at a time, and check each mount before touching it. If the names run out, nothing
+            // hangs. At a link, start again with the link's target followed by the remaining names.
             let mut names = path.components();
             let mut reached = PathBuf::new();
             path = loop {

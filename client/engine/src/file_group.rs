@@ -5,9 +5,8 @@
 //! one unit. This module is their only definition. It works on *keys* (paths in the vault's tree; a folder's ends in
 //! `/`), and reads no contents. A group's *root* is the database file or the repository's folder.
 //!
-//! A *reader trace* is a file that merely reading the group creates, such as a lock file. An ordinary folder may also
-//! be named `NAME.git`. Treating it as a unit is harmless unless one of its files is mistaken for a reader trace, so in
-//! such a folder only Git's own transient files count as traces.
+//! A *reader trace* is a file that merely reading the group creates, such as a lock file. It does not count as a change
+//! of the group.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +66,9 @@ impl FileGroup {
             .iter()
             .filter_map(|suffix| key.strip_suffix(suffix.as_bytes()))
             .find(|database| !database.is_empty() && !database.ends_with(b"/"));
-        Some(Self::Database(key.slice(..database.map_or(key.len(), <[u8]>::len))))
+        // `a.db-wal` belongs to `a.db`. A file without such a suffix is the root of its own group.
+        let root_len = database.map_or(key.len(), <[u8]>::len);
+        Some(Self::Database(key.slice(..root_len)))
     }
 
     /// Returns the folders in a key that are named like repositories, from the outermost one inwards.
@@ -129,13 +130,13 @@ impl FileGroup {
         suffixes.iter().map(|suffix| [self.root(), suffix.as_bytes()].concat().into())
     }
 
-    /// Whether this member's name alone indicates a group. The name of a database file does not.
+    /// Whether this member's name alone suggests a group. `.git/HEAD` and `a.db-wal` do, but `a.db` could be any file.
     pub(crate) fn is_indicated_by_name(&self, member: &[u8]) -> bool {
         matches!(self, Self::Repository(_)) || member != self.root()
     }
 
-    /// Whether the root can have this size. `travel` and `travel-journal` are only a group if `travel` can be a
-    /// database. The size is the only sign of that if the database is encrypted.
+    /// Whether the root can have this size: a database must be a whole number of pages. This keeps two documents named
+    /// `travel` and `travel-journal` from counting as a group. An encrypted database has no other sign to go by.
     pub(crate) fn allows_root_size(&self, size: u64) -> bool {
         matches!(self, Self::Repository(_)) || size.is_multiple_of(SMALLEST_PAGE)
     }
@@ -154,6 +155,8 @@ impl FileGroup {
         match self {
             // `rest` is the suffix. The log's index and empty journals are traces.
             Self::Database(_) => rest == WAL_INDEX_SUFFIX.as_bytes() || (!rest.is_empty() && size == 0),
+            // An ordinary folder may be named `NAME.git` too. Only Git's own locks count there, so that a user's file
+            // such as `Cargo.lock` is not mistaken for a trace.
             Self::Repository(_) if self.is_bare() => rest == b"FETCH_HEAD" || is_lock_of_bare_repository(rest),
             Self::Repository(_) => rest == b"FETCH_HEAD" || rest.ends_with(b"/FETCH_HEAD") || rest.ends_with(b".lock"),
         }

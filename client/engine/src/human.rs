@@ -143,6 +143,7 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Fits a text into `columns` terminal columns by replacing its middle with `…`.
 pub fn truncate_middle(text: &str, columns: usize) -> Cow<'_, str> {
+    /// Returns the UTF-8 length of as many leading `letters` as fit into `columns`.
     fn bytes_in(letters: impl Iterator<Item = char>, columns: usize) -> usize {
         let fit = letters.scan(columns, |left, letter| {
             *left = left.checked_sub(letter.width().unwrap_or(1))?;

@@ -189,11 +189,12 @@ impl PathKind {
 
     /// Returns the kind of exactly this key of a snapshot. A folder's key ends in a slash.
     pub(crate) fn of(key: &[u8]) -> Option<Self> {
-        let folder = key.strip_suffix(b"/");
-        let mut above = folder.unwrap_or(key).rsplit(|byte| *byte == b'/');
+        let is_file = !key.ends_with(b"/");
+        // The key's names and a pattern's names are both compared from the last one backwards.
+        let mut above = key.strip_suffix(b"/").unwrap_or(key).rsplit(|byte| *byte == b'/');
         let name = above.next()?;
         // Locks are files, and all other kinds are folders.
-        let mut candidates = PATTERNS.iter().filter(|(kind, _)| (*kind == Self::Lock) == folder.is_none());
+        let mut candidates = PATTERNS.iter().filter(|(kind, _)| (*kind == Self::Lock) == is_file);
         let found = candidates.find(|(_, pattern)| {
             let mut names = std::iter::once(name).chain(above.clone());
             pattern.iter().all(|wanted| names.next().is_some_and(|name| matches(wanted, name)))
@@ -215,6 +216,7 @@ impl FromStr for PathKind {
 /// Returns whether a key is or lies in a well-known path below the backed-up folder `backed_up`. Such files appear and
 /// disappear routinely, and the user does not miss them.
 pub(crate) fn is_expendable(key: &[u8], backed_up: &[u8]) -> bool {
+    // Test each folder between `backed_up` and the key, and the key itself.
     let mut ends = (backed_up.len()..key.len()).filter(|at| key[*at] == b'/' || at + 1 == key.len());
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
 }

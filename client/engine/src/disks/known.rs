@@ -37,8 +37,8 @@ impl KnownDisks {
     pub(crate) fn record(&mut self, folder: &Path, vault_folder: &Path, rotates_disks: bool, mounted: &MountedDisks) {
         let Some(mount_point) = mounted.mount_point_unless_shared(folder, vault_folder) else { return };
         let disk_id = mounted.identity_at(&mount_point);
-        // A record that was inherited from the previous computer names a snapshot of that computer, which stands in for
-        // a backup until the disk is connected here. That is now the case, so the record is rewritten without it.
+        // `predecessor_snapshot` is a backup by the previous computer. It stands in for this computer's own only until
+        // the disk is connected here, so a record that still has one is rewritten.
         let is_up_to_date = self
             .0
             .get(folder)

@@ -52,8 +52,8 @@ impl Dismissals {
             let policy = problem.kind.policy();
             let name = format!("{} {} {}", policy.name, problem.event, problem.subject);
             problem.dismissal = (problem.effect == Effect::None).then(|| Digest::of(name.as_bytes()).to_string());
-            let lasts_ms =
-                if problem.event == 0 { ONGOING_DISMISSAL_MS.max(policy.reminder_ms) } else { EVENT_DISMISSAL_MS };
+            let is_ongoing = problem.event == 0;
+            let lasts_ms = if is_ongoing { ONGOING_DISMISSAL_MS.max(policy.reminder_ms) } else { EVENT_DISMISSAL_MS };
             let dismissed_ms = problem.dismissal.as_ref().and_then(|token| self.0.get(token));
             dismissed_ms.is_none_or(|ms| now_ms.abs_diff(*ms) >= lasts_ms)
         });

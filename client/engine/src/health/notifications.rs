@@ -264,6 +264,7 @@ impl NotificationState {
         let channel_count =
             self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
         let undelivered_count = self.outbox.iter().filter(|pending| pending.notification.cause == cause.name()).count();
+        // The outbox has one entry for each channel that has not delivered it yet.
         undelivered_count == 0 || undelivered_count < channel_count
     }
 
@@ -307,7 +308,8 @@ impl NotificationState {
         let mut texts = Vec::new();
         let mut urgency = Urgency::Normal;
         for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
-            // Omit remote problems that are still within their delay: the nodes may only be asleep.
+            // A problem that is still within its delay is included early only if it is local. The nodes' problems must
+            // wait, since the nodes may only be asleep.
             if !open.is_notifiable && !open.is_local() {
                 continue;
             }

@@ -126,7 +126,8 @@ impl Catalog {
         self.first_fault.get()
     }
 
-    /// Tests whether the catalog can be written now. The result is not saved, because a full disk could not store it.
+    /// Tests whether the catalog can be written now, and returns the fault if not. Faults are tested for instead of
+    /// being saved when they occur, because a full disk could not store them.
     pub(crate) fn probe(&self) -> Option<CatalogFault> {
         if let Some(database) = self.database() {
             return self.probe_database(database);
@@ -203,7 +204,8 @@ impl Catalog {
         if *error == rusqlite::Error::QueryReturnedNoRows {
             return;
         }
-        if !is_corruption(error) || self.was_reset.swap(true, Ordering::Relaxed) {
+        let is_first_corruption = is_corruption(error) && !self.was_reset.swap(true, Ordering::Relaxed);
+        if !is_first_corruption {
             self.record_error(error);
             return;
         }

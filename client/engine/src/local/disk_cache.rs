@@ -83,7 +83,8 @@ enum CacheWrite {
 pub(crate) struct DiskCache {
     files: Arc<CacheFiles>,
     readers: Executor,
-    /// Set when a read has exceeded its head start, and cleared when any read ends.
+    /// The disk seems stuck, so reads ask the cluster at once. Set when a read takes longer than `HEAD_START`, and
+    /// cleared when any read ends.
     stuck: Arc<AtomicBool>,
     queue: mpsc::Sender<QueuedWrite>,
     /// The queue's free capacity, in bytes.
@@ -150,8 +151,8 @@ impl DiskCache {
         let _ = timeout(FLUSH_TIMEOUT, self.queue_capacity.acquire_many(QUEUE_BYTES)).await;
     }
 
-    /// Returns whether the plaintext is probably cached. It reads only the first page, which the ring buffer overwrites
-    /// before the others. If that page is not in memory, asks the kernel to load all pages.
+    /// Returns whether the plaintext is probably cached. Reading its first page is enough, because the ring buffer
+    /// overwrites that page first. If the page had to come from the disk, also asks the kernel to load the others.
     pub(crate) async fn check_and_prefetch(&self, cipher: PageCipher) -> bool {
         // The fallback yields empty bytes, which stand for a miss.
         let found =

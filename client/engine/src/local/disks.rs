@@ -20,14 +20,13 @@ pub(crate) fn known_disks(folder: &VaultFolder) -> KnownDisks {
 }
 
 /// Returns the paths whose files cannot be examined now: the backed-up `folders` whose disk is unplugged or swapped,
-/// and the mounts above or below them that hang. `folder` is the vault's local folder. Blocks for a minute for each
-/// newly hanging mount.
+/// and the mounts above or below them that hang. Blocks for a minute for each newly hanging mount.
 #[must_use]
-pub fn unavailable_paths(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
+pub fn unavailable_paths(vault: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
     let mounted = MountedDisks::now();
-    let known = known_disks(folder);
-    let own = potluck_sys::os::canonical(folder.path()).unwrap_or_else(|_| folder.path().into());
-    let unplugged = folders.iter().filter(|folder| known.is_on_other_disk(folder, &own, &mounted));
+    let known = known_disks(vault);
+    let vault_dir = potluck_sys::os::canonical(vault.path()).unwrap_or_else(|_| vault.path().into());
+    let unplugged = folders.iter().filter(|folder| known.is_on_other_disk(folder, &vault_dir, &mounted));
     unplugged.cloned().chain(mounted.unresponsive_mounts(folders)).collect()
 }
 

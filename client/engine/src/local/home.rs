@@ -213,6 +213,7 @@ impl Home {
     /// [`DEFAULT_VAULT`].
     pub fn only_or_default(&self, name: Option<&str>) -> Result<VaultFolder, HomeError> {
         let mut available = self.vaults()?;
+        // Without a name, ignore the vaults that were moved into another, unless there are no others.
         let is_current = |name: &String| !self.0.join(name).join(MOVED).exists();
         if name.is_none() && available.iter().any(is_current) {
             available.retain(is_current);

@@ -58,6 +58,7 @@ impl RewrittenPictures {
             match only_tags_changed((older, old), (newer, new)).await {
                 Ok(true) => {}
                 Err(error) if !is_loss(&error) => return Err(error),
+                // More than the tags has changed, or a version is lost and cannot be compared.
                 _ => return Ok(false),
             }
         }
@@ -67,6 +68,7 @@ impl RewrittenPictures {
 
 /// Returns whether two versions of a picture differ only in their tags.
 async fn only_tags_changed(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<bool, SessionError> {
+    // List the id and the size of each chunk, for the old version and for the new one.
     let mut chunk_lists = [Vec::new(), Vec::new()];
     for ((reader, entry), list) in [old, new].into_iter().zip(&mut chunk_lists) {
         let mut file_parts = FileParts::whole(entry);
@@ -78,7 +80,7 @@ async fn only_tags_changed(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Re
         }
     }
 
-    // Tags are near the start, so skip the chunks that both versions have at their end.
+    // Tags are near the start. Skip the chunks that both versions share at their end, and download what precedes them.
     let same_end = chunk_lists[0].iter().rev().zip(chunk_lists[1].iter().rev()).take_while(|(old, new)| old == new);
     let same_bytes = same_end.map(|((_, size), _)| *size).fold(0, u64::saturating_add);
     let mut starts = Vec::new();

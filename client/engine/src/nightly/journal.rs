@@ -19,7 +19,8 @@ const MAX_RUNS: usize = 50;
 /// How long the time of a successful run is kept. It is a day more than the 30 days that are shown.
 const SUCCESS_HISTORY_MS: u64 = 31 * DAY_MS;
 
-/// A log line is shortened to this length, and in any case cut off after `MAX_DETAIL_CHARS`.
+/// A log line is shortened to this many terminal columns. Some characters have no width, so it is also cut off after
+/// `MAX_DETAIL_CHARS` characters.
 const SHORTENED_DETAIL_LEN: usize = 400;
 const MAX_DETAIL_CHARS: usize = 500;
 
@@ -122,9 +123,12 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
-    /// Derives the outcome from the finished steps. Only the backups and the steps that prepare them count. The first
-    /// failure other than a lack of space decides. Without one, the outcome is `OutOfSpace` if any step lacked space,
-    /// `Done` if all have succeeded, and `Postponed` if none has run.
+    /// Derives the outcome from the backups and the steps that prepare them. The first case that applies decides:
+    ///
+    /// 1. A step has failed for another reason than a lack of space: the outcome of the first such step.
+    /// 2. A step lacked space: `OutOfSpace`.
+    /// 3. All have succeeded: `Done`.
+    /// 4. None has run: `Postponed`.
     #[must_use]
     pub(crate) fn of(finished_steps: &[FinishedStep]) -> Self {
         let deciding_steps = finished_steps.iter().filter(|finished| finished.step.kind.decides_outcome());

@@ -42,9 +42,16 @@ pub enum SkipReason {
 
 /// Decides whether a step runs after the steps that are `done`. The first matching rule applies.
 ///
-/// A step with work is skipped as follows. `After` is skipped only if a recovery has failed, or if `Before` has failed
-/// without a signal. `Backup` is skipped if either has failed, or after any signal. `Maintenance` has rules of its own.
-/// All other steps are skipped like `Backup`, and also after a failed backup.
+/// A step without work is always skipped. `Maintenance` has rules of its own. For the other steps:
+///
+/// | what happened earlier | `After` | `Backup` | any other step |
+/// |---|---|---|---|
+/// | `Recover` failed | skipped | skipped | skipped |
+/// | a signal stopped a step | runs | skipped | skipped |
+/// | `Before` failed | skipped | skipped | skipped |
+/// | a `Backup` failed | runs | runs | skipped |
+///
+/// `Forget` is also skipped if a backup ran out of space, and `Recode` if any step has failed.
 pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[FinishedStep]) -> Result<(), SkipReason> {
     use StepKind::{After, Backup, Before, Forget, Maintenance, Recode, Recover};
     let has_ended_with = |code| done.iter().any(|done| done.result.code == code);
@@ -52,16 +59,19 @@ pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[FinishedStep]) ->
     let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.result.is_finished);
     match kind {
         _ if !facts.has_work => Err(SkipReason::NoWork),
-        // The profile's `after` command cleans up even after a signal.
+        // The `After` command cleans up, so a signal does not skip it.
         _ if has_ended_with(ExitCode::Interrupted) && kind != After => Err(SkipReason::Interrupted),
+
         Maintenance if facts.lacks_key => Err(SkipReason::NeedsPassphrase),
         Maintenance if facts.is_recovering => Err(SkipReason::Recovering),
         Maintenance if has_ended_with(ExitCode::Damaged) || RunOutcome::of(done) == RunOutcome::NodesUnavailable => {
             Err(SkipReason::EarlierStepFailed)
         }
-        // After a failed backup, maintenance applies no retention, but its prune may free the space that was lacking.
+        // It runs even after a failed backup. It then applies no retention, but its prune may free needed space.
         Maintenance => Ok(()),
+
         _ if has_failed(Recover) => Err(SkipReason::Recovering),
+        // This precedes the next rule, so that `After` also cleans up after an interrupted `Before`.
         After if has_ended_with(ExitCode::Interrupted) => Ok(()),
         _ if has_failed(Before) => Err(SkipReason::BeforeCommandFailed),
         Backup | After => Ok(()),

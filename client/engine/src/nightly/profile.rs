@@ -129,8 +129,9 @@ impl Profile {
         if self.table.contains_key("paths") && !self.table.contains_key("backup") {
             return Err(self.key_error(None, "paths", "belongs under [backup]"));
         }
-        let is_unknown = |key: &&String| !is_heading(key) && items(self.table.get(*key)).iter().any(Value::is_table);
-        if let Some(key) = self.table.keys().find(is_unknown) {
+        let is_unknown_section =
+            |key: &&String| !is_heading(key) && items(self.table.get(*key)).iter().any(Value::is_table);
+        if let Some(key) = self.table.keys().find(is_unknown_section) {
             return Err(self.key_error(None, key, &format!("is none of {HEADINGS}")));
         }
 
@@ -165,8 +166,10 @@ impl Profile {
         let top = DeTable::parse(&self.text).ok()?;
         let mut table = top.get_ref();
         if let Some(StepId { kind, number }) = step {
-            let (_, all) = table.iter().find(|(name, _)| as_flag(name.get_ref()) == kind.name())?;
-            table = all.get_ref().as_array().map_or(Some(all), |all| all.get(number - 1))?.get_ref().as_table()?;
+            let (_, value) = table.iter().find(|(name, _)| as_flag(name.get_ref()) == kind.name())?;
+            // `[[backup]]` is an array of sections, and `[backup]` a single one.
+            let section = value.get_ref().as_array().map_or(Some(value), |sections| sections.get(number - 1))?;
+            table = section.get_ref().as_table()?;
         }
         let (name, value) = table.iter().find(|(name, _)| as_flag(name.get_ref()) == key)?;
         Some(WrittenKey { spelling: name.get_ref().to_string(), span: name.span().start..value.span().end })

@@ -161,6 +161,7 @@ impl ProfileRecord {
         let mut record = match (Self::read(&path), event) {
             (Ok(Some(record)), _) => record,
             (Ok(None), ProfileEvent::Ran { is_scheduled: false, .. }) => return Ok(()),
+            // The record is missing or unreadable, so begin a new one.
             _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
         };
         match event {

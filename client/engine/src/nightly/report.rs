@@ -100,13 +100,13 @@ impl RunTracker {
         if result.is_finished { None } else { self.retry_budget.delay_after(result.code) }
     }
 
-    /// Records a step's result. The step that recodes old data runs without being asked for. So if it fails for lack of
-    /// nodes, it is not recorded and does not fail the run.
+    /// Records a step's result.
     pub fn finish_step(&mut self, finished: FinishedStep) {
         // A failure of a backup, or of a step that prepares one, shows in the run's outcome instead.
         if !finished.step.kind.decides_outcome() {
             self.record_step_health(finished.step.kind, finished.result.code);
         }
+        // Nobody has asked for the recoding of old data, so it must not fail the run if it only lacks nodes.
         let is_postponed_recoding =
             finished.step.kind == StepKind::Recode && finished.result.code == ExitCode::Unavailable;
         if !is_postponed_recoding {
@@ -151,9 +151,11 @@ impl RunTracker {
         }
     }
 
-    /// Writes the profile's metrics, and updates the profile's record in each vault that it backs up to. An element of
-    /// `vault_per_backup_step` is `None` if that step's vault is not known. A new record is created only if the run
-    /// `is_scheduled`. Returns a warning for each failure.
+    /// Writes the profile's metrics, and updates the profile's record in each vault that it backs up to. Returns a
+    /// warning for each failure.
+    ///
+    /// An element of `vault_per_backup_step` is `None` if that step's vault is not known. A vault that has no record of
+    /// the profile yet gets one only if the run `is_scheduled`.
     #[must_use]
     pub fn write_metrics_and_records(
         &self,
@@ -200,10 +202,10 @@ impl RunTracker {
             runs: agent_journal.runs,
             ..AgentJournal::read(vault)
         };
-        // Record the maintenance like a run whose only step it is.
-        let mut report = Self::default();
-        report.record_step_health(StepKind::Maintenance, code);
-        report.record_gaps_and_stuck_steps(&mut journal, now_ms);
+        // Record the maintenance as if it were a run with a single step.
+        let mut tracker = Self::default();
+        tracker.record_step_health(StepKind::Maintenance, code);
+        tracker.record_gaps_and_stuck_steps(&mut journal, now_ms);
         journal.write(vault)
     }
 
@@ -215,6 +217,7 @@ impl RunTracker {
             journal.record_gaps(self.gaps.iter().cloned().collect(), now_ms);
         }
 
+        // Replace the entry of each step that this run has tried. A step that is still stuck keeps its start time.
         for (&step, health) in &self.step_health {
             let since_ms =
                 old_journal.stuck_steps.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);

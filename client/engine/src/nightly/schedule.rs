@@ -171,6 +171,7 @@ fn due_ms(
 ) -> u64 {
     let last_run = journal.runs.last();
     let last_ms = last_run.map_or(journal.set_up_ms, |run| run.ended_ms);
+    // Run at once if new nodes allow redundancy for data that has none, or if the last run lies in the future.
     let can_add_redundancy =
         conditions.redundancy_possible_since_ms.is_some_and(|ms| is_since_last_run(ms, journal, now_ms));
     let was_clock_set_back = last_ms > now_ms + MINUTE_MS;
@@ -229,6 +230,8 @@ fn slot_after(last_ms: u64, zone: &TimeZone, settings: &AgentSettings) -> u64 {
     let earliest_ms = last_ms + interval_ms / 12;
     let (hour, minute) = settings.time;
     let first_slot_of_day_ms = u64::from(hour) * HOUR_MS + u64::from(minute) * MINUTE_MS;
+    // With slots every 6 h from 03:00 and `earliest_ms` at 10:00, 7 h have passed since the first slot. That rounds up
+    // to 12 h, so the next slot is 5 h away.
     let since_first_slot_ms = (ms_of_day(earliest_ms, zone) + DAY_MS - first_slot_of_day_ms % DAY_MS) % DAY_MS;
     let next_slot_offset_ms = since_first_slot_ms.next_multiple_of(interval_ms).min(DAY_MS);
     earliest_ms + next_slot_offset_ms - since_first_slot_ms

@@ -1,9 +1,8 @@
 //! Finds the latest backup of each computer that backs up into a vault, for `potluck status`. It also advises a prune
 //! when snapshots have accumulated.
 //!
-//! A snapshot's field `guest` names the guest that made it, and is `None` for the owner's devices.
-//! A *trusted* snapshot is one that `counts_as_own` accepts, which includes those of a valid device for nightly
-//! backups.
+//! A snapshot's field `guest` names the guest device that made it, and is `None` for the owner's devices. A snapshot
+//! is *trusted* if it counts as the owner's own, which includes those of a valid device for scheduled backups.
 
 use std::collections::BTreeMap;
 

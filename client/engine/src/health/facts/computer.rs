@@ -36,8 +36,8 @@ pub struct ComputerBackups {
     pub(crate) unsaved_folders: Vec<PathBuf>,
 }
 
-/// Returns the folders that were selected after the last nightly backup, unless a recent manual backup has them.
-/// `SelectionLog` records which folders that nightly backup had, and when it ended.
+/// Returns the folders that the user has selected for backup since the last nightly backup, unless a recent manual
+/// backup has them. `SelectionLog` records which folders the last nightly backup had, and when it ended.
 fn unsaved_folders(session: &Session, own_backups: &[&ListedSnapshot]) -> Vec<PathBuf> {
     let vault = session.folder().shared_folder();
     let selection_log = SelectionLog::of(&vault);
@@ -57,15 +57,15 @@ async fn has_superseded_paths(
     listed: &ListedSnapshot,
     own_backups: &[&ListedSnapshot],
 ) -> bool {
-    // The profile of the nightly backups may list several backups, each in a `[backup]` section. Those have different
-    // paths without replacing each other.
+    // A profile with several `[backup]` sections makes backups with different paths, which do not replace each other.
+    // Potluck cannot edit such a profile, which is what `needs_manual_editing` tests.
     let has_single_backup_section =
         Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| !profile.needs_manual_editing());
     if !has_single_backup_section || !is_nightly(session, state, listed).await {
         return false;
     }
-    // Go back from the newest backup to the last one with these paths. Any nightly backup on the way has other paths.
-    // One check is enough for each set of paths.
+    // Look for a nightly backup among those that are newer than the last backup with these paths. `is_nightly` reads
+    // from the vault, so it is called only once for each set of paths.
     let mut checked_path_sets = BTreeSet::new();
     for later in own_backups.iter().rev().take_while(|later| later.snapshot.paths != listed.snapshot.paths) {
         if checked_path_sets.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
@@ -146,8 +146,9 @@ async fn recent_gaps(
 }
 
 /// Returns whether the gaps of a backup still matter. They do not if the backup is old, or if the user has changed the
-/// selection of folders since. `newer_paths` are the paths of the newer backups, the last of which ended at
-/// `newest_ms`.
+/// selection of folders since.
+///
+/// `newer_paths` are the paths of the newer backups, and `newest_ms` is when the computer's newest backup ended.
 async fn is_still_relevant(
     session: &Session,
     state: &State,
@@ -176,9 +177,11 @@ fn has_unaccepted_gaps(backup: &ListedSnapshot) -> bool {
     backup.snapshot.left_out > 0
 }
 
-/// Returns whether a backup's list of gaps is worth reading. A snapshot's `left_out` counts only its unaccepted gaps.
-/// It can have accepted ones too if the user has accepted any, or if it is a nightly backup, which records a mounted
-/// file system that it skips as an accepted gap.
+/// Returns whether a backup's list of gaps is worth reading. A snapshot counts only its unaccepted gaps, so the list is
+/// also read wherever there could be accepted ones:
+///
+/// - The user has accepted some gap.
+/// - The computer makes nightly backups, which record a skipped mount as an accepted gap.
 fn may_have_gaps(session: &Session, backup: &ListedSnapshot, choices: &UserChoices) -> bool {
     let has_nightly_backups = || session.folder().shared_folder().nightly_profile().exists();
     has_unaccepted_gaps(backup) || !choices.accepted_gaps.is_empty() || has_nightly_backups()

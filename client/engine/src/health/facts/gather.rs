@@ -48,6 +48,7 @@ impl HealthStatus {
         self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
         self.local.recovery = recovery::recovery_status(session.folder());
 
+        // Ask the nodes.
         let (reports, quota) = tokio::join!(NodeReports::query(observer, session), session.capacity().quota());
         self.vault_id = Some(session.vault_id());
         self.quota = quota;
@@ -56,6 +57,8 @@ impl HealthStatus {
         let read_timeout = read_timeout(&reports);
         self.reports = Some(reports);
         let reported_at = Instant::now();
+
+        // Read the vault. If that fails or times out, the error is returned only at the end.
         let vault_read = tokio::time::timeout(read_timeout, self.read_vault(session, observer));
         let read_result = waiting(observer, "the vault's newest state", vault_read).await;
         let mut theft_protection = TheftProtection::of(session);
@@ -68,6 +71,7 @@ impl HealthStatus {
         self.recheck_revocations(session);
         self.catalog_fault = session.catalog_fault().await;
 
+        // Derive the cluster's condition from fresh reports.
         if reported_at.elapsed() >= MAX_REPORT_AGE {
             self.reports = NodeReports::query(observer, session).await.ok();
         }

@@ -63,8 +63,8 @@ pub struct LocalFacts {
     pub(crate) omitted_mounts: Vec<String>,
     /// The folders that the nightly backup excludes by their kind, each with that kind's name.
     pub omitted_folders: BTreeMap<String, String>,
-    /// The last run's gaps that are accepted automatically, and notified only once. Here they count as unaccepted,
-    /// unless the member has accepted them too.
+    /// The last run's gaps that the backup has accepted by itself, such as skipped caches. They cause one notification,
+    /// so they are marked as unaccepted here, unless the member has accepted them too.
     pub(crate) auto_accepted_gaps: Gaps,
     /// This program's version, and the version that each node reports.
     pub(crate) version: String,
@@ -77,15 +77,16 @@ impl LocalFacts {
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         let settings = AgentSettings::read(vault);
-        // An error in the settings does not stop the agent.
+        // The agent runs if it is enabled, and also if its settings cannot be read.
         let has_agent = settings.as_ref().map_or(true, |read| read.as_ref().is_some_and(|settings| settings.enabled));
         let mut journal = AgentJournal::read(vault);
         let choices = UserChoices::of(vault);
         journal.gaps = choices.mark_accepted_gaps(&journal.gaps);
-        // Skipped mounts are accepted automatically. Undo that, to find those that the member has not accepted.
+        // The backup marks each skipped mount as accepted. Clear that mark, and set it again only where the member has
+        // accepted the gap. The others are reported.
         let mounts = journal.gaps.all().iter().filter(|gap| has_agent && gap.kind == GapKind::Mount);
-        let judged = mounts.map(|gap| choices.mark_if_accepted(Gap { accepted: false, ..gap.clone() }));
-        let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
+        let marked_by_member = mounts.map(|gap| choices.mark_if_accepted(Gap { accepted: false, ..gap.clone() }));
+        let omitted_mounts = marked_by_member.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
         let table = vault.known_members();
         let decisions = [
             (vault.unreadable_state::<RegisteredCopies>(), "which copies it should update"),

@@ -117,6 +117,8 @@ fn vault_owners(
     let mut members = BTreeMap::<String, MemberOverview>::new();
     let mut reports = merge_reports(last_backups);
 
+    // List each vault that has not been ended, unless its owner has left and has no node any more. This computer's own
+    // vault is listed even then.
     let has_left = |vault: &VaultId| {
         let has_node = |zone: &str| overview.members.iter().any(|node| node.zone == zone);
         table.admin_records().has_departed(vault)

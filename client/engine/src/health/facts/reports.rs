@@ -73,7 +73,7 @@ impl NodeReports {
         let replies_by_node: BTreeMap<_, _> = replies(&nodes).collect();
         let free_capacity = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
         let mut durability = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
-        // The planner goes by the scheme for new data and by the capacities, so it may count on a spare node in vain.
+        // That estimate is for new data, and may assume a spare node for repair that the stored data cannot use.
         if let Some(of_stored_data) = overview.spare_nodes.stored_estimate() {
             keep_worse_figures(&mut durability, of_stored_data);
         }

@@ -66,7 +66,8 @@ impl HealthStatus {
         if let Some(shortage) = spare_nodes.note() {
             return Some(format!("{} {}", shortage.message(), shortage.advice()));
         }
-        // The nodes' verdict reports a blocked repair, but a problem of this computer may have taken its place.
+        // A blocked repair is normally part of the nodes' verdict, and needs no note. It needs one only if a problem of
+        // this computer has replaced that verdict as the answer.
         let shortage = spare_nodes.blocked_repair()?;
         let verdict = self.nodes_vault_verdict();
         if self.vault_answer() == verdict {

@@ -87,8 +87,8 @@ pub(super) fn report_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| NotificationCause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
-        // If the journal has the gap too, a later check can resolve the problem without reading the vault. `add` gives
-        // the problem the source that is set here.
+        // Choose the problem's source, which a later check must reach to resolve it. If the journal has the gap too,
+        // that check need not read the vault.
         let is_in_journal = journal.is_some_and(|journal| describe(&journal.gaps).is_some());
         list.source = if is_in_journal { FactSource::Computer } else { FactSource::Vault };
         let advice = match facts.free_space() {

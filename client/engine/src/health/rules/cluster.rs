@@ -42,8 +42,8 @@ pub(super) fn report_own_node_down(facts: &HealthStatus, list: &mut ProblemList<
 
 /// Reports that the cluster could tolerate more failures, with another scheme or with more disks.
 pub(super) fn report_weak_scheme(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.cluster_facts;
-    if !outlook.tolerates_only_one_failure && outlook.safer_scheme.is_none() {
+    let cluster_facts = &facts.cluster_facts;
+    if !cluster_facts.tolerates_only_one_failure && cluster_facts.safer_scheme.is_none() {
         return;
     }
     let mut sentences = Vec::new();
@@ -54,17 +54,17 @@ pub(super) fn report_weak_scheme(facts: &HealthStatus, list: &mut ProblemList<'_
             human::chance(reports.durability.yearly_loss)
         ));
     }
-    if let Some(offer) = &outlook.safer_scheme {
+    if let Some(offer) = &cluster_facts.safer_scheme {
         sentences.push(describe_scheme(offer));
         remedy = Remedy::ChooseScheme { scheme: offer.scheme };
     }
-    if let Some(disks) = outlook.needed_disks {
+    if let Some(disks) = cluster_facts.needed_disks {
         sentences.push(disks.to_string());
     }
     let problem =
         list.add(ProblemKind::WeakScheme, "the club's data could survive more losses, but that would cost room");
     problem.advise(sentences.join(" ")).offer_remedy(remedy);
-    if outlook.is_operator {
+    if cluster_facts.is_operator {
         problem.ui_advice("That would cost room, so it is your choice.");
     }
 }
@@ -89,8 +89,8 @@ pub(super) fn report_blocked_repair(facts: &HealthStatus, list: &mut ProblemList
 
 /// Reports this member's nodes whose disks are failing or too small.
 pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.cluster_facts;
-    for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
+    let cluster_facts = &facts.cluster_facts;
+    for disk in cluster_facts.failing_disks.iter().filter(|disk| disk.is_own) {
         list.add(ProblemKind::OwnDiskFailing, format!("your machine {} cannot write to its disk", disk.names.terminal))
             .ui_headline(format!("Your machine {} cannot write to its disk.", disk.names.web_ui))
             .about(&disk.names.terminal)
@@ -99,7 +99,7 @@ pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>)
                  restart that machine. If this comes back, replace the disk.",
             );
     }
-    for disk in &outlook.small_disks {
+    for disk in &cluster_facts.small_disks {
         let holds = human::size(disk.actual_capacity_bytes);
         list.add(
             ProblemKind::OwnDiskTooSmall,
@@ -154,9 +154,9 @@ pub(super) fn report_missing_inviter(facts: &HealthStatus, list: &mut ProblemLis
 
 /// Reports nodes that run an unsupported version.
 pub(super) fn report_outdated_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.cluster_facts;
-    if !outlook.outdated.is_empty() {
-        let names = outlook.outdated.join(", ");
+    let cluster_facts = &facts.cluster_facts;
+    if !cluster_facts.outdated.is_empty() {
+        let names = cluster_facts.outdated.join(", ");
         list.add(ProblemKind::NodesOutdated, format!("these machines run a Potluck before 0.6: {names}"))
             .advise("Ask their owners to upgrade. Until then they cannot connect, and will be counted as lost.");
     }
@@ -185,11 +185,12 @@ pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'
 /// Asks the founder about nodes that have been down for a long time.
 pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let missing_quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
-    // If one of only two nodes is left, the problem `NoQuorum` already asks this question.
+    // If one of only two head replicas is left, the problem `NoQuorum` already asks whether the other is gone.
     if missing_quorum.is_some_and(|missing_quorum| missing_quorum.up == 1 && missing_quorum.awaited_nodes.len() == 1) {
         return;
     }
-    // Nodes do not measure absences while they lack a majority, so the duration of the missing quorum counts too.
+    // Nodes do not measure absences while they lack a majority. So the time for which backups have been blocked by a
+    // missing quorum counts as an absence too.
     let blocked_since_ms = missing_quorum.and(facts.local.first_seen_ms.get(&ProblemKind::NoQuorum));
     let blocked_ms = blocked_since_ms.map_or(0, |ms| facts.now_ms.saturating_sub(*ms));
     let threshold_ms = if missing_quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };

@@ -93,8 +93,8 @@ pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>)
         .offer_remedy(facts.space_remedy());
 }
 
-/// Reports that backups have stopped because repair needs a small disk for the shards of nodes that are away. Returns
-/// whether that is so.
+/// Reports that backups have stopped because nodes are away, and rebuilding their shards has filled a small disk.
+/// Returns whether it has added that problem.
 fn report_disk_filled_by_repair(facts: &HealthStatus, list: &mut ProblemList<'_>) -> bool {
     let Some(reports) = &facts.reports else { return false };
     let Some(shortage) = reports.overview.spare_nodes.blocked_repair() else { return false };
@@ -153,9 +153,8 @@ impl HealthStatus {
         self.free_space() == self.free_quota()
     }
 
-    /// Returns the remedy for low space. Contributing more only helps if the member's share is the limit. Even then it
-    /// does not help if the other members' disks are too small (`is_limited_by_others`), since each stripe needs space
-    /// on several nodes.
+    /// Returns the remedy for low space. Contributing more helps only if the member's share is the limit, and the other
+    /// members' disks are large enough to match it. Each stripe needs space on several nodes.
     pub(super) fn space_remedy(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
         if has_share && self.is_limited_by_quota() && !self.cluster_facts.is_limited_by_others {

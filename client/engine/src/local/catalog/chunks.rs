@@ -10,8 +10,11 @@
 //! that are still needed. So each pack records under which live set its stripe was alive, and every lookup checks that
 //! against the newest live set that the writer knows.
 //!
-//! Each device has its own index. It is reset by starting a new *generation*: a random value from which its encryption
-//! keys are derived. `TABLES` in `catalog.rs` describes all tables.
+//! Two more tables belong to the index. `covered` lists the subtrees whose chunks are all indexed, so that they need
+//! not be walked again. `uncommitted` lists the stripes that were uploaded, but that no commit references yet.
+//!
+//! Each device has its own index, which the column `role` selects. An index is reset by starting a new *generation*: a
+//! random value from which its encryption keys are derived.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -339,6 +342,8 @@ impl ChunkIndex {
             self.insert(connection, LivenessBasis::StoredUnder(stored_under), chunks, covered)
         });
         self.usable_uncommitted.lock().extend(stripe);
+
+        // Make the chunks findable in memory until the next flush of the lookup table.
         let mut rows: Vec<LookupRow> = Vec::new();
         for (pack_chunks, pack) in chunks.chunks(PACK_SIZE).zip(packs.unwrap_or_default()) {
             rows.extend(pack_chunks.iter().map(|(chunk, _)| (self.chunk_key(&chunk.id), pack)));
@@ -388,7 +393,7 @@ impl ChunkIndex {
 
     /// Brings the lookup table up to date with all packs, including those of a process that was killed.
     pub(crate) fn flush_lookup_table(&self) {
-        // Other threads may add packs during the flush. Those get higher numbers, and stay in memory.
+        // Other threads may add packs during the flush. Those get higher numbers, and must stay in `unflushed_chunks`.
         let newest_pack_to_flush = self.unflushed_chunks.lock().values().copied().max().unwrap_or(0);
         while self.flush_next_batch() {}
         self.is_lookup_table_empty.store(false, Ordering::Relaxed);
@@ -401,6 +406,7 @@ impl ChunkIndex {
             return false;
         };
         let Some((mut rows, last_pack)) = self.rows_after(flushed_pack) else { return false };
+        // Inserting in the order of the keys needs the fewest page writes.
         rows.sort_unstable();
         for batch in rows.chunks(ROWS_PER_TRANSACTION) {
             let inserted = self.catalog.write_if_space(|connection| {

@@ -86,12 +86,14 @@ impl JobJournal {
 
     /// Returns the note with this name, whether saved or not.
     pub(crate) fn note(&self, name: i64) -> Option<Vec<u8>> {
-        match &*self.state.lock() {
-            JournalState { notes, .. } if notes.contains_key(&name) => {
-                return notes.get(&name).map(|note| note.to_vec());
+        {
+            let state = self.state.lock();
+            if let Some(unsaved_note) = state.notes.get(&name) {
+                return Some(unsaved_note.to_vec());
             }
-            JournalState { has_saved: false, .. } => return None,
-            _ => {}
+            if !state.has_saved {
+                return None;
+            }
         }
         let sealed: Vec<u8> = self.catalog.read(|connection| {
             let mut query = connection.prepare_cached("SELECT sealed FROM notes WHERE job = ? AND name = ?")?;

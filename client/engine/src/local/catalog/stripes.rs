@@ -73,8 +73,10 @@ pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
     i64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7])
 }
 
-/// Inserts or updates a stripe's row. Its live set number becomes the highest of `live_set_number`, its present number,
-/// and that of the last applied set. `encrypted_header_fields` replaces the column `facts`, unless it is `None`.
+/// Inserts or updates a stripe's row.
+///
+/// The row's live set number never falls. It becomes the highest of `live_set_number`, its present value, and the
+/// number of the last applied set. `encrypted_header_fields` replaces the column `facts`, unless it is `None`.
 pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,

@@ -135,6 +135,7 @@ impl CacheFiles {
         let (disk_size, _free) = space(&data)?;
         let ideal_bucket_count = (total_limit.min(disk_size) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
         let acceptable_counts = ideal_bucket_count.div_ceil(RESIZE_FACTOR)..=ideal_bucket_count * RESIZE_FACTOR;
+        // The first bucket is the header, and does not count.
         let mut bucket_count = (index.metadata()?.len() / BUCKET_LEN as u64).saturating_sub(1);
         if !acceptable_counts.contains(&bucket_count) {
             // Resizing the index changes every label's bucket, so the cached items are discarded.

@@ -107,8 +107,8 @@ impl Profile {
         if self.backup()?.all(key, str::parse::<String>)? == list {
             return Ok(());
         }
-        // A list may be given both at the top level and in the section, and then consists of both parts. The new list
-        // replaces both, so only one place may remain.
+        // A list that is given both at the top level and in the section is the sum of both parts. The new list must
+        // replace both, so the top-level part is removed. A list that is only at the top level is replaced there.
         if self.has_key_in_backup_section(key) {
             self.remove_key(KeyScope::TopLevel, key)?;
         }
@@ -118,7 +118,8 @@ impl Profile {
 
     /// Sets a global option, such as `limit-upload`. An empty text removes it.
     pub fn set_option(&mut self, key: &str, text: &str) -> Result<(), ProfileError> {
-        // A section's key overrides the top level's. The only section that can be edited is a single `[backup]`.
+        // If a section has the key, it must be changed there. The only section that can be edited is a single
+        // `[backup]`, so fail otherwise.
         if self.has_key_in_any_section(key) {
             self.ensure_single_backup_section()?;
         }
@@ -163,6 +164,7 @@ impl Profile {
         if new_exclusions.is_empty() {
             return Ok(());
         }
+        // Drop the paths that lie inside another new exclusion.
         new_exclusions.sort();
         new_exclusions.dedup_by(|inner, outer| inner.starts_with(outer));
         let excluded = self.paths("exclude-path")?;
@@ -184,9 +186,9 @@ impl Profile {
         // A `files-from` list may name any path, so with one the path is always excluded.
         let has_files_from =
             ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|section| section.has(key)));
-        if (has_files_from || folders.iter().any(contains_path))
-            && !excluded.iter().any(|other| path.starts_with(other))
-        {
+        let may_still_be_backed_up = has_files_from || folders.iter().any(contains_path);
+        let is_excluded_already = excluded.iter().any(|other| path.starts_with(other));
+        if may_still_be_backed_up && !is_excluded_already {
             excluded.push(path.into());
         }
         self.set_paths("exclude-path", &excluded)
