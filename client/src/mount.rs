@@ -81,6 +81,8 @@ pub async fn run(
     let owner = mountpoint.prepare(session.folder(), &mut notify).await?;
     let settings = VolumeSettings { owner, ..settings };
     let staging_folder = StagingFolder::of(session.folder(), mountpoint.path());
+
+    // Open the volume, with its staging folder if it needs one.
     let uses_staging = !flags.read_only || shows_stranded_changes(session, state, &settings, &staging_folder);
     if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
         notify(MountEvent::CacheUnavailable(error.to_string()));
@@ -97,6 +99,7 @@ pub async fn run(
         (Volume::open(session, state, settings, None, event_sender).await, None)
     };
 
+    // Mount it.
     let signals = StopSignals::catch().map_err(MountError::System)?;
     let (fuse_end_sender, fuse_end) = oneshot::channel();
     let filesystem = FuseFilesystem::new(volume.clone(), Handle::current(), fuse_end_sender);
@@ -106,11 +109,13 @@ pub async fn run(
     }
     notify(MountEvent::Mounted);
 
+    // Serve until it is unmounted.
     let (leftover_sender, leftover_events) = mpsc::channel(EVENTS_LIMIT);
     let tasks = spawn_background_tasks(session, volume.clone(), leftover_sender);
     let mut event_loop = MountLoop { notify, signals, events, leftover_events, shutdown: Shutdown::None };
     let mount_result = event_loop.serve(&kernel_mount, fuse_end, staging_server.as_ref()).await;
 
+    // Upload what is still staged.
     if !kernel_mount.may_have_open_files() {
         volume.close_all();
     }
@@ -157,6 +162,7 @@ enum Shutdown {
 }
 
 impl Shutdown {
+    /// Returns the urgency after one more signal. `is_interrupt` means Ctrl-C.
     fn after(self, signal: StopSignal) -> Self {
         match self {
             Self::None if signal.is_interrupt() => Self::WhenIdle,
@@ -191,35 +197,35 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
         unmount_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                            // Nothing is ever sent: the file system drops the sender when the mount ends.
-            _ = &mut fuse_end => return kernel_mount.wait_for_end().await,
-            () = unmounted_by_command(staging_server) => return Ok(()),
-                            Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
-                            Some(event) = self.events.recv() => {
-                                if matches!(event, VolumeEvent::Failed(_)) {
-                                    if last_failure_report.is_some_and(|last_failure_report| last_failure_report.elapsed() < FAILURE_REPORT_INTERVAL) {
-                                        continue;
-                                    }
-                                    last_failure_report = Some(Instant::now());
-                                }
-                                (self.notify)(MountEvent::Event(event));
-                            }
-                            signal = self.signals.next() => {
-                                self.shutdown = self.shutdown.after(signal);
-                                if self.shutdown != Shutdown::WhenIdle {
-            return kernel_mount.unmount(UnmountMode::Detach).await;
-                                }
-            if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
-                                    return Ok(());
-                                }
-                                (self.notify)(MountEvent::Busy);
-                            }
-                            _ = unmount_retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
-            if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
-                                    return Ok(());
-                                }
-                            }
+                // Nothing is ever sent: the file system drops the sender when the mount ends.
+                _ = &mut fuse_end => return kernel_mount.wait_for_end().await,
+                () = unmounted_by_command(staging_server) => return Ok(()),
+                Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
+                Some(event) = self.events.recv() => {
+                    if matches!(event, VolumeEvent::Failed(_)) {
+                        if last_failure_report.is_some_and(|at| at.elapsed() < FAILURE_REPORT_INTERVAL) {
+                            continue;
                         }
+                        last_failure_report = Some(Instant::now());
+                    }
+                    (self.notify)(MountEvent::Event(event));
+                }
+                signal = self.signals.next() => {
+                    self.shutdown = self.shutdown.after(signal);
+                    if self.shutdown != Shutdown::WhenIdle {
+                        return kernel_mount.unmount(UnmountMode::Detach).await;
+                    }
+                    if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
+                        return Ok(());
+                    }
+                    (self.notify)(MountEvent::Busy);
+                }
+                _ = unmount_retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
+                    if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
+                        return Ok(());
+                    }
+                }
+            }
         }
     }
 

@@ -17,24 +17,26 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(120);
 /// Probes the shares below a vault's backed-up folders, on a separate thread.
 #[derive(Default)]
 pub(super) struct HungShareDetector {
-    search: Option<JoinHandle<Vec<PathBuf>>>,
-    searched: Option<Instant>,
+    /// The running probe, which returns the shares that do not respond.
+    probe: Option<JoinHandle<Vec<PathBuf>>>,
+    last_probe_at: Option<Instant>,
     /// The hung shares found so far. Each causes only one restart, as the stall may have another cause.
     known: BTreeSet<PathBuf>,
 }
 
 impl HungShareDetector {
-    /// Returns whether to restart a backup that has made no progress for `stalled_for`.
+    /// Returns whether to restart a backup that has made no progress for `stalled_for`. Call it periodically: one
+    /// call starts a probe, and a later one returns true if that probe has found a new hung share.
     pub(super) fn should_restart_backup(&mut self, vault: &VaultFolder, stalled_for: Duration) -> bool {
-        let is_stuck = stalled_for >= STALL_THRESHOLD;
-        if is_stuck && self.search.is_none() && self.searched.is_none_or(|at| at.elapsed() >= STALL_THRESHOLD) {
-            self.searched = Some(Instant::now());
+        let is_stalled = stalled_for >= STALL_THRESHOLD;
+        if is_stalled && self.probe.is_none() && self.last_probe_at.is_none_or(|at| at.elapsed() >= STALL_THRESHOLD) {
+            self.last_probe_at = Some(Instant::now());
             let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
-            self.search =
+            self.probe =
                 std::thread::Builder::new().spawn(move || MountedDisks::now().unresponsive_mounts(&folders)).ok();
         }
-        let hung = self.search.take_if(|search| search.is_finished()).and_then(|search| search.join().ok());
-        if !is_stuck {
+        let hung = self.probe.take_if(|probe| probe.is_finished()).and_then(|probe| probe.join().ok());
+        if !is_stalled {
             return false;
         }
         let known_before = self.known.len();

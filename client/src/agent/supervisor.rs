@@ -54,9 +54,11 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         is_ending |= folder.is_lock_file_gone(&agent_lock);
         supervisors.tick(&home, &folder, program, is_ending).await;
 
-        // Re-executing changes the web UI's port, so it must wait until the user has opened any login URL. The web UI
-        // is open while it has a session, and idle once nobody has used it for some time, which also ends its sessions.
-        let is_busy = web_ui.expire_sessions_and_check_open() || supervisors.has_running_jobs();
+        // The web UI is open while a browser has a session. Sessions expire once it has been idle for some time.
+        let is_web_ui_open = web_ui.expire_sessions_and_check_open();
+        let is_busy = is_web_ui_open || supervisors.has_running_jobs();
+        // Re-executing needs the program's file, which may be missing in the middle of an upgrade. It also changes the
+        // web UI's port, which would break a login URL that the user has not opened yet.
         let may_reexec = !is_busy && installed_version().is_some() && !folder.has_unused_login_code();
         let should_upgrade = may_reexec && installed_version() != running_version;
         supervisors.tick_gateways(program, is_ending || should_upgrade).await;
@@ -103,12 +105,13 @@ enum NextStep {
     Reexec,
 }
 
-/// Decides what follows a tick. The agent never exits or re-executes itself while a child process runs: a running
-/// job makes `is_needed` true, and both reasons to re-execute false.
+/// Decides what follows a tick. The agent never exits or re-executes itself while a child process runs. For jobs,
+/// `facts` ensures that: while one runs, the agent is needed and has no reason to re-execute.
 fn next_step(supervisors: &Supervisors, facts: &TickFacts) -> NextStep {
+    let has_finished_ending = facts.is_ending && !supervisors.has_running_jobs();
     if supervisors.has_running_gateway() {
         NextStep::Continue
-    } else if !facts.is_needed || (facts.is_ending && !supervisors.has_running_jobs()) {
+    } else if has_finished_ending || !facts.is_needed {
         NextStep::Exit
     } else if facts.should_upgrade || facts.should_free_web_ui_memory {
         NextStep::Reexec

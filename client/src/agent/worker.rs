@@ -1,8 +1,8 @@
 //! Runs one kind of the agent's work, such as a backup, in a child process of this program.
 //!
 //! A worker tracks its child's progress, kills it if it stalls, and backs off after a failure. Timeouts are measured
-//! with `running_time`, and only the backoff with the wall clock. A *hook* is a command that the user has configured to
-//! run before or after a backup.
+//! with `running_time`, which stands still while the computer sleeps, and only the backoff with the wall clock. A
+//! *hook* is a command that the user has configured to run before or after a backup.
 
 use std::io;
 use std::path::Path;
@@ -120,7 +120,9 @@ impl Worker {
         if process.kill_at.is_none() {
             process.group.ask_to_stop();
         }
-        process.kill_at = process.kill_at.into_iter().chain([running_time() + grace]).min();
+        // A second request can only bring the deadline forward.
+        let deadline = running_time() + grace;
+        process.kill_at = Some(process.kill_at.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
     /// Kills an overdue process, and returns its exit once it has ended. A failure starts the backoff.

@@ -1,6 +1,7 @@
 //! Runs the queries of the Grafana dashboard's first row against Prometheus, over a period that is trimmed to the data.
 //!
-//! A query that fails affects only its own panel.
+//! `PanelSource::query_panels` is the entry point. As in Grafana, a *target* is one query of a panel, and the *step* is
+//! the time between two points of a graph. A query that fails affects only its own panel.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -58,20 +59,24 @@ impl PanelSource {
     /// # Errors
     /// Prometheus does not answer at all.
     pub(super) fn query_panels(&self, seconds: u64) -> anyhow::Result<DashboardData> {
-        let scrape = self.scrape_interval()?;
+        let scrape_secs = self.scrape_interval()?;
         let whole_period = Period::until(crate::system::now_ms() / 1000, seconds);
         let period = self.trim_to_data(whole_period).unwrap_or(whole_period);
-        // A rate needs two samples, and must not skip any between two steps.
-        let rate_interval = (period.step + scrape).max(scrape * 5 / 2).max(MIN_RATE_WINDOW_SECS);
+
+        // Fill in Grafana's variables. A rate's window spans a step and a scrape interval, so that no sample between
+        // two points is skipped, and at least 2.5 scrape intervals, so that it has two samples.
+        let rate_interval = (period.step + scrape_secs).max(scrape_secs * 5 / 2).max(MIN_RATE_WINDOW_SECS);
         let expanded = GRAFANA
             .replace("$__rate_interval", &format!("{rate_interval}s"))
             .replace("$__interval", &format!("{}s", period.step))
-            .replace("$max_age", &(2 * scrape + STALENESS_MARGIN_SECS).to_string());
+            .replace("$max_age", &(2 * scrape_secs + STALENESS_MARGIN_SECS).to_string());
         let mut grafana: Value = serde_json::from_str(&expanded)?;
+
+        // The dashboard's first annotation marks the times at which nodes were offline.
         let mut absences = json!({ "expr": grafana["annotations"]["list"][0]["expr"] });
-        let all = grafana["panels"].as_array_mut().context("the dashboard has no panels")?;
+        let all_panels = grafana["panels"].as_array_mut().context("the dashboard has no panels")?;
         // The first element is the first row's heading, and that row's panels run up to the next heading.
-        let mut panels = Vec::from_iter(all.drain(1..).take_while(|panel| panel["type"] != "row"));
+        let mut panels = Vec::from_iter(all_panels.drain(1..).take_while(|panel| panel["type"] != "row"));
         let targets = panels.iter_mut().filter_map(|panel| panel["targets"].as_array_mut()).flatten();
         self.run_targets(targets.chain([&mut absences]).collect(), period);
         let Period { start, end, step } = period;
@@ -84,7 +89,8 @@ impl PanelSource {
         let run = |target: &mut Value| {
             let query = target["expr"].take();
             ensure!(Instant::now() < deadline, "Prometheus has been too slow with the other queries");
-            self.ask(query.as_str().context("a panel has no query")?, (target["instant"] != true).then_some(period))
+            let query_period = if target["instant"] == true { None } else { Some(period) };
+            self.ask(query.as_str().context("a panel has no query")?, query_period)
         };
         let queue = Mutex::new(targets.into_iter());
         let next_target = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
@@ -109,11 +115,13 @@ impl PanelSource {
     }
 
     /// Trims the time before the first sample from `period`. Each iteration finds that sample to within one step.
+    /// A shorter period has a finer step, so this repeats until the period no longer shrinks.
     fn trim_to_data(&self, mut period: Period) -> anyhow::Result<Period> {
         loop {
             let found = self.ask(&format!("count(max_over_time({BASE_SERIES}[{}s]))", period.step), Some(period))?;
-            let first = found[0]["values"][0][0].as_f64().map_or(period.end, |time| time as u64);
-            let length = (period.end.saturating_sub(first) + period.step).max(MIN_PERIOD_SECS);
+            // A result is a list of series, whose `values` are pairs of a time and a value.
+            let first_sample_time = found[0]["values"][0][0].as_f64().map_or(period.end, |time| time as u64);
+            let length = (period.end.saturating_sub(first_sample_time) + period.step).max(MIN_PERIOD_SECS);
             let shorter = Period::until(period.end, length);
             if shorter.start <= period.start {
                 return Ok(period);

@@ -153,7 +153,8 @@ impl Prometheus {
         // Prometheus renames a node's label if the operator has given the target a label of the same name.
         for name in ["cluster", "exported_cluster"] {
             let label = ClusterLabel { name, id: id.into() };
-            if !self.query(&label.insert_into(BASE_SERIES), None)?[0].is_null() {
+            let has_series = !self.query(&label.insert_into(BASE_SERIES), None)?[0].is_null();
+            if has_series {
                 return Ok(Some(label));
             }
         }
@@ -166,8 +167,9 @@ impl Prometheus {
         let folder = configuration.with_file_name("");
         let log = folder.join("log");
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let tried = tokio::time::timeout(START_TIMEOUT, Command::new("prometheus").arg("--version").output()).await?;
-        if tried.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        let version_output =
+            tokio::time::timeout(START_TIMEOUT, Command::new("prometheus").arg("--version").output()).await?;
+        if version_output.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             bail!("the graphs need Prometheus. {}", crate::os::how_to_install_prometheus());
         }
         let log_file = File::create(&log)?;

@@ -26,13 +26,15 @@ pub(super) fn staging_root(vault: &Path) -> Result<PathBuf, MountError> {
         Err(MountError::StagingDiskAbsent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove })
     };
     if folder.try_exists().map_err(MountError::at(&folder))? {
+        // A marker without its anchor means that `folder` is an empty mountpoint.
         if marker.exists() && !folder.join(ANCHOR).try_exists().map_err(MountError::at(&folder))? {
             return absent(marker);
         }
     } else if folder.is_symlink() {
+        // The link dangles.
         return absent(folder.clone());
     } else {
-        // The user has removed the link. If the marker cannot be removed, the next call's error names it.
+        // There is no folder and no link, so any marker is obsolete. If it cannot be removed, a later error names it.
         let _ = fs::remove_file(marker);
     }
     Ok(folder)

@@ -48,7 +48,7 @@ impl CallingThread {
             loop {
                 tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
                 let status = std::fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
-                if self.is_stopped(&String::from_utf8_lossy(&status)) {
+                if self.has_pending_termination(&String::from_utf8_lossy(&status)) {
                     return Err(Errno::EINTR);
                 }
                 // Use `EIO` here, because many programs would repeat the call after `EINTR` and block the suspend
@@ -66,19 +66,22 @@ impl CallingThread {
     }
 
     /// Whether a termination signal is pending. Other signals do not count, as few programs expect `EINTR` from a file.
-    fn is_stopped(self, status: &str) -> bool {
-        let mask = |name| signals(status, name);
+    fn has_pending_termination(self, status: &str) -> bool {
+        let mask = |name| signal_mask(status, name);
         let bit = |signal: Signal| 1 << (signal.as_raw() - 1);
-        let stops: u64 = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM].map(bit).iter().sum();
-        let handled = if self.cancels_on_handled { 0 } else { mask("SigCgt:") };
-        // Pending for the thread or the process, and neither blocked nor exempt as handled. The kernel turns other
-        // fatal signals into SIGKILL for each thread.
-        (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !handled & stops != 0
+        // The kernel turns other fatal signals into SIGKILL for each thread.
+        let terminating: u64 = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM].map(bit).iter().sum();
+        let pending_for_thread = mask("SigPnd:");
+        let pending_for_process = mask("ShdPnd:");
+        let blocked = mask("SigBlk:");
+        let handled = mask("SigCgt:");
+        let exempt = if self.cancels_on_handled { blocked } else { blocked | handled };
+        (pending_for_thread | pending_for_process) & terminating & !exempt != 0
     }
 }
 
 /// Parses a signal mask from a `status` file in `/proc`. The lowest bit is signal 1.
-fn signals(status: &str, name: &str) -> u64 {
+fn signal_mask(status: &str, name: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix(name));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
@@ -90,7 +93,9 @@ mod tests {
     #[test]
     fn only_a_signal_to_stop_ends_a_wait() {
         let stops = |status| {
-            [true, false].map(|cancels_on_handled| CallingThread { thread: 1, cancels_on_handled }.is_stopped(status))
+            [true, false].map(|cancels_on_handled| {
+                CallingThread { thread: 1, cancels_on_handled }.has_pending_termination(status)
+            })
         };
         assert_eq!(stops("SigPnd:\t0000000000000100\n"), [true, true], "SIGKILL");
         assert_eq!(stops("ShdPnd:\t0000000000000002\nSigCgt:\t0000000000000002\n"), [true, false], "a handled Ctrl-C");

@@ -55,6 +55,7 @@ pub(super) struct Removal {
 
 /// Serves the requests of one caller, until it disconnects.
 pub(super) async fn serve(mut connection: ControlConnection, volume: &Volume) -> io::Result<()> {
+    // Uploads are paused while this holds a guard.
     let mut pause = None;
     loop {
         let request = connection.receive_within(MAX_PAUSE).await?;

@@ -1,10 +1,13 @@
 //! Removes an erased path (`--erase`) from all of a vault's *stagings* on this computer. A staging is the folder in
 //! which one mount keeps its uncommitted (*staged*) changes, in a journal.
 //!
-//! The order is: pause all uploads, erase the path from the vault, remove it from each staging, and upload the rest.
-//! That way no erased byte is uploaded again, and the journals that held those bytes are deleted. A staging that
-//! another process holds is reached through its socket. Any other is locked by this process. A `LivePath` is the erased
-//! path as it applies to the vault's live files.
+//! 1. `PausedStagings::pause` pauses all uploads, so that no erased byte is uploaded again.
+//! 2. The caller erases the path from the vault.
+//! 3. `PausedStagings::remove` removes the path from each staging, and uploads the other changes. That deletes the
+//!    journals that held the erased bytes.
+//!
+//! A staging that another process holds is reached through its socket. Any other is locked by this process. A
+//! `LivePath` is the erased path as it applies to the vault's live files.
 
 use std::io;
 
@@ -42,7 +45,7 @@ enum Holder {
 }
 
 /// Sends a first request to the process that holds a staging. If there is none, locks the staging.
-async fn reach(staging_folder: &StagingFolder, request: &EraseRequest) -> Result<Holder, MountError> {
+async fn ask_holder_or_lock(staging_folder: &StagingFolder, request: &EraseRequest) -> Result<Holder, MountError> {
     let mut pid = 0;
     for _ in 0..MAX_ATTEMPTS {
         match staging_folder.request_or_lock(ControlRequest::Status, |_| {}).await? {
@@ -56,7 +59,7 @@ async fn reach(staging_folder: &StagingFolder, request: &EraseRequest) -> Result
             return Ok(Holder::Process(connection, reply));
         }
     }
-    // A mount of an earlier version does not support the request.
+    // The holder answers `Status` but not `Erase`, as a mount of an earlier version does.
     Err(MountError::AlreadyMounted(staging_folder.mountpoint().into(), pid))
 }
 
@@ -70,7 +73,7 @@ fn staging_folders(session: &Session) -> Result<Vec<StagingFolder>, MountError> 
 /// Whether any staging has a change to this path.
 pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool, MountError> {
     for staging_folder in staging_folders(session)? {
-        let has_changes = match reach(&staging_folder, &EraseRequest::Find(path.key().into())).await? {
+        let has_changes = match ask_holder_or_lock(&staging_folder, &EraseRequest::Find(path.key().into())).await? {
             Holder::Process(_, reply) => matches!(reply, EraseReply::Found { has_changes: true }),
             Holder::ThisProcess(staging) => staging.has_changes_to(path),
         };
@@ -89,7 +92,7 @@ impl PausedStagings {
     pub(crate) async fn pause(session: &Session) -> Result<Self, MountError> {
         let mut paused = Vec::new();
         for staging_folder in staging_folders(session)? {
-            let holder = reach(&staging_folder, &EraseRequest::Pause).await?;
+            let holder = ask_holder_or_lock(&staging_folder, &EraseRequest::Pause).await?;
             paused.push((staging_folder, holder));
         }
         Ok(Self(paused))
@@ -114,9 +117,10 @@ impl PausedStagings {
             erased.had_changes |= removal.had_changes;
             if let Some(why) = removal.upload_failure {
                 erased.warnings.push(format!(
-"Its bytes may stay on this computer's disk until the other changes made in {} are uploaded: {why}.",
-human::path(staging_folder.mountpoint())
-));
+                    "Its bytes may stay on this computer's disk until the other changes made in {} are uploaded: \
+                     {why}.",
+                    human::path(staging_folder.mountpoint())
+                ));
             }
             if staging_folder.corrupt_journal_warning().is_some() {
                 let folder = human::path(staging_folder.path());

@@ -68,6 +68,7 @@ const MIN_LINUX_FOR_DIRECT_WRITES: [u32; 2] = [6, 19];
 pub(super) struct FuseFilesystem {
     volume: Arc<Volume>,
     runtime: Handle,
+    /// One permit for each request that may wait.
     permits: Arc<Semaphore>,
     /// The number of the next file handle.
     next_handle: AtomicU64,
@@ -219,8 +220,8 @@ impl FuseFilesystem {
         if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // Start the task before waiting for a permit, as it may hold a lock that the other requests need. The permit is
-        // then sent into a channel that nobody reads, and is released when the task drops the receiver.
+        // Start the task before waiting for a permit, because the request may already hold a lock that the other
+        // requests need. The task gets its permit afterwards through a channel, and releases it by dropping that.
         let (permit_sender, permit_holder) = oneshot::channel();
         self.runtime.spawn(async move {
             request.await;
@@ -408,8 +409,8 @@ impl Filesystem for FuseFilesystem {
         let handle = self.allocate_handle();
         // Only a write-only file may be a stream. One that is opened for appending, such as a log, may have readers
         // while it grows.
-        let is_write_only =
-            OFlags::from_bits_retain(options.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
+        let open_flags = OFlags::from_bits_retain(options.0 as _);
+        let is_write_only = open_flags & OFlags::RWMODE == OFlags::WRONLY && !open_flags.contains(OFlags::APPEND);
         let access =
             if self.may_stream_writes && is_write_only { OpenMode::CreateWriteOnly } else { open_mode(options) };
         let stream_flags = self.stream_flags;
@@ -516,8 +517,8 @@ impl Filesystem for FuseFilesystem {
         let len = bytes.len();
         // The kernel writes mapped pages back through any handle, so such a write is not direct even if its handle is.
         let is_direct = handle.0 & DIRECT_HANDLE != 0 && !options.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // The kernel follows a synchronous write with an fsync only if it went through the page cache. `O_SYNC`
-        // includes `O_DSYNC`, and `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.
+        // A synchronous direct write must be synced here, because the kernel sends an fsync only after a write through
+        // the page cache. The bits of `O_SYNC` cover `O_DSYNC`, `RWF_SYNC` and `RWF_DSYNC` too.
         let must_sync = is_direct && OFlags::from_bits_retain(flags.0 as _).intersects(OFlags::SYNC);
 
         // The fast path fetches no tree nodes and does not wait. Only a write that must wait needs a copy of its bytes.
@@ -528,6 +529,7 @@ impl Filesystem for FuseFilesystem {
             return reply.written(len as u32);
         }
 
+        // The slow path is like `answer!`, but has to clean up the page cache after a failure.
         let bytes = bytes.to_vec();
         let volume = volume.clone();
         let work = async move {
@@ -561,6 +563,7 @@ impl Filesystem for FuseFilesystem {
         use fuser::FallocateFlags;
         use potluck_engine::volume::view::Allocation;
 
+        // These are the only supported flags.
         let zeroing = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE;
         let keeping = FallocateFlags::FALLOC_FL_KEEP_SIZE;
         if !(zeroing | keeping).contains(mode) {

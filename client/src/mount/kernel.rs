@@ -112,6 +112,7 @@ impl Mountpoint {
             absolute_path.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;
         // A trailing slash would make the kernel access a dead mount.
         let absolute_path: PathBuf = absolute_path.components().collect();
+        // A missing folder or a dead mount cannot be resolved itself, but its parent can.
         let by_parent = || Some(absolute_path.parent()?.canonicalize().ok()?.join(absolute_path.file_name()?));
         let path = absolute_path.canonicalize().ok().or_else(by_parent).unwrap_or(absolute_path);
         Ok(Self { given_path: named.into(), path })
@@ -139,7 +140,7 @@ impl Mountpoint {
     /// exits.
     pub(crate) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
         let cannot_unmount = |why: String| MountError::CannotUnmount(self.given_path.clone(), why);
-        // `fusermount3` may be confined to certain folders, and root does not need it.
+        // Root tries the system call first, because `fusermount3` may be confined to certain folders.
         #[cfg(target_os = "linux")]
         if crate::os::is_root() {
             use rustix::mount::{UnmountFlags, unmount};
@@ -148,7 +149,7 @@ impl Mountpoint {
             let result =
                 timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
             match result.map_err(|_| cannot_unmount("the system does not answer".into()))?? {
-                // In a container, root may lack a permission that `fusermount3` has.
+                // Fall back to `fusermount3`. In a container, it may have a permission that root lacks.
                 Err(Errno::PERM) => {}
                 Err(Errno::BUSY) => return Err(cannot_unmount(IN_USE.into())),
                 result => return result.map_err(|error| cannot_unmount(error.to_string())),
@@ -261,8 +262,9 @@ impl KernelMount {
     /// Returns the mount's current path, or `None` once it is unmounted.
     pub(super) fn path(&self) -> Option<PathBuf> {
         let mount = mount_table::all().into_iter().find(|mount| mount.identity == self.identity)?;
-        // The kernel reuses the ID of an ended mount.
-        (*self.end.borrow() != Some(Ok(()))).then_some(mount.path)
+        // The kernel reuses identities. So after a clean unmount, the entry that was found is another mount's.
+        let was_unmounted = *self.end.borrow() == Some(Ok(()));
+        if was_unmounted { None } else { Some(mount.path) }
     }
 
     /// Whether programs may still have files open in a mount that has ended. A forced unmount that fails because of

@@ -75,11 +75,11 @@ pub(crate) async fn upload_to_successor(
         notify(MountEvent::CacheUnavailable(error.to_string()));
     }
     let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
-    let migration = Takeover::open(old_session, staging).await?;
-    for event in migration.commit(new, scope).await? {
+    let takeover = Takeover::open(old_session, staging).await?;
+    for event in takeover.commit(new, scope).await? {
         notify(MountEvent::Event(event));
     }
-    staging_folder.discard(migration.into_staging()?).await
+    staging_folder.discard(takeover.into_staging()?).await
 }
 
 /// Uploads every staging folder that no process holds, and removes the empty ones. Retries until all are done.

@@ -3,11 +3,15 @@
 //! The kernel copies a write into its cache before it sends the request, and newer kernels keep those pages after an
 //! error. Later reads would return data that was never stored, so the pages are invalidated before the error is sent.
 //!
-//! Invalidation locks each page, but the kernel may hold a page's lock until the write is answered: for a last page
-//! that is only partly written and was not cached, or for a mapped page under writeback. Waiting for the invalidation
-//! before replying would then deadlock, and the request does not say whether that is the case. So the invalidation runs
-//! on its own thread, and the reply is sent once that thread has finished or is blocked. This is safe: pages are
-//! invalidated in order, so all pages before the locked one are gone by then, and a locked partial page cannot be read.
+//! Simply waiting for the invalidation could deadlock. It needs each page's lock, and in two cases the kernel holds
+//! such a lock until the write is answered:
+//!
+//! - the write's last page is only partly written, and was not cached;
+//! - a mapped page is being written back.
+//!
+//! The request does not say whether either applies. So the invalidation runs on its own thread, and the error is sent
+//! once that thread has finished or is blocked. Replying while it is blocked is safe: pages are invalidated in order,
+//! so all pages before the locked one are gone by then, and a locked partial page cannot be read.
 
 use std::ops::Range;
 use std::path::Path;
@@ -59,29 +63,32 @@ impl PageCache {
 /// invalidation, and polls that thread's state in `/proc`. The polling blocks too, so `discard` calls this on yet
 /// another thread. Fails after `INVALIDATION_TIMEOUT`.
 fn invalidate(notifier: Notifier, ino: INodeNo, range: Range<u64>) -> io::Result<()> {
-    let (send_task, task) = mpsc::sync_channel(1);
-    let (send_result, result) = mpsc::sync_channel(1);
+    // The thread first sends its own path within `/proc`, and later the result.
+    let (path_sender, path_receiver) = mpsc::sync_channel(1);
+    let (result_sender, result_receiver) = mpsc::sync_channel(1);
     thread::Builder::new().name("invalidate".into()).spawn(move || {
-        let _ = send_task.send(fs::read_link("/proc/thread-self"));
+        let _ = path_sender.send(fs::read_link("/proc/thread-self"));
         let len = range.end - range.start;
-        let _ = send_result.send(notifier.inval_inode(ino, range.start.cast_signed(), len.cast_signed()));
+        let _ = result_sender.send(notifier.inval_inode(ino, range.start.cast_signed(), len.cast_signed()));
     })?;
-    let task = task.recv().map_err(io::Error::other)??;
-    let stat = Path::new("/proc").join(task).join("stat");
+    let thread_path = path_receiver.recv().map_err(io::Error::other)??;
+    let stat_path = Path::new("/proc").join(thread_path).join("stat");
     let began = Instant::now();
     let mut blocked_checks = 0;
     while blocked_checks < BLOCKED_CHECKS {
-        match result.recv_timeout(POLL_INTERVAL) {
+        match result_receiver.recv_timeout(POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) if began.elapsed() < INVALIDATION_TIMEOUT => {}
+            // The invalidation has ended, or has timed out.
             ended => return ended.map_err(io::Error::other)?,
         }
-        let is_blocked = fs::read_to_string(&stat).is_ok_and(|stat| is_uninterruptible(&stat));
+        let is_blocked = fs::read_to_string(&stat_path).is_ok_and(|stat| is_uninterruptible(&stat));
         blocked_checks = if is_blocked { blocked_checks + 1 } else { 0 };
     }
     Ok(())
 }
 
-/// Whether a thread's `stat` file shows the state `D`. The state follows the name, which is in parentheses.
+/// Whether a thread's `stat` file shows the state `D`, as it does while the thread waits for a page's lock. The state
+/// follows the name, which is in parentheses.
 fn is_uninterruptible(stat: &str) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('D'))
 }

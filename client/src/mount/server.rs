@@ -2,10 +2,12 @@
 //! the *volume*, the file system that shows and uploads them. It serves the folder's Unix socket (see `control`),
 //! through which *callers*, commands such as `potluck umount`, send requests.
 //!
-//! A writable mount has one server for its whole life. So does a command that uploads the changes which a mount has
-//! left. A server that only uploads *yields* when a new mount asks for its staging folder: it stops and releases the
-//! lock, and the new mount continues the upload. It grants that request by closing the connection without a reply. Any
-//! reply means that it keeps the lock.
+//! The owner calls `start`, `set_mounted`, `run_final_upload` after the unmount, and `finish`. A command that only
+//! uploads the changes which a mount has left behind skips `set_mounted`.
+//!
+//! A server without a mount *yields* when a new mount asks for its staging folder: it stops and releases the lock, and
+//! the new mount continues the upload. The server grants that request by closing the connection without a final reply.
+//! A final reply means that it keeps the lock.
 
 use std::io;
 use std::pin::pin;
@@ -166,6 +168,7 @@ impl StagingServer {
             Err(match upload_result {
                 Err(MountError::Superseded) => MountError::Superseded,
                 Err(error) => self.shared.not_uploaded_error(error),
+                // More changes were staged after the upload had ended.
                 Ok(()) => self.shared.not_uploaded_error(MountError::Terminated),
             })
         };
@@ -259,6 +262,7 @@ impl ServerState {
             finished.notify_one();
             result
         };
+        // Send a report at each interval, and a last one when the work has finished.
         let reports = async {
             while timeout(REPORT_INTERVAL, finished.notified()).await.is_err() {
                 connection.send(&self.report()).await?;
@@ -341,6 +345,7 @@ impl ServerState {
         if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
             return CallResult::YieldRefused;
         }
+        // Stop the final upload, and wait until the remaining changes are synced.
         self.yield_requested.notify_one();
         self.finished_result().await;
         CallResult::HolderChanged

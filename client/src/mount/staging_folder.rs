@@ -152,11 +152,13 @@ impl StagingFolder {
             if let Some(report) = self.request_if_held(request, &mut on_report).await? {
                 return Ok(RequestOutcome::Answered(report));
             }
+            // Nobody has answered, so try the lock. It is busy while its holder is starting or exiting.
             let staging_folder = self.clone();
             match run_on_new_thread(move || staging_folder.open()).await? {
                 Err(MountError::Staging(StagingError::Busy(_))) => sleep(LOCK_POLL_INTERVAL).await,
                 opened => return opened.map(|staging| RequestOutcome::Locked(Box::new(staging))),
             }
+            // The timeout counts from the first time that the lock was busy.
             if Instant::now() > *deadline.get_or_insert(Instant::now() + STARTUP_TIMEOUT) {
                 return Err(MountError::Unresponsive(self.mountpoint.clone()));
             }
@@ -202,8 +204,8 @@ impl StagingFolder {
     /// Takes the lock for a new mount, and writes the folder's label.
     pub(super) async fn lock_for_mount(&self, vault: VaultId) -> Result<Staging, MountError> {
         let staging = self.lock().await?;
-        // Only write the label if necessary, so that a full disk does not prevent mounting. Changes to another vault
-        // keep their label, so that the mount then refuses them.
+        // A correct label is not rewritten, so that a full disk does not prevent mounting. Another vault's label is
+        // replaced only if the folder has no changes. Otherwise it stays, and makes the mount refuse those changes.
         let needs_label = match read_label(&self.path) {
             Some(label) => label.vault != vault && staging.pending_changes().changes == 0,
             None => true,
@@ -242,6 +244,7 @@ impl StagingFolder {
     pub(crate) async fn discard(&self, _held: Staging) -> Result<(), MountError> {
         let parent = self.path.with_file_name("");
         let parent_lock = File::open(parent).map_err(MountError::at(&self.path))?;
+        // Lock the parent exclusively, which waits for other processes that are opening a staging folder.
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while let Err(error) = parent_lock.try_lock() {
             if !matches!(error, fs::TryLockError::WouldBlock) || Instant::now() > deadline {

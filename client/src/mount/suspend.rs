@@ -52,9 +52,13 @@ impl SuspendWatch {
     pub(super) fn must_end(&self, waited: Duration) -> bool {
         let is_long = waited >= LONG_WAIT;
         let mut state = self.0.state.lock();
-        if state.last_wait.is_none() {
+        let has_watcher = state.last_wait.is_some();
+        if !has_watcher {
+            if !is_long {
+                return false;
+            }
             let watch = self.clone();
-            if !is_long || thread::Builder::new().name("suspend".into()).spawn(move || watch.run()).is_err() {
+            if thread::Builder::new().name("suspend".into()).spawn(move || watch.run()).is_err() {
                 return false;
             }
         }
@@ -71,6 +75,7 @@ impl SuspendWatch {
         let mut logind = Logind::connect().inspect_err(|error| tracing::debug!(%error, "no logind")).ok();
         let mut delay_lock = None;
         loop {
+            // This is `None` if logind cannot be asked, and then no lock is taken.
             let is_preparing_for_sleep = logind.as_mut().and_then(|logind| logind.is_preparing_for_sleep().ok());
             let is_suspending = is_preparing_for_sleep == Some(true);
             let mut state = self.0.state.lock();
@@ -82,6 +87,7 @@ impl SuspendWatch {
             state.is_suspending = is_suspending;
             drop(state);
             if is_suspending && quiet_time >= QUIET_PERIOD {
+                // All waiting calls have ended, so let the suspend proceed.
                 delay_lock = None;
             } else if is_preparing_for_sleep == Some(false) {
                 delay_lock.get_or_insert_with(SleepDelay::take);

@@ -37,10 +37,9 @@ impl OpenWriters {
         let mut files = self.0.lock();
         let Some(writers) = files.get_mut(&ino) else { return };
         let was_writer = writers.opened.remove(&handle).is_some();
-        if was_writer
-            && writers.opened.values().all(|opened| *opened > request)
-            && writers.last_truncation < Some(request)
-        {
+        let others_opened_later = writers.opened.values().all(|opened| *opened > request);
+        let is_truncated_later = writers.last_truncation.is_some_and(|truncation| truncation >= request);
+        if was_writer && others_opened_later && !is_truncated_later {
             finish();
         }
         if writers.opened.is_empty() {

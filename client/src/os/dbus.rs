@@ -101,21 +101,22 @@ impl BusConnection {
         self.serial += 1;
         let sent = self.socket.write_all(&encode_call(self.serial, object, method, arguments));
         // Close the connection after an error, so that a late reply cannot be taken for the next call's.
-        let answer = sent.and_then(|()| self.answer()).inspect_err(|_| _ = self.socket.shutdown(Shutdown::Both))?;
-        answer.ok_or_else(|| io::Error::other(format!("{} has refused {method}", object.service)))
+        let reply = sent.and_then(|()| self.read_reply()).inspect_err(|_| _ = self.socket.shutdown(Shutdown::Both))?;
+        reply.ok_or_else(|| io::Error::other(format!("{} has refused {method}", object.service)))
     }
 
-    /// Reads the next reply, skipping signals. Returns `None` for an error reply.
-    fn answer(&mut self) -> io::Result<Option<Vec<u8>>> {
+    /// Reads the next reply, skipping signals. Returns its body, or `None` for an error reply.
+    fn read_reply(&mut self) -> io::Result<Option<Vec<u8>>> {
         let asked = Instant::now();
         while asked.elapsed() < REPLY_TIMEOUT {
             // The fixed header: byte order, kind, flags and version; the body's length; the serial; the fields' length.
             let mut start = [[0; 4]; 4];
             self.socket.read_exact(start.as_flattened_mut())?;
             let [[order, kind, ..], body_len, _, fields_len] = start;
-            let number = if order == LITTLE_ENDIAN { u32::from_le_bytes } else { u32::from_be_bytes };
-            let body_at = u64::from(number(fields_len)).next_multiple_of(8);
-            let len = body_at + u64::from(number(body_len));
+            let decode = if order == LITTLE_ENDIAN { u32::from_le_bytes } else { u32::from_be_bytes };
+            // The header's fields follow, padded to a multiple of 8 bytes, and then the body.
+            let body_at = u64::from(decode(fields_len)).next_multiple_of(8);
+            let len = body_at + u64::from(decode(body_len));
             if len > MESSAGE_LIMIT {
                 return Err(ErrorKind::InvalidData.into());
             }
@@ -137,6 +138,7 @@ pub(crate) fn runtime_folder() -> PathBuf {
 /// Connects to the address in this environment `variable`, or else to the `default` socket.
 fn open_socket(variable: &str, default: &Path) -> io::Result<UnixStream> {
     let Ok(addresses) = std::env::var(variable) else { return UnixStream::connect(default) };
+    // The variable lists addresses such as `unix:path=/run/bus,guid=…`, separated by `;`.
     let mut keys = addresses.split(';').filter_map(|it| it.strip_prefix("unix:")).flat_map(|keys| keys.split(','));
     let socket = keys.find_map(|key| match key.split_once('=')? {
         ("path", path) => UnixStream::connect(OsStr::from_bytes(&unescaped(path)?)).ok(),
@@ -163,6 +165,7 @@ fn unescaped(value: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
+/// Encodes a method call: the fixed header, the header's fields, and the arguments as the body.
 fn encode_call(serial: u32, object: &BusObject, method: &'static str, arguments: &[Argument]) -> Vec<u8> {
     let mut body = Vec::new();
     for argument in arguments {

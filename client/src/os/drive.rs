@@ -34,6 +34,7 @@ pub(crate) enum Drive {
 }
 
 impl Drive {
+    /// Interprets the place that the user has named, if any. The error is a message for the user.
     pub(crate) fn at(place: Option<&Path>) -> Result<Self, &'static str> {
         match place {
             _ if cfg!(windows) => Self::letter(&place.unwrap_or(Path::new("P:")).to_string_lossy()),

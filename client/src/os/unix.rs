@@ -77,9 +77,9 @@ pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let SocketAddr::V4(caller) = caller else { return false };
     // Those tables print an endpoint as hexadecimal `ADDRESS:PORT`, and the state ESTABLISHED as `01`.
-    let end = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
-    let from = end(caller.ip().octets(), caller.port());
-    let to = end([127, 0, 0, 1], port);
+    let endpoint = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
+    let from = endpoint(caller.ip().octets(), caller.port());
+    let to = endpoint([127, 0, 0, 1], port);
     let user = user_id().to_string();
     let is_own_socket = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
         [_, local, remote, "01", _, _, _, uid, ..] => {
@@ -96,6 +96,7 @@ pub(crate) fn may_write(path: &Path) -> bool {
 
 /// Returns a warning if macOS hides the user's own files from this process.
 pub(crate) fn lacks_disk_access() -> Option<String> {
+    // macOS lets a process open this file only if it has Full Disk Access.
     let guarded = std::env::home_dir().filter(|_| IS_MACOS)?.join("Library/Application Support/com.apple.TCC/TCC.db");
     File::open(guarded).err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied)?;
     Some(
@@ -138,15 +139,18 @@ pub(crate) fn has_command_line(pid: u32, words: &str) -> bool {
 
 /// A low-priority process with all its descendants. They are killed when this is dropped, or this process dies.
 pub(crate) struct Group {
-    /// The process that runs the program. On Unix it is the watchdog that leads the process group.
+    /// The process that runs the program. Despite this name, the process group has the id of `watchdog`.
     pub(crate) leader: Child,
-    /// A shell that kills the group once its standard input is closed. That works even if the leader hangs.
+    /// A shell that kills the group once its standard input is closed, which also happens if this process dies. That
+    /// works even if the program hangs.
     watchdog: Child,
 }
 
 impl Group {
     /// Starts `program` in a new process group, which the watchdog leads. `configure` adds arguments and pipes.
     pub(crate) fn start(program: &Path, configure: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
+        // The script waits for the end of its input, sends its group SIGTERM (which it ignores itself), and SIGKILL ten
+        // seconds later.
         let mut watchdog =
             tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 10; kill -9 0"));
         let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
@@ -161,7 +165,8 @@ impl Group {
         Ok(Self { leader, watchdog })
     }
 
-    /// Lets the leader's background processes live on, such as a server that a user's command has restarted.
+    /// Ends the watchdog, so that the program's background processes live on, such as a server that a user's command
+    /// has restarted.
     pub(crate) fn release(&mut self) {
         // This fails only if the watchdog has already exited.
         let _ = self.watchdog.start_kill();

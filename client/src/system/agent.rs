@@ -4,7 +4,7 @@
 //!
 //! A *home* is the folder that holds a user's vaults, and has one agent. *Retention* deletes old backups; the setting
 //! `thin` switches it on. The agent re-executes itself after an upgrade and to free memory, so for a moment it may be
-//! neither running nor absent. `step` adds to an error what has failed.
+//! neither running nor absent. `map_err(step("…"))` adds to an error the text of what has failed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -77,6 +77,7 @@ pub(crate) fn move_to_vault(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -
     if !new.nightly_profile().exists() {
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
+        // Scheduled backups use a device key that needs no passphrase, and each vault has its own.
         let nightly_device = unattended_key_folder(new)?;
         profile.use_device(&nightly_device).and_then(|()| profile.save()).map_err(step(FAILED))?;
         save_settings(new, &settings, now_ms)?;
@@ -176,10 +177,11 @@ impl LocalAgent {
             }
             self.folder.is_absent().then_some(())
         });
-        if stopped.is_none() {
-            stop_request.map_err(step("cannot stop the agent"))?;
+        if stopped.is_some() {
+            return Ok(());
         }
-        stopped.ok_or(SystemError::Process("the agent does not stop".into()))
+        stop_request.map_err(step("cannot stop the agent"))?;
+        Err(SystemError::Process("the agent does not stop".into()))
     }
 
     /// Disables the agent's backups and gateways for `vaults`, and uninstalls the agent if no other vault needs it.
@@ -210,10 +212,7 @@ impl LocalAgent {
         self.autostart.remove()?;
         // Leave the agent running for the web UI; it exits by itself once the UI is closed. Also leave it in a
         // container, which would stop with the agent, and take this command with it.
-        if std::env::var_os(crate::child::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {
-            Ok(())
-        } else {
-            self.stop()
-        }
+        let is_run_by_web_ui = std::env::var_os(crate::child::WEB_UI_VARIABLE).is_some();
+        if is_run_by_web_ui || super::container::is_for_agent() { Ok(()) } else { self.stop() }
     }
 }

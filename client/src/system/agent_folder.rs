@@ -1,7 +1,7 @@
 //! The private files through which commands and the running agent communicate: locks, requests and login codes.
 //!
-//! LOCAL-STATE.md, "The agent", has the layout. The *home* is the folder that holds a user's vaults. A *renewal* is the
-//! agent re-executing itself, during which it briefly does not hold its lock.
+//! LOCAL-STATE.md, "The agent", has the layout. The *home* is the folder that holds a user's vaults. While the agent
+//! re-executes itself, it briefly does not hold its lock, and a marker file shows that it will return.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -21,13 +21,13 @@ pub(crate) const LOG: &str = "log";
 const LOCK: &str = "lock";
 const PAUSE: &str = "pause";
 const CODE: &str = "code";
-const RENEWING: &str = "renewing";
+const REEXEC_MARKER: &str = "renewing";
 
 /// How long a login code for the web UI is valid, in milliseconds.
 const CODE_LIFETIME_MS: u64 = 300_000;
 
-/// How long a renewal may take, in milliseconds.
-const RENEWAL_TIMEOUT_MS: u64 = 15_000;
+/// How long a re-execution may take, in milliseconds.
+const REEXEC_TIMEOUT_MS: u64 = 15_000;
 
 /// How long to wait for a vault's work lock. A small backup, such as the one after an erase, finishes within this time.
 const WORK_LOCK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -112,10 +112,10 @@ impl AgentFolder {
         Ok(None)
     }
 
-    /// Returns whether the open lock file `claim` is no longer at its path, as when the home was deleted, or an
+    /// Returns whether the open lock file `lock_file` is no longer at its path, as when the home was deleted, or an
     /// encrypted home folder was unmounted at logout.
-    pub(crate) fn is_lock_file_gone(&self, claim: &File) -> bool {
-        !crate::os::is_same_file(claim, &self.path(LOCK))
+    pub(crate) fn is_lock_file_gone(&self, lock_file: &File) -> bool {
+        !crate::os::is_same_file(lock_file, &self.path(LOCK))
     }
 
     /// Returns the running agent, or `None` if no process holds the lock.
@@ -126,21 +126,21 @@ impl AgentFolder {
 
     /// Records that the agent is about to release its lock, and will take it again as a new process.
     pub(crate) fn begin_reexec(&self) -> io::Result<()> {
-        self.write(RENEWING, &now_ms())
+        self.write(REEXEC_MARKER, &now_ms())
     }
 
     /// Removes the marker that `begin_reexec` has written.
     pub(crate) fn end_reexec(&self) {
         // If the removal fails, the marker expires by itself.
-        let _ = fs::remove_file(self.path(RENEWING));
+        let _ = fs::remove_file(self.path(REEXEC_MARKER));
     }
 
-    /// Returns whether no agent is running, and none is about to return from a renewal.
+    /// Returns whether no agent is running, and none is about to return from a re-execution.
     pub(crate) fn is_absent(&self) -> bool {
-        let is_renewing =
-            || self.read::<u64>(RENEWING).is_some_and(|since_ms| now_ms().abs_diff(since_ms) < RENEWAL_TIMEOUT_MS);
-        // Check the lock twice, because a renewal may begin or end between the checks.
-        self.running().is_none() && !is_renewing() && self.running().is_none()
+        let is_reexecuting =
+            || self.read::<u64>(REEXEC_MARKER).is_some_and(|since_ms| now_ms().abs_diff(since_ms) < REEXEC_TIMEOUT_MS);
+        // Check the lock twice, because a re-execution may begin or end between the checks.
+        self.running().is_none() && !is_reexecuting() && self.running().is_none()
     }
 
     /// Returns whether an agent was started here once, but is not running now.
@@ -158,22 +158,24 @@ impl AgentFolder {
         let until_ms = if time.is_zero() { 0 } else { now_ms().saturating_add(time.as_millis() as u64) };
         durable::make_folder(&self.0)?;
         durable::replace(&self.path(PAUSE), until_ms.to_string().as_bytes())?;
-        Ok((until_ms, super::node::pause(&self.0.with_file_name(""), until_ms, now_ms()).err()))
+        let home = self.0.with_file_name("");
+        let node_error = super::node::pause(&home, until_ms, now_ms()).err();
+        Ok((until_ms, node_error))
     }
 
     /// Takes the vault's work lock, which allows one backup at a time. Closing the file releases it.
     pub(crate) fn try_lock_work(&self, vault: &VaultFolder) -> io::Result<File> {
-        let turn = self.open_work_lock(vault)?;
-        turn.try_lock().map(|()| turn).map_err(io::Error::from)
+        let work_lock = self.open_work_lock(vault)?;
+        work_lock.try_lock().map(|()| work_lock).map_err(io::Error::from)
     }
 
     /// Like `try_lock_work`, but waits up to `WORK_LOCK_TIMEOUT` for the lock.
     pub(crate) async fn lock_work(&self, vault: &VaultFolder) -> io::Result<File> {
-        let turn = self.open_work_lock(vault)?;
+        let work_lock = self.open_work_lock(vault)?;
         let deadline = Instant::now() + WORK_LOCK_TIMEOUT;
         loop {
-            match turn.try_lock() {
-                Ok(()) => return Ok(turn),
+            match work_lock.try_lock() {
+                Ok(()) => return Ok(work_lock),
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                     tokio::time::sleep(WORK_LOCK_POLL_INTERVAL).await
                 }
@@ -203,8 +205,8 @@ impl AgentFolder {
         self.write(CODE, &(&code, vault.name(), now_ms())).map(|()| code)
     }
 
-    /// Returns whether an unused login code exists. The agent must not renew itself then, because the URL that the user
-    /// was given contains the current port.
+    /// Returns whether an unused login code exists. The agent must not re-execute itself then, because the URL that the
+    /// user was given contains the current port.
     pub(crate) fn has_unused_login_code(&self) -> bool {
         self.read::<(String, String, u64)>(CODE)
             .is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_LIFETIME_MS)

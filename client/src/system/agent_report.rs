@@ -41,7 +41,8 @@ impl AgentActivity {
 }
 
 /// Describes a recovery for `--json` and the web UI.
-pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }: &Recovery) -> Value {
+pub(crate) fn recovery_object(recovery: &Recovery) -> Value {
+    let Recovery { plan, tally, ended_ms, .. } = recovery;
     json!({
         "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total_bytes, "notes": plan.notes,
         "partial": plan.is_partial, "bytes": tally.bytes, "files": tally.files, "put_aside": tally.put_aside,
@@ -73,13 +74,13 @@ impl AgentReport {
         let Some(settings) = AgentSettings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let folder = AgentFolder::beside(vault);
         let journal = AgentJournal::read(vault);
-        let circumstances = RunConditions {
+        let conditions = RunConditions {
             is_recovering: Recovery::is_pending(vault),
             selection_changed_ms: SelectionLog::pending_change_ms(vault, &journal),
             ..RunConditions::default()
         };
         Ok(Some(Self {
-            next_ms: NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances).start_ms,
+            next_ms: NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, conditions).start_ms,
             // The agent's next run reports an unreadable recovery file.
             recovery: Recovery::read(vault).ok().flatten(),
             activity: folder.running().map(|_| folder.read(&AgentActivity::file(vault)).unwrap_or_default()),
@@ -98,25 +99,20 @@ impl AgentReport {
     /// Returns the start time, outcome and description of each finished run, newest first.
     pub(crate) fn history(&self) -> impl Iterator<Item = (u64, RunOutcome, Vec<&str>)> {
         // The journal already lists a run that is still in progress, so skip that one.
-        let ended = self
-            .journal
-            .runs
-            .iter()
-            .rev()
-            .filter(|run| !self.activity.as_ref().is_some_and(|it| it.working && run.begun_ms >= it.begun_ms));
-        ended.map(|run| {
-            (
-                run.begun_ms,
-                run.outcome,
-                [run.outcome.text()].into_iter().chain(run.details.iter().map(String::as_str)).collect(),
-            )
+        let running_since_ms =
+            self.activity.as_ref().filter(|activity| activity.working).map(|activity| activity.begun_ms);
+        let runs = self.journal.runs.iter().rev();
+        let finished_runs = runs.filter(move |run| running_since_ms.is_none_or(|since_ms| run.begun_ms < since_ms));
+        finished_runs.map(|run| {
+            let lines = [run.outcome.text()].into_iter().chain(run.details.iter().map(String::as_str)).collect();
+            (run.begun_ms, run.outcome, lines)
         })
     }
 
     /// Returns the distinct reasons why notifications could not be delivered.
     pub(crate) fn undelivered(&self) -> Vec<&str> {
-        let all = self.notifications.outbox.iter().filter_map(|letter| letter.failure.as_deref());
-        std::collections::BTreeSet::from_iter(all).into_iter().collect()
+        let failures = self.notifications.outbox.iter().filter_map(|notification| notification.failure.as_deref());
+        std::collections::BTreeSet::from_iter(failures).into_iter().collect()
     }
 
     /// Describes the current activity, to follow the words "The agent".
@@ -125,7 +121,7 @@ impl AgentReport {
             (None, _) => "does not run: 'potluck agent start' starts it".into(),
             (Some(AgentActivity { working: true, progress, .. }), _) => {
                 let bytes = progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
-                match self.recovery.as_ref().filter(|it| it.ended_ms.is_none()) {
+                match self.recovery.as_ref().filter(|recovery| recovery.ended_ms.is_none()) {
                     Some(Recovery { tally, plan, .. }) => {
                         let [done, total] = [bytes.unwrap_or(tally.bytes), plan.total_bytes].map(human::size);
                         format!("brings your files back: {done} of {total}")
@@ -146,6 +142,7 @@ impl AgentReport {
         let AgentActivity { working, progress, waits_for, .. } = self.activity.clone().unwrap_or_default();
         let runs =
             self.history().map(|(ms, outcome, text)| json!({ "begun_ms": ms, "outcome": outcome, "text": text }));
+        // A cause is a kind of problem about which the user is notified.
         let causes = self
             .notifications
             .causes()
@@ -164,8 +161,11 @@ impl AgentReport {
     pub(crate) fn metrics(&self, vault: &VaultFolder) -> String {
         let mut gauges = Gauges::new("potluck_agent_", label("vault", vault.name()));
         let Self { journal, notifications, .. } = self;
-        let hold =
-            self.paused_until_ms.map(|_| HoldReason::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));
+        let hold = if self.paused_until_ms.is_some() {
+            Some(HoldReason::Paused)
+        } else {
+            self.activity.as_ref().and_then(|activity| activity.waits_for)
+        };
         let state = match hold {
             _ if self.is_working() => "working".into(),
             Some(hold) => format!("{hold:?}").to_lowercase(),

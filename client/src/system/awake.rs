@@ -13,6 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A guard that keeps the computer awake until it is dropped, or the process exits.
 pub(crate) struct StayAwake {
+    /// Nothing is ever sent. Dropping it disconnects the channel, which ends the thread.
     _alive: SyncSender<()>,
 }
 

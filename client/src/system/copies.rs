@@ -72,6 +72,7 @@ pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
 /// Resolves the symlinks in `path`, so that each copy has one name. Its last components need not exist.
 pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(expanded(path.into()))?;
+    // Resolve the deepest ancestor that exists, and append the rest.
     let real =
         path.ancestors().find_map(|ancestor| Some(canonical(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));
     Ok(real.unwrap_or(path).components().collect())
@@ -156,6 +157,7 @@ fn describe_status(status: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, det
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
     };
+    // Only the most urgent remark is made. The user's word for a stripe is "block".
     let advice = match &status.failure {
         Some(why) if detail == Detail::WithCause => format!(". The last try failed: {why}"),
         Some(_) => ". The last try failed".into(),
@@ -192,8 +194,8 @@ pub(crate) fn status_json(vault: &VaultFolder, now_ms: u64) -> Value {
     let backup_ms = AgentJournal::read(vault).succeeded_ms;
     let object = |(path, status): (&PathBuf, &CopyStatus)| {
         json!({
-            "folder": path, "updated_ms": status.updated_ms, "failure": status.failure, "old": status.needs_reminder(now_ms),
-            "lost": status.lost_stripe_count,
+            "folder": path, "updated_ms": status.updated_ms, "failure": status.failure,
+            "old": status.needs_reminder(now_ms), "lost": status.lost_stripe_count,
             "text": describe_status(status, backup_ms, now_ms, Detail::WithCause),
             "plain": describe_status(status, backup_ms, now_ms, Detail::Plain),
         })

@@ -64,6 +64,7 @@ pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput,
     let mut cached = HELPER.lock();
     // Forget a helper that has exited.
     cached.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
+    // The helper is put back only if it answers.
     let (mut helper, mut replies) =
         cached.take().map_or_else(start_helper, Ok).map_err(SystemError::ElevationDenied)?;
     let mut ask = || {
@@ -73,9 +74,9 @@ pub(super) fn run_as_root(args: &[String], input: &str) -> Result<ProcessOutput,
         replies.read_line(&mut reply)?;
         Ok::<ProcessOutput, io::Error>(serde_json::from_str(&reply)?)
     };
-    let ended = ask().map_err(|_| SystemError::ElevationDenied(io::Error::other("the password was not given")))?;
+    let output = ask().map_err(|_| SystemError::ElevationDenied(io::Error::other("the password was not given")))?;
     *cached = Some((helper, replies));
-    Ok(ended)
+    Ok(output)
 }
 
 fn start_helper() -> io::Result<(Child, BufReader<ChildStdout>)> {
@@ -87,8 +88,8 @@ fn start_helper() -> io::Result<(Child, BufReader<ChildStdout>)> {
     Ok((helper, replies))
 }
 
-/// The helper's allow-list: only the service's subcommands, and no paths but its data directory and the roots of
-/// `disks`.
+/// The helper's allow-list. It admits only subcommands of `potluck service`. The only paths that they may name are the
+/// service's data directory and `disks`, the mount points of this computer's disks.
 fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
     let words = Vec::from_iter(args.iter().map(String::as_str));
     match words.strip_prefix(&[JSON_FLAG]).unwrap_or(&words) {
@@ -96,9 +97,8 @@ fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
             flags.iter().all(|flag| flag.strip_prefix("--disk=").is_some_and(|disk| disks.contains(&disk.into())))
         }
         ["service", "start" | "remove", ..] => true,
-        ["service", "call", "--data", data] if Path::new(data) == service_data() => {
-            serde_json::from_str(input).is_ok_and(|it: Request| it.folders().iter().all(|disk| disks.contains(disk)))
-        }
+        ["service", "call", "--data", data] if Path::new(data) == service_data() => serde_json::from_str(input)
+            .is_ok_and(|request: Request| request.folders().iter().all(|folder| disks.contains(folder))),
         _ => false,
     }
 }
@@ -117,6 +117,7 @@ pub(crate) async fn execute_request(
 
 /// Runs the root helper, which answers each line of `requests` with one line.
 pub(crate) fn run_root_helper(requests: impl Read + Send + 'static, mut replies: impl Write) -> io::Result<()> {
+    // Read on another thread, because only a channel can be awaited with a timeout.
     let (sender, lines) = std::sync::mpsc::sync_channel(0);
     std::thread::spawn(move || BufReader::new(requests).lines().try_for_each(|line| sender.send(line)));
     while let Ok(request) = lines.recv_timeout(IDLE_TIMEOUT) {
@@ -125,8 +126,8 @@ pub(crate) fn run_root_helper(requests: impl Read + Send + 'static, mut replies:
             return Err(io::Error::other("only the commands of the node's service run as root"));
         }
         // Run `/proc/self/exe`, because the user could replace the program's file, but not the running executable.
-        let ended = run(Command::new("/proc/self/exe").args(args).stderr(Stdio::piped()), &input)?;
-        writeln!(replies, "{}", serde_json::to_string(&ended)?)?;
+        let output = run(Command::new("/proc/self/exe").args(args).stderr(Stdio::piped()), &input)?;
+        writeln!(replies, "{}", serde_json::to_string(&output)?)?;
         replies.flush()?;
     }
     Ok(())

@@ -31,8 +31,8 @@ impl ScheduledJob {
     fn args(&self) -> impl Iterator<Item = String> {
         let program = self.program.display().to_string();
         let profile = self.profile.display().to_string();
-        let lasting = self.extra_options.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
-        [program, "run".into(), profile, "--retry".into(), RETRY_PERIOD.into()].into_iter().chain(lasting)
+        let extra_args = self.extra_options.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
+        [program, "run".into(), profile, "--retry".into(), RETRY_PERIOD.into()].into_iter().chain(extra_args)
     }
 
     /// Returns the command line for schedulers that cannot check the power supply themselves.
@@ -42,7 +42,8 @@ impl ScheduledJob {
 
     pub(crate) fn cron_line(&self) -> String {
         let line: Vec<String> = self.args_with_power_check().map(|word| for_cron(&word)).collect();
-        format!("{} {} * * * {} --quiet", self.at.1, self.at.0, line.join(" "))
+        let (hour, minute) = self.at;
+        format!("{} {} * * * {} --quiet", minute, hour, line.join(" "))
     }
 
     pub(crate) fn property_list(&self) -> Result<String, SystemError> {
@@ -64,22 +65,22 @@ impl ScheduledJob {
              [Install]\nWantedBy=timers.target\n"
         );
         let folder = units_folder()?;
-        let place = |kind| folder.join(format!("{}.{kind}", self.name));
-        Ok([(place("service"), service), (place("timer"), timer)])
+        let path = |kind| folder.join(format!("{}.{kind}", self.name));
+        Ok([(path("service"), service), (path("timer"), timer)])
     }
 
     /// Writes the units.
     pub(crate) fn install(&self) -> Result<(), SystemError> {
-        self.units()?.iter().try_for_each(|(place, unit)| write_unit(place, unit))
+        self.units()?.iter().try_for_each(|(path, unit)| write_unit(path, unit))
     }
 }
 
 /// Writes a unit, a desktop entry or a launchd job durably. systemd would treat an empty unit file as masked.
-pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), SystemError> {
+pub(super) fn write_unit(path: &Path, text: &str) -> Result<(), SystemError> {
     // Follow a symlink, because the user may keep such files elsewhere.
-    let file = canonical(place).ok().filter(|file| file.is_file()).unwrap_or_else(|| place.into());
+    let file = canonical(path).ok().filter(|file| file.is_file()).unwrap_or_else(|| path.into());
     let made = durable::make_plain_folder(&file.with_file_name(""));
-    made.and_then(|()| durable::replace_public(&file, text.as_bytes())).map_err(write_error(place))
+    made.and_then(|()| durable::replace_public(&file, text.as_bytes())).map_err(write_error(path))
 }
 
 /// Returns the folder that the environment `variable` names, or else the `usual` path below the user's home folder.
@@ -124,18 +125,21 @@ pub(crate) fn program() -> Result<PathBuf, SystemError> {
     called_path().map_err(step("cannot find the path of this program"))
 }
 
+/// Turns `argv[0]` into a path that leads to the running executable. Falls back to that executable's resolved path.
 fn called_path() -> std::io::Result<PathBuf> {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     let running = canonical(&std::env::current_exe()?)?;
     let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let places = match called.components().count() {
-        1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
-        _ => vec![called],
+    let is_bare_name = called.components().count() == 1;
+    let candidates = if is_bare_name {
+        std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect()
+    } else {
+        vec![called]
     };
     // Only the shell's `PWD` preserves the symlinks that led to the working directory.
-    let here = PathBuf::from(variable("PWD"));
-    let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
-    let found = places.find(|place| canonical(place).is_ok_and(|real| real == running));
+    let working_folder = PathBuf::from(variable("PWD"));
+    let mut candidates = candidates.into_iter().flat_map(|path| [working_folder.join(&path), path]);
+    let found = candidates.find(|path| canonical(path).is_ok_and(|real| real == running));
     found.map_or(Ok(running), std::path::absolute)
 }
 

@@ -9,8 +9,8 @@
 //! one they use depends on the computer:
 //!
 //! - One that has the recovery phrase creates a separate *nightly device* for them.
-//! - A *locked* one, from which the phrase was removed, *backs up itself* with its own key, if that has no passphrase.
-//! - So does one that was added with a *device code* from `potluck device add`, and never had the phrase.
+//! - One without the phrase uses its own key, if that has no passphrase (`VaultFolder::backs_up_itself`). It is either
+//!   *locked*, which means that the phrase was removed, or was added with a *device code* from `potluck device add`.
 
 mod node_setup;
 mod vault_setup;
@@ -155,11 +155,12 @@ impl<'a> LocalSetup<'a> {
         refuse_sudo()?;
         let node = LocalNode::choose(host, data, no_service)?;
         let waits_for_startup = false;
-        let facts = node.info_with_usage(waits_for_startup)?;
-        let stored_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
-        let node_before = facts.map(|facts| facts.info);
+        let description = node.info_with_usage(waits_for_startup)?;
+        let stored_bytes = description.as_ref().and_then(|description| description.held_bytes);
+        let node_before = description.map(|description| description.info);
         let vault = host.existing_or_new_vault()?;
-        // A node that was set up here, or whose data directory has vanished, must not be mistaken for no node at all.
+        // A member may have a vault without a node. That does not apply if a node was once set up here, even if its
+        // data directory has vanished.
         let may_lack_node = vault.is_set_up() && !node.has_known_data_dir && node.missing_folder().is_none();
         check_cluster(&admission, node_before.as_ref(), may_lack_node, &vault)?;
         let nightly = NightlyBackup::of(&vault)?;
@@ -204,6 +205,7 @@ impl<'a> LocalSetup<'a> {
 
     /// Returns what a join with these options needs the passphrase for.
     pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, SystemError> {
+        // Without folders the nightly backup ends, and its device is revoked.
         let revokes = self.nightly.revocations.has_pending() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
             Some(true) if self.must_open_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
@@ -249,13 +251,15 @@ impl<'a> LocalSetup<'a> {
 
     /// Returns whether the node will move all its shards to `new_disks`, and give up its other disks.
     pub(crate) fn moves_shards_to(&self, new_disks: NewDisks<'_>) -> bool {
-        // A founder who has postponed backups because the node shares a disk with the files adds one to get off it.
+        // A founder may have postponed backups because the only node is on the same disk as the files. A new disk is
+        // then meant to replace that disk, even without `moves_shards`.
         let leaves_shared_disk = self.node_before.is_some() && waits_for_first_friend(&self.vault);
         !new_disks.folders.is_empty() && (new_disks.moves_shards || leaves_shared_disk)
     }
 
     /// Returns the free bytes on the disks that the node will use once it has `new_disks`.
     pub(crate) fn free_space(&self, new_disks: NewDisks<'_>) -> Result<u64, SystemError> {
+        // Collect one folder for each disk, so that no disk's space is counted twice.
         let mut distinct_disks: Vec<PathBuf> = Vec::new();
         let mut kept_disks: &[PathBuf] = &[];
         if let Some(node_info) = &self.node_before
@@ -281,9 +285,9 @@ impl<'a> LocalSetup<'a> {
 
     /// Returns whether this join has to open the vault: to create it, to show its sheet, or to add a nightly device.
     fn must_open_vault(&self, folders: &[PathBuf]) -> bool {
-        !self.vault.is_set_up()
-            || (!self.sheet_shown_marker().exists() && !self.is_added_by_code())
-            || (self.lacks_nightly_device && !folders.is_empty())
+        let may_show_sheet = || !self.sheet_shown_marker().exists() && !self.is_added_by_code();
+        let adds_nightly_device = self.lacks_nightly_device && !folders.is_empty();
+        !self.vault.is_set_up() || may_show_sheet() || adds_nightly_device
     }
 
     /// Returns whether the vault was added to this computer with a device code: it backs up itself, but is not locked.
@@ -337,7 +341,7 @@ fn check_cluster(
         }
         None => match admission {
             Admission::Invited(token) => Some(token.cluster.to_string()),
-            // A new cluster cannot be that of an existing vault.
+            // The cluster will be new, so any existing vault fails the comparison below.
             Admission::Founding => None,
             // The key was checked against the vault's cluster.
             Admission::ByClusterKey(_) => return Ok(()),

@@ -48,12 +48,13 @@ fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) 
     let contains_selected_folder = |path: &PathBuf| folders.iter().any(|folder| folder.starts_with(path));
     let caches = crate::os::caches();
 
-    // Remove the exclusions of an earlier setup that would hide a selected folder.
+    // Remove the exclusions of an earlier setup that would hide a selected folder. The user's own exclusions stay.
     let is_from_setup = |path: &PathBuf| caches.contains(path) || secrets.contains(path);
     let mut saved_exclusions = profile.paths("exclude-path")?;
     saved_exclusions.retain(|path| !(is_from_setup(path) && contains_selected_folder(path)));
     profile.set_paths("exclude-path", &saved_exclusions)?;
 
+    // Exclude all secrets, and the caches without a selected folder.
     let caches_to_exclude = caches.iter().filter(|cache| secrets.contains(cache) || !contains_selected_folder(cache));
     let new_exclusions = Vec::from_iter(caches_to_exclude.chain(secrets).cloned());
     // This adds only the exclusions that lie inside one of `folders`.
@@ -196,8 +197,8 @@ impl NightlyBackup {
         Ok(profile.save()?)
     }
 
-    /// Returns whether the backup was set up before 0.3 without a timer, so that the user may have scheduled it by
-    /// hand.
+    /// Returns whether the backup has a key, but neither the agent nor the systemd timer of releases before 0.3 starts
+    /// it. The user may then have scheduled it by hand.
     pub(super) fn may_have_manual_schedule(&self) -> bool {
         (self.has_device() || self.uses_computer_key())
             && LegacyTimer::of(&self.vault).time().is_none()

@@ -150,15 +150,17 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the free bytes on `disks`, or on the disk of the data directory if `disks` is empty.
     pub(crate) fn free_space(&self, disks: &[PathBuf]) -> Result<u64, SystemError> {
-        let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
-        Ok(data_dirs::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
+        // The data directory of a new node does not exist yet.
+        let nearest_existing = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
+        Ok(data_dirs::space(nearest_existing, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
     /// Returns a command that runs this program. It goes through sudo if `as_root` is set, the platform uses sudo, and
     /// the user is not root already.
     fn command_for_this_program(as_root: bool) -> Result<Command, SystemError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
-        if !as_root || !service::USES_SUDO || is_root() {
+        let uses_sudo = as_root && service::USES_SUDO && !is_root();
+        if !uses_sudo {
             return Ok(Command::new(program));
         }
         let mut sudo = Command::new("sudo");
@@ -354,7 +356,8 @@ impl<'a> LocalNode<'a> {
     /// Stops the node permanently. With `erase`, also deletes its data.
     pub(crate) fn remove(&self, erase: bool) -> Result<(), SystemError> {
         let node_entry = self.home.join(NODE_ENTRY);
-        let is_linked = self.data == node_entry || read_folder_link(&node_entry).is_some_and(|data| data == self.data);
+        let belongs_to_this_home =
+            self.data == node_entry || read_folder_link(&node_entry).is_some_and(|data| data == self.data);
         if self.is_service() {
             self.run_service_command_as_root(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
@@ -363,7 +366,7 @@ impl<'a> LocalNode<'a> {
                 erase_node(&self.data)?;
             }
         }
-        if erase && is_linked {
+        if erase && belongs_to_this_home {
             for name in [NODE_ENTRY, LOG_FILE, PID_FILE] {
                 let _ = fs::remove_file(self.home.join(name));
             }

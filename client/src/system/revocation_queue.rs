@@ -45,7 +45,8 @@ impl RevocationQueue {
         if self.has_pending() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
     }
 
-    /// Revokes all queued devices. A failure only causes a warning, which names the command `after` for a retry.
+    /// Revokes all queued devices. A failure only causes a warning, which tells the user to repeat the
+    /// command that `after` names.
     pub(crate) async fn revoke(&self, host: HostContext<'_>, passphrase: &Passphrase, after: RevocationCause) {
         if !self.has_pending() {
             return;

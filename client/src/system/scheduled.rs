@@ -150,6 +150,7 @@ async fn find_inactive_timer(profile: &Path, environment: &Environment) -> Resul
     let mut command = job::systemctl();
     command.args(["is-active", &timer]).stdin(Stdio::null());
     let query = environment.executor.run(move || command.output());
+    // The three results are those of the timeout, of the executor and of the process.
     match tokio::time::timeout(SYSTEMD_TIMEOUT, query).await {
         Ok(Ok(Ok(output))) if output.status.success() => Ok(None),
         // If systemctl prints a state, the timer is inactive. Without a user manager, it prints nothing.

@@ -223,7 +223,7 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
         }
         ApiCall::RegisterCopy { folder, keep } => {
             let vault = vault.clone();
-            tokio::task::spawn_blocking(move || choose_copy(&vault, &folder, keep)).await??
+            tokio::task::spawn_blocking(move || register_or_forget_copy(&vault, &folder, keep)).await??
         }
         ApiCall::LargestEntries { folder } => {
             // The view opens at its top level, so read the list of snapshots again only there.
@@ -334,10 +334,10 @@ async fn issue_download_url(ui_session: &UiSession, ticket: FileTicket) -> anyho
 }
 
 /// Registers or forgets the copy in `folder`, and returns the status of all copies.
-fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Result<Value> {
+fn register_or_forget_copy(vault: &VaultFolder, folder: &Path, keep: bool) -> anyhow::Result<Value> {
     ensure!(expanded(folder.into()).is_absolute(), Message::plain("type the whole path of the folder"));
     let folder = copies::real_path(folder)?;
-    if keeps {
+    if keep {
         ensure!(settings(vault)?.enabled, Message::plain("choose folders under Settings first"));
         copies::open_and_register((vault, vault.settings()?.vault), &folder, now_ms())?;
     } else {
@@ -345,10 +345,10 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     }
     let mut copy_statuses = copies::status_json(vault, now_ms());
     // Tell the web UI if the chosen folder is on the same drive as the backed-up files, so that it can warn the user.
-    for chosen in
-        copy_statuses.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str())
-    {
-        chosen["beside_originals"] = copies::is_beside_originals(vault, &folder).into();
+    for copy in copy_statuses.as_array_mut().into_iter().flatten() {
+        if copy["folder"].as_str() == folder.to_str() {
+            copy["beside_originals"] = copies::is_beside_originals(vault, &folder).into();
+        }
     }
     Ok(copy_statuses)
 }
@@ -376,7 +376,8 @@ fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = public_addresses.get(&node).map(ToString::to_string);
         let name = table.names().name(&node).or(table.record(&node).map(|record| record.cert.zone()));
-        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegations().permission(&node).is_some() })
+        let may_invite = table.delegations().permission(&node).is_some();
+        json!({ "id": node.short(), "name": name, "address": address, "invites": may_invite })
     });
     let potluck_home = vault.path().with_file_name("");
     Ok(json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&potluck_home) }))
@@ -387,10 +388,9 @@ fn settings_json(UiSession { vault, .. }: &UiSession) -> anyhow::Result<Value> {
     let mut settings = settings(vault)?;
     let selection = BackupSelection::read(vault);
     settings.notify.smtp = mask_password(&settings.notify.smtp);
-    let why = selection.as_ref().err().map(explain::message_for_anyhow);
-    Ok(
-        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.can_prune_unattended()? }),
-    )
+    let selection_error = selection.as_ref().err().map(explain::message_for_anyhow);
+    let may_prune = vault.can_prune_unattended()?;
+    Ok(json!({ "settings": settings, "selection": selection.ok(), "why": selection_error, "may_thin": may_prune }))
 }
 
 /// Fails if desktop notifications are being switched on but do not work, since the user would rely on them.
@@ -414,7 +414,7 @@ fn save(
     selection: Option<BackupSelection>,
 ) -> anyhow::Result<()> {
     let old = settings(vault)?;
-    // A request must not be able to name a file that the agent writes to.
+    // `metrics` is a file that the agent writes to, which a request must not be able to name.
     new.metrics = old.metrics;
     new.enabled = old.enabled;
     // The browser only has the masked password. If it comes back unchanged, keep the real one.
@@ -443,14 +443,21 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
     let devices = devices.iter().map(|device| {
         let id = device.cert.device();
         let rights = device.cert.rights();
+        let is_on_this_computer = id == session.device() || Some(id) == nightly_device_id;
         json!({
-            "name": device.name, "revoked": device.revoked, "own": id == session.device() || Some(id) == nightly_device_id,
-            "writes": rights.contains(Rights::WRITE), "deletes": rights.contains(Rights::ALL), "since_ms": device.cert.issued_ms(),
+            "name": device.name,
+            "revoked": device.revoked,
+            "own": is_on_this_computer,
+            "writes": rights.contains(Rights::WRITE),
+            "deletes": rights.contains(Rights::ALL),
+            "since_ms": device.cert.issued_ms(),
         })
     });
-    Ok(
-        json!({ "devices": Value::from_iter(devices), "may_change": session.require_prune_right().is_ok(), "needs_words": !session.is_owner() }),
-    )
+    Ok(json!({
+        "devices": Value::from_iter(devices),
+        "may_change": session.require_prune_right().is_ok(),
+        "needs_words": !session.is_owner(),
+    }))
 }
 
 /// Adds or revokes the device `name` in a child process, so that the agent never derives a key from the recovery phrase

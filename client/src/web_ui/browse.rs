@@ -44,7 +44,8 @@ fn entry_json(source: &BrowseSource, key: &[u8], entry: &Entry) -> Value {
     json!({
         "source": source.id, "key": human::hex(key), "name": human::name(path::name(key)), "kind": kind,
         "in_doubt": Attributes::changed_while_read(entry).is_some(),
-        "folder": human::name(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
+        "folder": human::name(path::parent(key)), "size": entry.size,
+        "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
     })
 }
 
@@ -52,10 +53,16 @@ fn entry_json(source: &BrowseSource, key: &[u8], entry: &Entry) -> Value {
 fn source_json(session: &Session, source: &BrowseSource) -> Value {
     let snapshot = source.snapshot.as_ref().map(|listed| &listed.snapshot);
     json!({
-        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.may_restore_in_place(session),
-        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|origin| &origin.host),
+        "id": source.id,
+        "time_ms": source.time_ms,
+        "host": source.host(),
+        "has_places": source.may_restore_in_place(session),
+        "own": source.is_own(),
+        "history": source.history_index(),
+        "computer": source.origin.as_ref().map(|origin| &origin.host),
         "paths": snapshot.map(|snapshot| human::names(&snapshot.paths)),
-        "complete": snapshot.is_none_or(|snapshot| snapshot.complete), "bytes": snapshot.map(|snapshot| snapshot.size()),
+        "complete": snapshot.is_none_or(|snapshot| snapshot.complete),
+        "bytes": snapshot.map(|snapshot| snapshot.size()),
     })
 }
 
@@ -64,7 +71,8 @@ pub(super) fn sources(opened: &OpenVault) -> Value {
 }
 
 /// Lists one page of `requested_folder`, starting after the entry `after`. If the source lacks that folder, lists its
-/// top folder. The result's `trail` has the folders from the top down to the listed one.
+/// top folder, the deepest one with all its files. The result's `trail` has the folders from the top down to the
+/// listed one.
 pub(super) async fn list(
     source: &BrowseSource,
     requested_folder: Option<HexPath>,
@@ -80,6 +88,7 @@ pub(super) async fn list(
     if let Some(HexPath(after)) = &after {
         listing.resume_after(after);
     }
+    // Read one entry more than a page holds, to learn whether more follow.
     while entries.len() <= PAGE_SIZE
         && let Some(child) = listing.next().await?
     {
@@ -90,7 +99,8 @@ pub(super) async fn list(
         }
         entries.push(entry_json(source, &child.key, &entry));
     }
-    let has_more = entries.drain(PAGE_SIZE.min(entries.len())..).count() > 0;
+    let has_more = entries.len() > PAGE_SIZE;
+    entries.truncate(PAGE_SIZE);
     let ancestors = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));
     let mut trail = Vec::from_iter(ancestors.map(|key| entry_json(source, key, &Entry::dir())));
     trail.reverse();
@@ -133,7 +143,11 @@ async fn search_snapshots(
     mut on_hit: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<(), SessionError> {
     let mut was_stopped = false;
-    let on_current_hit = |hit: SearchHit<'_>| on_hit(hit).map_break(|()| was_stopped = true);
+    let on_current_hit = |hit: SearchHit<'_>| {
+        let flow = on_hit(hit);
+        was_stopped |= flow.is_break();
+        flow
+    };
     let read_error = browse::search(opened.sources(), query, on_current_hit).await?.last_error;
     if !was_stopped {
         let forgotten = opened.forgotten().await?;
@@ -159,10 +173,10 @@ async fn run_search(opened: &OpenVault, vault: &VaultFolder, query: &SearchQuery
         if !query.only_deleted {
             return search_snapshots(opened, query, |hit| hits.send(hit)).await;
         }
-        // First find the files deleted since the last backup, then those that only older backups have, unless they are
-        // on the disk again.
+        // First send the files that the last backup has, but the disk lacks.
         let folders = nightly_folders(vault);
         has_more_deleted = deleted::since_last_backup(opened, &folders, query, |hit| hits.send(hit)).await?;
+        // Then send those that only older backups have, unless they are on the disk again.
         let is_on_disk_again = deleted::restored_file_filter(opened, &folders);
         let send_if_missing =
             |hit: SearchHit<'_>| if is_on_disk_again(&hit) { ControlFlow::Continue(()) } else { hits.send(hit) };

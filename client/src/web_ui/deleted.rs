@@ -36,10 +36,7 @@ pub(super) async fn since_last_backup(
     let is_missing_on_disk = |hit: &SearchHit<'_>| {
         let Some(path) = local_path(hit) else { return false };
         // A file on an unavailable disk cannot be checked, and does not count as deleted.
-        !is_below_any(&path, &unavailable_paths)
-            && path
-                .symlink_metadata()
-                .is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+        !is_below_any(&path, &unavailable_paths) && is_missing(&path)
     };
     // `only_deleted` selects files that a later backup lacks. These are the latest backups, so search all their files,
     // and check the disk instead.
@@ -66,8 +63,8 @@ pub(super) fn restored_file_filter<'a>(
 ) -> impl Fn(&SearchHit<'_>) -> bool + 'a {
     let unavailable_paths = disks::unavailable_paths(opened.session.folder(), nightly_folders);
     move |hit| {
-        // Never hide a hit from a forgotten (unlisted) snapshot: an erased file may still be on the disk, and the user
-        // needs the hit to undo the erase.
+        // Never hide a hit from a forgotten snapshot, which is no longer listed. A file that was erased from the
+        // backups may still be on the disk, and the user needs the hit to undo that.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
         if !is_listed || !hit.source.is_own() {
             return false;
@@ -77,6 +74,11 @@ pub(super) fn restored_file_filter<'a>(
             && !is_below_any(&path, &unavailable_paths)
             && path.symlink_metadata().is_ok()
     }
+}
+
+/// Returns whether `path` certainly does not exist. Other errors, such as a lack of permission, do not count.
+fn is_missing(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 fn is_below_any(path: &Path, folders: &[PathBuf]) -> bool {
@@ -95,16 +97,18 @@ fn folders_of(source: &BrowseSource) -> Vec<PathBuf> {
 
 /// Picks the backups to compare with the disk from `sources`, which are ordered newest first.
 ///
-/// These are this computer's last backup, and the last backup of each other set of nightly folders. For example, after
-/// a manual backup of one folder, the nightly backup before it is picked too. Backups of other folders are skipped,
-/// because folders that are no longer backed up may have been deleted on purpose.
+/// This computer's last backup is always picked. An older one is picked if it covers only nightly folders, and is the
+/// newest with that set of folders. So after a manual backup of one folder, the nightly backup before it is picked too.
+/// Older backups of other folders are skipped, because those folders may have been deleted on purpose.
 fn newest_backups(session: &Session, sources: &[BrowseSource], nightly_folders: &[PathBuf]) -> Vec<BrowseSource> {
     let mut seen_folder_sets = BTreeSet::new();
     let mut newest = Vec::new();
     for source in sources.iter().filter(|source| source.is_own() && source.may_restore_in_place(session)) {
         let folders = folders_of(source);
         let is_nightly = folders.iter().all(|folder| nightly_folders.contains(folder));
-        if seen_folder_sets.insert(folders) && (newest.is_empty() || is_nightly) {
+        let is_newest_of_its_folders = seen_folder_sets.insert(folders);
+        let is_last_backup = newest.is_empty();
+        if is_newest_of_its_folders && (is_last_backup || is_nightly) {
             newest.push(source.clone());
         }
     }

@@ -57,7 +57,7 @@ fn disposition(download: bool, name: &[u8]) -> String {
 /// Parses a `Range` header. `None` means the whole file, and an empty range is unsatisfiable.
 fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
-        ("", last) => size.saturating_sub(last.parse().ok()?)..size,
+        ("", suffix_len) => size.saturating_sub(suffix_len.parse().ok()?)..size,
         (from, "") => from.parse().ok()?..size,
         (from, to) => from.parse().ok()?..to.parse::<u64>().ok()?.saturating_add(1).min(size),
     })
@@ -74,6 +74,7 @@ pub(super) async fn serve(
     for item in &ticket.items {
         found.push(opened.find(item).await?);
     }
+    // Anything but one regular file is sent as a zip archive.
     let (source, key, entry) = match &found[..] {
         [(source, key, entry)] if entry.kind == EntryKind::File => (source, key, entry),
         _ => return zip(ui_session, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
@@ -99,8 +100,8 @@ pub(super) async fn serve(
     // A paused video keeps its stream open, so only a download keeps the computer awake.
     let awake = is_download.then(StayAwake::begin);
     // The stream holds the session, which keeps it from expiring.
-    let file = (source.reader.open(entry.clone()).stream(part.clone()), ui_session, awake);
-    let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));
+    let file_and_guards = (source.reader.open(entry.clone()).stream(part.clone()), ui_session, awake);
+    let body = stream::unfold(file_and_guards, async |mut state| Some((state.0.next().await?, state)));
     Ok(response.header(header::CONTENT_LENGTH, part.end - part.start).body(Body::from_stream(body))?)
 }
 
@@ -128,9 +129,11 @@ fn zip(ui_session: Arc<UiSession>, parts: Vec<(Reader, Bytes)>) -> anyhow::Resul
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         let packed = dump::zip(parts, Box::new(ChannelWriter(sender.clone())), &Unobserved).await;
-        if !packed.is_ok_and(|packed| packed.lost_count == 0 && packed.unlisted.last_error.is_none()) {
+        let is_complete = packed.is_ok_and(|packed| packed.lost_count == 0 && packed.unlisted.last_error.is_none());
+        if !is_complete {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
+        // The task has held the session until now, to keep it from expiring.
         drop(ui_session);
     });
     let response = Response::builder()

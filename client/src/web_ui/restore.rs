@@ -31,28 +31,34 @@ pub(super) fn start(
     replace: bool,
     into: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    // The browser sends the path in its snapshot form.
+    // The browser sends the path as a snapshot would store it, which on Windows differs from the local path.
     let into = into.map(|folder| crate::operations::selection::to_local_path(&folder).unwrap_or(folder));
     ensure!(
         into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()),
         Message::plain("there is no such folder")
     );
-    let placing = into
-        .map_or(if replace { RestorePlacement::Replace } else { RestorePlacement::KeepBoth }, RestorePlacement::Into);
+    let placement = match into {
+        Some(folder) => RestorePlacement::Into(folder),
+        None if replace => RestorePlacement::Replace,
+        None => RestorePlacement::KeepBoth,
+    };
     let cancel = {
         let mut restore = ui_session.restore.lock();
-        ensure!(restore.as_ref().is_none_or(|it| it.ended), Message::plain("other files are still being put back"));
+        ensure!(
+            restore.as_ref().is_none_or(|progress| progress.ended),
+            Message::plain("other files are still being put back")
+        );
         restore.insert(RestoreProgress::default()).cancel.clone()
     };
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         tokio::select! {
-            () = cancel.notified() => update_progress(&ui_session, |it| it.cancelled = true),
-            done = Box::pin(restore_all(&ui_session, &items, &placing)) => if let Err(why) = done {
+            () = cancel.notified() => update_progress(&ui_session, |progress| progress.cancelled = true),
+            done = Box::pin(restore_all(&ui_session, &items, &placement)) => if let Err(why) = done {
                 record_failure(&ui_session, items.len() as u64, explain::message_for_anyhow(&why));
             }
         }
-        update_progress(&ui_session, |it| it.ended = true);
+        update_progress(&ui_session, |progress| progress.ended = true);
     });
     Ok(())
 }
@@ -93,10 +99,10 @@ fn update_progress(ui_session: &UiSession, change: impl FnOnce(&mut RestoreProgr
 
 /// Records that `count` files were not restored, with the reason.
 fn record_failure(ui_session: &UiSession, count: u64, why: Message) {
-    update_progress(ui_session, |it| {
-        it.left_out += count;
-        if it.problems.len() < MAX_LISTED {
-            it.problems.push(why);
+    update_progress(ui_session, |progress| {
+        progress.left_out += count;
+        if progress.problems.len() < MAX_LISTED {
+            progress.problems.push(why);
         }
     });
 }
@@ -113,7 +119,7 @@ async fn restore_all(
         // Items that cannot be found are reported in the second pass.
         if let Ok((source, key, entry)) = opened.find(item).await {
             let bytes = size_of(&source.reader, &key, &entry).await?;
-            update_progress(ui_session, |it| it.total += bytes);
+            update_progress(ui_session, |progress| progress.total += bytes);
             if *placement == RestorePlacement::Replace {
                 let task = SelectionRestore { session: &opened.session, home: &ui_session.home, source, placement };
                 // An item without a valid target adds nothing here, and is reported in the second pass too.
@@ -125,11 +131,8 @@ async fn restore_all(
     let displacer = Displacer::new(&opened.session, &ui_session.home, &targets);
     for item in items {
         if let Err(why) = restore_one(ui_session, &opened, item, placement, &displacer).await {
-            record_failure(
-                ui_session,
-                1,
-                file_error(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why),
-            );
+            let name = human::name(potluck_engine::vault::path::name(&item.key.0));
+            record_failure(ui_session, 1, file_error(&name, &why));
         }
     }
     Ok(())
@@ -149,40 +152,38 @@ async fn restore_one(
     if let Some(parent) = target.parent() {
         durable::make_plain_folder(parent)?;
     }
-    // Problems are recorded with a count of 0 here, because `stats` counts those files afterwards.
+    // This lists a problem without counting its files, because `stats` counts them afterwards.
+    let list_problem = |why: Message| record_failure(ui_session, 0, why);
     let reporter = |event: Event<'_>| match event {
-        Event::Advanced(bytes) => update_progress(ui_session, |it| it.bytes += bytes),
-        Event::LeftOut { path, reason, .. } => {
-            record_failure(ui_session, 0, file_error(&human::path(path), &reason.into()))
-        }
+        Event::Advanced(bytes) => update_progress(ui_session, |progress| progress.bytes += bytes),
+        Event::LeftOut { path, reason, .. } => list_problem(file_error(&human::path(path), &reason.into())),
         Event::Replaced { moved_to: Some(_), .. } | Event::Displaced { .. } => {
             let folders = displacer.displaced().folders;
-            update_progress(ui_session, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
+            update_progress(ui_session, |progress| {
+                progress.moved_to = folders.iter().map(|folder| human::path(folder)).collect()
+            });
         }
         // A restore never overwrites secret keys that are in use on this computer.
-        Event::Protected(why) => record_failure(ui_session, 0, Message::plain(why)),
-        Event::Unavailable { files, .. } => record_failure(
-            ui_session,
-            0,
-            Message::plain(format!("{}: on machines that are off", human::count(files, "file"))),
-        ),
-        Event::Unlisted(part) if part.last_error.is_some() => record_failure(
-            ui_session,
-            0,
-            Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))),
-        ),
+        Event::Protected(why) => list_problem(Message::plain(why)),
+        Event::Unavailable { files, .. } => {
+            list_problem(Message::plain(format!("{}: on machines that are off", human::count(files, "file"))))
+        }
+        Event::Unlisted(part) if part.last_error.is_some() => {
+            list_problem(Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))))
+        }
         _ => {}
     };
     let stats = task.run(key, entry, &target, displacer, &reporter).await.map_err(|error| {
-        update_progress(ui_session, |it| it.files += error.restored);
+        // Count the files that were restored before the error.
+        update_progress(ui_session, |progress| progress.files += error.restored);
         error.source
     })?;
-    update_progress(ui_session, |it| {
-        it.files += stats.files;
-        it.same += stats.already_in_place;
-        it.left_out += stats.left_out + stats.kept;
-        if it.places.len() < MAX_LISTED {
-            it.places.push(human::path(&target));
+    update_progress(ui_session, |progress| {
+        progress.files += stats.files;
+        progress.same += stats.already_in_place;
+        progress.left_out += stats.left_out + stats.kept;
+        if progress.places.len() < MAX_LISTED {
+            progress.places.push(human::path(&target));
         }
     });
     Ok(())

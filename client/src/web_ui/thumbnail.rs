@@ -42,18 +42,30 @@ pub(super) async fn of(ui_session: &UiSession, item: &SnapshotItem) -> anyhow::R
         head = file.read_at(0, 2 * CHUNK_FIRST).await?;
     }
     // For a JPEG (FF D8), try its embedded preview first, which saves fetching the whole file.
-    let mut thumbnail_bytes =
-        if head.starts_with(&[0xff, 0xd8]) { decode(ui_session, &head, true).await? } else { Vec::new() };
+    let mut thumbnail_bytes = if head.starts_with(&[0xff, 0xd8]) {
+        decode(ui_session, &head, ImagePart::ExifPreview).await?
+    } else {
+        Vec::new()
+    };
     if thumbnail_bytes.is_empty() && file.size() <= BYTES_LIMIT {
         let _permit = ui_session.decoders.acquire().await?;
-        thumbnail_bytes = decode(ui_session, &file.read_at(0, file.size() as usize).await?, false).await?;
+        let whole_file = file.read_at(0, file.size() as usize).await?;
+        thumbnail_bytes = decode(ui_session, &whole_file, ImagePart::MainImage).await?;
     }
     cache.write(&thumbnail_bytes).unwrap_or_else(|error| tracing::debug!(%error, "a thumbnail is not cached"));
     Ok(thumbnail_bytes)
 }
 
+/// The image within a file from which a thumbnail is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImagePart {
+    ExifPreview,
+    MainImage,
+}
+
 /// Runs `shrink` in a child process. Returns no bytes if the picture cannot be decoded.
-async fn decode(ui_session: &UiSession, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
+async fn decode(ui_session: &UiSession, picture: &[u8], part: ImagePart) -> anyhow::Result<Vec<u8>> {
+    let embedded = part == ImagePart::ExifPreview;
     let mut command = tokio::process::Command::new(agent::executable_path(&ui_session.program));
     command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
@@ -71,10 +83,11 @@ pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>>
     let mut thumbnail_bytes = Vec::new();
     from.take(BYTES_LIMIT).read_to_end(&mut bytes)?;
     let exif = exif::Reader::new().read_from_container(&mut Cursor::new(&bytes)).ok();
-    let number = |tag, part| exif.as_ref()?.get_field(tag, part)?.value.get_uint(0).map(|number| number as usize);
+    let exif_number = |tag, part| exif.as_ref()?.get_field(tag, part)?.value.get_uint(0).map(|number| number as usize);
     let preview = || {
-        let from = exif.as_ref()?.buf().get(number(Tag::JPEGInterchangeFormat, In::THUMBNAIL)?..)?;
-        from.get(..number(Tag::JPEGInterchangeFormatLength, In::THUMBNAIL)?)
+        let offset = exif_number(Tag::JPEGInterchangeFormat, In::THUMBNAIL)?;
+        let len = exif_number(Tag::JPEGInterchangeFormatLength, In::THUMBNAIL)?;
+        exif.as_ref()?.buf().get(offset..)?.get(..len)
     };
     let bytes = if embedded { preview().context("it has no preview")? } else { &bytes };
     let decoder = ImageReader::new(Cursor::new(bytes)).with_guessed_format()?.into_decoder()?;
@@ -87,7 +100,8 @@ pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>>
     if width.max(height) > MAX_SIDE {
         picture = picture.thumbnail(MAX_SIDE, MAX_SIDE);
     }
-    let orientation = number(Tag::Orientation, In::PRIMARY).and_then(|number| Orientation::from_exif(number as u8));
+    let orientation =
+        exif_number(Tag::Orientation, In::PRIMARY).and_then(|number| Orientation::from_exif(number as u8));
     picture.apply_orientation(orientation.unwrap_or(Orientation::NoTransforms));
     JpegEncoder::new_with_quality(&mut thumbnail_bytes, 80).encode_image(&picture.into_rgb8())?;
     Ok(thumbnail_bytes)

@@ -148,7 +148,8 @@ impl UiSession {
         };
         // If this computer was recovered from a lost one, map that one's paths to the local ones, so that its backups
         // appear in this computer's history. The status view reports an unreadable recovery file.
-        let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.locations.recovered_paths());
+        let recovered =
+            Recovery::read(&self.vault).ok().flatten().map(|recovery| recovery.plan.locations.recovered_paths());
         let sources = Box::pin(BrowseSources::read(&session, recovered.as_ref())).await?;
         Ok(opened.insert(Arc::new(OpenVault { session, sources, forgotten: OnceCell::new() })).clone())
     }

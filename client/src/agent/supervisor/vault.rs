@@ -4,7 +4,8 @@
 //! notifications), the update of *copies* (replicas of the vault on local disks), and the gateway. The first three are
 //! *jobs*, which end by themselves.
 //!
-//! A *hold* is a reason not to back up now, such as a pause, a low battery or a metered connection.
+//! A *hold* is a reason not to back up now, such as a pause, a low battery or a metered connection. The *journal* is
+//! the file that records each run of the backup. The schedule is computed from it, and `tick` acts on that.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -86,9 +87,9 @@ pub(super) struct VaultSupervisor {
     manual_run: Option<ManualRun>,
     /// The search for the copies' disks. It runs on another thread, one at a time, because a network share may hang.
     disk_search: Option<JoinHandle<bool>>,
-    disk_search_ms: u64,
+    last_disk_search_ms: u64,
     /// When the need to check for new members was last evaluated.
-    member_check_ms: u64,
+    last_member_check_ms: u64,
     /// The last readings of the connection and the battery, with their time.
     cached_conditions: Option<(Instant, RunConditions)>,
     published_activity: Option<AgentActivity>,
@@ -111,8 +112,8 @@ impl VaultSupervisor {
             hung_network_shares: HungShareDetector::default(),
             manual_run: None,
             disk_search: None,
-            disk_search_ms: 0,
-            member_check_ms: now_ms(),
+            last_disk_search_ms: 0,
+            last_member_check_ms: now_ms(),
             cached_conditions: None,
             published_activity: None,
             published_metrics: String::new(),
@@ -145,7 +146,9 @@ impl VaultSupervisor {
         let notifications = NotificationState::read(&self.vault);
         let now_ms = now_ms();
         let is_recovering = Recovery::is_pending(&self.vault);
-        // A run is also due early if the user has selected other folders, or new nodes can take parity that data lacks.
+
+        // Find out what is due. Besides the schedule, three things make a backup due: a pending recovery, a changed
+        // selection of folders, and new nodes on which data without redundancy can get parity.
         let conditions_without_holds = RunConditions {
             is_recovering,
             selection_changed_ms: SelectionLog::pending_change_ms(&self.vault, &journal),
@@ -157,7 +160,7 @@ impl VaultSupervisor {
         let is_backup_due = due_ms_ignoring_holds <= now_ms && self.backup.has_backoff_elapsed();
         let is_copy_due = self.poll_copy_due(now_ms);
 
-        // Check the connection and the battery only if there is work that they could hold back.
+        // Find any hold. The connection and the battery are checked only if there is work that they could hold back.
         let has_work = is_backup_due || is_copy_due || self.backup.is_running() || self.copy.is_running();
         let RunConditions { is_metered, is_battery_low, .. } =
             if has_work { self.read_conditions().await } else { RunConditions::default() };
@@ -165,6 +168,7 @@ impl VaultSupervisor {
         let hold = next_run(RunConditions { is_metered, is_battery_low, paused_until_ms, ..conditions_without_holds })
             .hold_reason;
 
+        // Stop the backup for a hold, or else start it if it is due or requested.
         self.accept_backup_request(folder, paused_until_ms);
         if let Some(timeout) = self.backup_stop_timeout(hold, paused_until_ms) {
             self.backup.stop(timeout);
@@ -172,7 +176,8 @@ impl VaultSupervisor {
             self.backup.start(program, &self.vault);
         }
 
-        // A backup needs the whole bandwidth, and writes its new data to the copies anyway. The update resumes later.
+        // The update of copies also gives way to a backup, which needs the whole bandwidth, and writes its new data to
+        // the copies anyway.
         if hold.is_some() || self.backup.is_running() || is_recovering {
             self.copy.stop(Duration::ZERO);
         } else if is_copy_due {
@@ -249,8 +254,8 @@ impl VaultSupervisor {
         now_ms: u64,
     ) -> bool {
         let mut is_due = notifications.is_check_due(journal, now_ms);
-        if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
-            self.member_check_ms = now_ms;
+        if now_ms.abs_diff(self.last_member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
+            self.last_member_check_ms = now_ms;
             let has_found_new_nodes = notifications.redundancy_possible_since_ms.is_some();
             is_due |= !has_found_new_nodes && lacks_redundancy(&self.vault);
         }
@@ -275,11 +280,11 @@ impl VaultSupervisor {
     /// Returns whether a search has just found the disk of a copy that is due. Starts the next search when it is time.
     fn poll_copy_due(&mut self, now_ms: u64) -> bool {
         let may_search = self.disk_search.is_none() && !self.copy.is_running() && self.copy.has_backoff_elapsed();
-        if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_INTERVAL_MS {
+        if may_search && now_ms.abs_diff(self.last_disk_search_ms) >= DISK_SEARCH_INTERVAL_MS {
             let vault = self.vault.clone();
             self.disk_search =
                 Some(tokio::task::spawn_blocking(move || !copies::due_copies(&vault, now_ms).is_empty()));
-            self.disk_search_ms = now_ms;
+            self.last_disk_search_ms = now_ms;
         }
         let finished_search = self.disk_search.take_if(|search| search.is_finished());
         matches!(finished_search.and_then(FutureExt::now_or_never), Some(Ok(true)))
@@ -309,7 +314,8 @@ impl VaultSupervisor {
             // A process that has exited by itself without a journal entry would probably do so again.
             return if was_stopped { NextStart::OnSchedule } else { NextStart::AfterBackoff };
         }
-        // The process's last progress report is JSON, with the name of the current step under "progress".
+        // Record that the last step has processed some data. The process's last progress report is JSON, with the name
+        // of that step under "progress".
         if let Some(report) = self.backup.progress()
             && report["bytes"].as_u64() > Some(0)
         {
@@ -330,7 +336,8 @@ impl VaultSupervisor {
             tracing::error!(%error, "a run cannot be noted");
             return NextStart::AfterBackoff;
         }
-        // A run that another process has interrupted would be due again immediately.
+        // A run that is `Postponed` although the agent has not stopped it was interrupted by another process. Without
+        // a backoff it would be due again immediately.
         let has_result = journal.runs.last().is_some_and(|run| run.outcome != RunOutcome::Postponed);
         if was_stopped || has_result { NextStart::OnSchedule } else { NextStart::AfterBackoff }
     }

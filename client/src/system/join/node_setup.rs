@@ -108,9 +108,10 @@ impl LocalSetup<'_> {
     fn warn_about_unreachable_members(&self, node_info: &NodeInfo) {
         // Both counts include this node.
         let Some((reachable_count, member_count)) = node_info.member_counts else { return };
+        let has_majority = 2 * reachable_count > member_count;
         if reachable_count == 1 && member_count > 1 {
             self.host.listener.report(SetupEvent::NodeIsolated { data: self.node.data() });
-        } else if !self.vault.is_set_up() && 2 * reachable_count <= member_count {
+        } else if !self.vault.is_set_up() && !has_majority {
             let labels = node_info.member_table().map(|table| table.names().labels()).unwrap_or_default();
             let offline_nodes =
                 labels.into_iter().filter(|(node, _)| node_info.absent_nodes.contains(&node.to_string()));
@@ -162,6 +163,7 @@ impl LocalSetup<'_> {
     pub(super) fn save_loopback_address(&self, node_info: &Option<NodeInfo>) -> Result<(), SystemError> {
         if let Some(NodeInfo { node, listen, .. }) = node_info
             && let Ok(node) = node.parse()
+            // A node that listens on all interfaces also listens on loopback.
             && listen.ip().is_unspecified()
             && self.vault.is_set_up()
         {

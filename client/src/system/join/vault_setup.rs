@@ -48,6 +48,7 @@ impl LocalSetup<'_> {
         // Let the vault's devices reach the local node directly.
         self.save_loopback_address(&node_now)?;
 
+        // Open or create the vault, and save the user's choices.
         let session = self.open_vault_if_needed(node_now.as_ref(), options).await?;
         self.link_node_and_vault(session.as_ref(), node_now.as_ref(), is_new_vault).await?;
         if has_folders && self.nightly.may_have_manual_schedule() {
@@ -65,6 +66,7 @@ impl LocalSetup<'_> {
         // Save the answers now, so that they survive a Ctrl-C while the sheet is shown.
         self.save_answers(options)?;
 
+        // Show the recovery sheet, lock the computer, and give the nightly backup a key.
         if let Some(session) = session {
             let has_cluster_key = node_now.as_ref().is_some_and(|node_info| node_info.has_cluster_key);
             let is_phrase_delivered = match self.undelivered_secrets(&session, is_new_vault, has_cluster_key)? {
@@ -135,8 +137,8 @@ impl LocalSetup<'_> {
             is_new_vault || (!self.nightly.profile().exists() && self.vault.is_locked_without_passphrase()?);
         if is_new_setup {
             let mut settings = agent::settings(&self.vault)?;
-            let AgentSettings { thin: applies_retention, .. } = &mut settings;
-            *applies_retention = true;
+            // `thin` is the setting for retention.
+            settings.thin = true;
             // No backup may start before the setup is complete. `start_agent` enables them.
             settings.enabled = false;
             agent::save_settings(&self.vault, &settings, (self.host.environment.clock)())?;
@@ -152,8 +154,8 @@ impl LocalSetup<'_> {
     /// Saves the nightly profile, and the choice to wait for a second node. Adding a disk ends that wait.
     fn save_answers(&self, options: &JoinOptions) -> Result<(), SystemError> {
         UserChoices::change(&self.vault, |choices| {
-            choices.awaits_second_node =
-                (choices.awaits_second_node || options.awaits_second_node) && options.disks.is_empty()
+            let adds_disk = !options.disks.is_empty();
+            choices.awaits_second_node = (choices.awaits_second_node || options.awaits_second_node) && !adds_disk
         })
         .map_err(step("cannot save a choice"))?;
         let potluck_folders: [PathBuf; 2] = [self.host.home.path().into(), self.node.data().into()];
@@ -227,6 +229,7 @@ impl LocalSetup<'_> {
         {
             return nightly.use_computer_key(*host);
         }
+        // `run` switches a locked computer to its own key.
         if vault.is_locked_without_passphrase()? {
             return Ok(());
         }
@@ -251,6 +254,7 @@ impl LocalSetup<'_> {
         agent::save_settings(vault, &settings, (host.environment.clock)())?;
         let agent = LocalAgent::of(host.home)?;
         let program = node.program()?;
+        // If the node has a container, so has the agent, which then needs no installation.
         if node.is_in_container() {
             return Ok(settings);
         }
@@ -286,7 +290,8 @@ impl LocalSetup<'_> {
         Ok(())
     }
 
-    /// Assigns a founder's vault to the founder's node. Other vaults get their owner from their invite.
+    /// Assigns the founder's vault to the founder's node, so that the space which this node offers earns the vault's
+    /// quota. Other vaults get their owner from their invite.
     fn claim_vault(&self, node_info: &NodeInfo) -> Result<(), SystemError> {
         let vault = self.vault.settings()?.vault;
         let needs_owner = node_info.has_cluster_key
@@ -321,8 +326,8 @@ impl LocalSetup<'_> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            // `is_owner` means that the session has the recovery phrase. A computer without it may go on only if the
-            // vault's keys have been rotated, as they are by locking a computer, and if this device may delete.
+            // A join needs either the recovery phrase (`is_owner`), or a locked computer. The signs of the latter are
+            // that the vault's keys have been rotated, as locking does, and that this device may delete.
             let is_locked = session.access().lock_status().epoch > 0 && session.require_prune_right().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }

@@ -23,8 +23,8 @@ use crate::system::polling::{NODE_TIMEOUT, poll_until};
 impl LocalNode<'_> {
     /// Starts the node, waits until it answers, and has it contact `peer_addresses`.
     ///
-    /// Clear `needs_restart` only if the node is known to run with its current settings. A service is then still
-    /// enabled and started, which is harmless, and any other node is left alone.
+    /// `needs_restart` must be true unless the node is known to run with its current settings. If it is false, a
+    /// container or a background process is left alone, and a service is enabled and started, which is harmless.
     pub(crate) fn start(&self, needs_restart: bool, peer_addresses: &[Address]) -> Result<NodeInfo, SystemError> {
         if self.is_service() {
             let user_flag = format!("--user={}", user_id());
@@ -74,13 +74,14 @@ impl LocalNode<'_> {
         matches!(Identity::open(&self.data), Err(IdentityError::FolderInUse(_)))
     }
 
-    /// Waits until a starting node answers, or until `failure` reports that it has exited.
-    fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<SystemError>) -> Result<(), SystemError> {
+    /// Waits until a starting node answers. `check_exited` returns an error once the node has exited, which ends the
+    /// wait early.
+    fn wait_for_answer(&self, mut check_exited: impl FnMut() -> Option<SystemError>) -> Result<(), SystemError> {
         let mut last_error = String::new();
         let outcome = poll_until(NODE_TIMEOUT, || {
             let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
             last_error = error.to_string();
-            failure().map(Err)
+            check_exited().map(Err)
         });
         outcome.unwrap_or(Err(SystemError::DoesNotStart(last_error)))
     }

@@ -54,11 +54,12 @@ pub(crate) struct AgentAutostart {
 impl AgentAutostart {
     /// Names the files `potluck-agent`, with a hash of `home` appended if another home has taken that name.
     pub(crate) fn of(home: &Path) -> Self {
-        let other = format!("potluck-agent-{}", &blake3::hash(marker(home).as_bytes()).to_hex()[..6]);
-        let entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();
-        let is_second =
-            entry(&other).is_some() || entry("potluck-agent").is_some_and(|text| !text.contains(&marker(home)));
-        Self { home: home.into(), name: if is_second { other } else { "potluck-agent".into() } }
+        let hashed_name = format!("potluck-agent-{}", &blake3::hash(marker(home).as_bytes()).to_hex()[..6]);
+        let read_menu_entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();
+        // A home that has the hashed name keeps it, even if the plain name has become free.
+        let uses_hashed_name = read_menu_entry(&hashed_name).is_some()
+            || read_menu_entry("potluck-agent").is_some_and(|text| !text.contains(&marker(home)));
+        Self { home: home.into(), name: if uses_hashed_name { hashed_name } else { "potluck-agent".into() } }
     }
 
     fn has_unit(&self) -> bool {
@@ -68,7 +69,6 @@ impl AgentAutostart {
     /// Starts the agent's service. Returns `None` if no service is installed.
     pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
         // Reload first: a manager that started before an encrypted home was unlocked has not seen the unit.
-
         self.has_unit().then(|| systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["start", &self.name])))
     }
 
@@ -79,27 +79,27 @@ impl AgentAutostart {
     /// Adds the web UI to the desktop's menu, and optionally an autostart entry and a service for the agent.
     pub(crate) fn install(&self, program: &Path, at_login: bool, as_service: bool) -> Result<(), SystemError> {
         let write = |path: PathBuf, text: String| job::write_unit(&path, &(marker(&self.home) + &text));
-        let line = |quote: fn(&str) -> String, verb: &str| {
+        let command_line = |quote: fn(&str) -> String, verb: &str| {
             format!("{} --home {} {verb}", quote(&program.to_string_lossy()), quote(&self.home.to_string_lossy()))
         };
-        let entry = |verb, rest| {
+        let desktop_entry = |verb, rest| {
             format!(
                 "[Desktop Entry]\nType=Application\nName=Potluck\nIcon=drive-harddisk\nExec={}\n{rest}\n",
-                line(for_desktop, verb)
+                command_line(for_desktop, verb)
             )
         };
         write(
             menu_entry(&self.name)?,
-            entry("open", "Comment=See your backups, and get files back\nCategories=Utility;Archiving;"),
+            desktop_entry("open", "Comment=See your backups, and get files back\nCategories=Utility;Archiving;"),
         )?;
         if at_login {
-            write(self.login_entry()?, entry("agent start", "NoDisplay=true"))?;
+            write(self.login_entry()?, desktop_entry("agent start", "NoDisplay=true"))?;
         }
         if as_service {
             let text = format!(
                 "[Unit]\nDescription=Potluck: backups and notices\n\n[Service]\nExecStart={}\nRestart=on-failure\n\
                  RestartSec=30s\nKillMode=mixed\nOOMPolicy=continue\n\n[Install]\nWantedBy=default.target\n",
-                line(for_systemd, "agent")
+                command_line(for_systemd, "agent")
             );
             write(unit(&self.name)?, text)?;
             systemctl(&["daemon-reload"])?;
@@ -124,6 +124,6 @@ impl AgentAutostart {
 fn for_desktop(word: &str) -> String {
     let quoted = ['\\', '"', '`', '$']
         .iter()
-        .fold(word.to_owned(), |word, marker| word.replace(*marker, &format!("\\{marker}")));
+        .fold(word.to_owned(), |word, special| word.replace(*special, &format!("\\{special}")));
     format!("\"{}\"", quoted.replace('\\', "\\\\").replace('%', "%%").replace('\n', "\\n"))
 }

@@ -1,8 +1,14 @@
 //! Asks Linux or macOS not to sleep when it is idle.
 //!
-//! The request must neither prevent the screen lock nor block a suspend that the user wants. On Linux, only GNOME and
-//! KDE are therefore asked, and logind if there is no desktop at all. Xfce, sway and similar desktops honor only
-//! requests that also disable the screen lock. logind's `sleep` lock is never taken.
+//! The request must neither prevent the screen lock nor block a suspend that the user wants, as logind's `sleep` lock
+//! would. So it depends on the system:
+//!
+//! | system | request |
+//! |---|---|
+//! | GNOME, KDE | a D-Bus call to the desktop |
+//! | Xfce, sway and other desktops | none, because they honor only requests that also disable the screen lock |
+//! | Linux without a display | logind's `idle` lock, through the program `systemd-inhibit` |
+//! | macOS | the program `caffeinate` |
 
 use std::io;
 use std::path::Path;
@@ -63,12 +69,9 @@ impl Inhibitor {
     }
 
     /// Repeats the request if it has lapsed. A job can outlast a login session, or begin before one.
-    ///
-    /// It asks the desktop first. If none accepts, it makes no request on a Linux system with a display, and otherwise
-    /// starts the fallback program, unless that is running or has already failed.
     pub(crate) fn renew(&mut self) {
         if let Self::Desktop(request) = self
-            && request.holds()
+            && request.is_in_force()
         {
             return;
         }
@@ -76,6 +79,7 @@ impl Inhibitor {
             *self = Self::Desktop(request);
             return;
         }
+        // Any other desktop gets no request.
         if !IS_MACOS && has_display() {
             if !matches!(self, Self::Withheld) {
                 tracing::warn!(
@@ -85,6 +89,7 @@ impl Inhibitor {
             *self = Self::Withheld;
             return;
         }
+        // Start the fallback program, unless it is running or has already failed.
         let result = match self {
             Self::Desktop(_) | Self::Pending | Self::Withheld => {
                 InhibitorProcess::start().map(|process| *self = Self::Program(process))
@@ -137,7 +142,7 @@ impl DesktopRequest {
     }
 
     /// Returns whether the request is still in force: the process that has accepted it still owns the service.
-    fn holds(&mut self) -> bool {
+    fn is_in_force(&mut self) -> bool {
         self.bus.owner_of(self.service).is_ok_and(|owner| owner == self.owner)
     }
 }

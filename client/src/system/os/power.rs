@@ -16,18 +16,29 @@ pub(crate) fn on_battery() -> bool {
 
 /// Returns whether the computer runs on batteries that are all low.
 pub(crate) fn is_battery_low() -> bool {
-    let by_pmset = || {
-        let output = String::from_utf8(Command::new("pmset").args(["-g", "batt"]).output().ok()?.stdout).ok()?;
-        output.split_once('%')?.0.split_whitespace().last()?.parse().ok()
-    };
-    let charge_of = |supply: std::fs::DirEntry| {
-        let read = |file| std::fs::read_to_string(supply.path().join(file)).unwrap_or_default();
-        read("capacity").trim().parse::<u8>().ok().filter(|_| read("scope").trim() != "Device")
-    };
-    on_battery()
-        && std::fs::read_dir(SUPPLIES)
-            .map_or_else(|_| by_pmset(), |all| all.flatten().filter_map(charge_of).max())
-            .is_some_and(|charge| charge < super::LOW)
+    on_battery() && highest_charge().is_some_and(|percent| percent < super::LOW)
+}
+
+/// Returns the charge of the fullest battery, in percent.
+fn highest_charge() -> Option<u8> {
+    match std::fs::read_dir(SUPPLIES) {
+        Ok(supplies) => supplies.flatten().filter_map(|supply| charge_of(&supply.path())).max(),
+        Err(_) => charge_on_macos(),
+    }
+}
+
+/// Returns the charge of one Linux power supply in percent, unless it belongs to a peripheral.
+fn charge_of(supply: &Path) -> Option<u8> {
+    let read = |file| std::fs::read_to_string(supply.join(file)).unwrap_or_default();
+    let percent: u8 = read("capacity").trim().parse().ok()?;
+    let is_peripheral = read("scope").trim() == "Device";
+    if is_peripheral { None } else { Some(percent) }
+}
+
+/// Returns the number before the first `%` in the output of `pmset`.
+fn charge_on_macos() -> Option<u8> {
+    let output = String::from_utf8(Command::new("pmset").args(["-g", "batt"]).output().ok()?.stdout).ok()?;
+    output.split_once('%')?.0.split_whitespace().last()?.parse().ok()
 }
 
 /// Returns whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power`.

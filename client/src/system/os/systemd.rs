@@ -1,6 +1,8 @@
 //! Installs, starts and removes the node's systemd service. This is everything that `join` and `leave` do as root.
 //!
-//! It never touches a vault. A unit that comes from a package or from the administrator is used unchanged.
+//! The entry points are `prepare`, `start` and `remove`. They never touch a vault. A file is *ours* if Potluck has
+//! written it, which its first line shows. A unit that comes from a package or from the administrator is used
+//! unchanged.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -86,6 +88,7 @@ fn remove_ours() -> Result<(), SystemError> {
 
 /// Returns the sysctl settings for the socket buffers, without those that would lower a current value.
 fn raised_buffers() -> String {
+    // Each line is `KEY = VALUE`, and `/proc/sys` has the key's current value.
     let lowers = |line: &str| {
         let (key, wanted) = line.split_once(" = ")?;
         let present = fs::read_to_string(Path::new("/proc/sys").join(key.replace('.', "/"))).ok()?;
@@ -98,7 +101,8 @@ fn raised_buffers() -> String {
         .collect()
 }
 
-/// Appends `line` to one of Potluck's files unless it is already there. A new file begins with `head`.
+/// Appends `line` to one of Potluck's files unless it is already there. A new file begins with `MARKER` and
+/// `head`.
 fn append(path: &str, head: &str, line: &str) -> Result<(), SystemError> {
     let old = durable::read(Path::new(path))?
         .map_or_else(|| [MARKER, head].concat(), |old| String::from_utf8_lossy(&old).into());
@@ -141,6 +145,7 @@ fn grant_disk(disk: &Path) -> Result<(), SystemError> {
     let no_owner = "the node's user cannot own a folder on that disk. One with exFAT has no owners: format it with ext4, \
                     or mount it with uid=potluck,gid=potluck";
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", folder]).map_err(step(no_owner))?;
+    // The `-` lets the service start while the disk is missing.
     append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{folder}\""))
 }
 
@@ -154,6 +159,7 @@ pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Resu
         // A package that was installed later takes over.
         remove_ours()?;
     } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
+        // Install or update the program and the unit, but never downgrade them.
         if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM.as_ref()) {
             report(ServiceNotice::KeepsNewer);
             return Ok(());
@@ -177,8 +183,11 @@ pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) ->
     share_pause_file(user)?;
     call("systemctl", &["enable", UNIT])?;
     call("systemctl", &[if restart { "restart" } else { "start" }, UNIT])?;
-    let asked = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
-    if !asked.is_ok_and(|output| output.stdout.starts_with(b"Linger=yes")) {
+
+    // `remove` switches lingering off again only for users who did not have it before.
+    let query = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
+    let was_lingering = query.is_ok_and(|output| output.stdout.starts_with(b"Linger=yes"));
+    if !was_lingering {
         append(OUR_LINGERERS, "", &user.to_string())?;
     }
     let lingers = call("loginctl", &["enable-linger", &user.to_string()]);

@@ -74,7 +74,7 @@ async fn serve() -> io::Result<()> {
     })?;
     let mut pipe = node.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
     let mut text = vec![0; 16 << 10];
-    let mut logged = tokio::spawn(async move {
+    let mut log_task = tokio::spawn(async move {
         while let Ok(len @ 1..) = pipe.read(&mut text).await {
             log(&text[..len]);
         }
@@ -82,7 +82,7 @@ async fn serve() -> io::Result<()> {
     report(ServiceState::Running, ServiceControlAccept::STOP | ServiceControlAccept::SHUTDOWN)?;
     tokio::select! {
         // The log task ends when the node closes its standard error, that is, when it exits.
-        _ = &mut logged => match node.leader.wait().await? {
+        _ = &mut log_task => match node.leader.wait().await? {
             // `RUNS_ELSEWHERE` means that this node is already running, so Windows must not restart the service.
             status if status.success() || status.code() == Some(RUNS_ELSEWHERE.into()) => {}
             status => return Err(io::Error::other(format!("the node has ended with {status}"))),
@@ -92,7 +92,7 @@ async fn serve() -> io::Result<()> {
             // Repeat the request, because the node handles it only once it has started.
             for _ in 0..STOP_TIMEOUT_SECS {
                 node.ask_to_stop();
-                if tokio::time::timeout(Duration::from_secs(1), &mut logged).await.is_ok() {
+                if tokio::time::timeout(Duration::from_secs(1), &mut log_task).await.is_ok() {
                     break;
                 }
             }

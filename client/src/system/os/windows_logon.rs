@@ -60,12 +60,8 @@ impl AgentAutostart {
 
     /// Deletes what `install` has written to the registry. It is no error if that is missing.
     pub(crate) fn remove(&self) -> Result<(), SystemError> {
-        match HKCU
-            .create_subkey(LOGON_COMMANDS_KEY)?
-            .0
-            .delete_value(&self.name)
-            .and_then(|()| HKCU.delete_subkey(APP_PATH_KEY))
-        {
+        let (logon_commands, _) = HKCU.create_subkey(LOGON_COMMANDS_KEY)?;
+        match logon_commands.delete_value(&self.name).and_then(|()| HKCU.delete_subkey(APP_PATH_KEY)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(step("the agent still starts at logon")),
         }

@@ -1,7 +1,8 @@
 //! Runs the node as a Windows service under its own account. `systemd.rs` has the same items for Linux.
 //!
 //! One elevated step installs the service, and grants the user access to its data directory and the right to start and
-//! stop it. The rest of a join therefore needs no administrator.
+//! stop it. The rest of a join therefore needs no administrator. For that step, `run_elevated` starts this program
+//! again as an administrator, and `for_system` in that process calls `install` or `uninstall`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -72,9 +73,9 @@ fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let config = open_node_service(ServiceAccess::QUERY_CONFIG | ServiceAccess::START)
         .and_then(|service| service.query_config());
-    // `executable_unless_downgrade` returns this program's bytes if the installed copy has to be replaced. Additional
-    // disks always need the elevated step, which gives the service's account access to a folder on each.
-    let is_up_to_date = executable_unless_downgrade(&program(), &report)?.is_none()
+    let is_program_current = executable_unless_downgrade(&program(), &report)?.is_none();
+    // Additional disks always need the elevated step, which gives the service's account access to a folder on each.
+    let is_up_to_date = is_program_current
         && config.is_ok_and(|config| config.start_type == ServiceStartType::AutoStart)
         && disks.is_empty()
         && crate::os::may_write(&service_data())
@@ -101,7 +102,7 @@ fn start_unless_active() -> Result<(), SystemError> {
 }
 
 fn stop() -> Result<(), SystemError> {
-    // A service that is starting or stopping refuses the request.
+    // The request is repeated, because a service that is starting or stopping refuses it.
     let request_stop = || {
         if is_active() {
             open_node_service(ServiceAccess::STOP).and_then(|service| service.stop()).map(drop)
@@ -109,12 +110,13 @@ fn stop() -> Result<(), SystemError> {
             Ok(())
         }
     };
-    match poll_until(NODE_TIMEOUT, || request_stop().ok().filter(|()| !is_active())) {
-        Some(()) => Ok(()),
-        None => Err(request_stop().map_or_else(step("cannot stop the node's service"), |()| {
-            SystemError::Process("the node's service does not stop".into())
-        })),
+    let has_stopped = || request_stop().is_ok() && !is_active();
+    if poll_until(NODE_TIMEOUT, || has_stopped().then_some(())).is_some() {
+        return Ok(());
     }
+    // Ask once more, to report why the request fails.
+    request_stop().map_err(step("cannot stop the node's service"))?;
+    Err(SystemError::Process("the node's service does not stop".into()))
 }
 
 /// Uninstalls the service. With `erase`, also deletes the node's data.
@@ -204,6 +206,7 @@ fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
     }
     retry_while_locked(|| fs::rename(&draft, program))?;
     durable::sync_name(program)?;
+    // An old executable that is still running cannot be deleted. A later update tries again.
     let old_programs = folder
         .read_dir()?
         .flatten()
