@@ -37,7 +37,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         let step =
             |storage: &Storage| match Checkpointer::new(&storage.store).verify_some_segments(SEGMENTS_PER_STEP)? {
                 0 => Checkpointer::new(&storage.store).write_step(),
-                compared => Ok(compared),
+                verified_count => Ok(verified_count),
             };
         match storage.blocking(step).await.flatten() {
             Ok(0) => {}

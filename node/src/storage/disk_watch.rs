@@ -46,6 +46,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let open_folders = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
     let mut failed_checks = 0;
     while sleep_unless_stopped(&mut stop, if failed_checks > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
+        // Look for a missing folder. If all are there, salvage deleted segments, which may reveal one too.
         let open_folders = open_folders.clone();
         let mut missing = storage.blocking(move |_| open_folders.missing()).await.ok().flatten();
         if missing.is_none()
@@ -62,6 +63,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
             if failed_checks < MAX_FAILED_CHECKS {
                 continue;
             }
+            // Stop the node, and record which folder is the reason.
             storage.ctx.missing_folder.get_or_init(|| missing);
             return storage.ctx.end(StopReason::FolderMissing);
         }
@@ -91,11 +93,11 @@ async fn salvage(
     folder_watch: &mut FolderWatch,
     logged_segments: &mut BTreeSet<u64>,
 ) -> io::Result<()> {
-    // The blocking thread needs to own the detector, and hands it back with the result.
-    let mut detector = std::mem::take(folder_watch);
-    let (vanished, detector) =
-        storage.blocking(move |storage| (detector.detect_vanished_if_due(&storage.store), detector)).await?;
-    *folder_watch = detector;
+    // The blocking thread needs to own the `FolderWatch`, and hands it back with the result.
+    let mut owned_watch = std::mem::take(folder_watch);
+    let (vanished, owned_watch) =
+        storage.blocking(move |storage| (owned_watch.detect_vanished_if_due(&storage.store), owned_watch)).await?;
+    *folder_watch = owned_watch;
     let vanished = vanished?;
     logged_segments.retain(|segment| vanished.contains(segment));
     for segment in vanished {
