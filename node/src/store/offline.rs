@@ -76,8 +76,10 @@ impl ReadOnlySegment {
     fn records(&self, number: u64) -> Option<Vec<RecordHeader>> {
         // Reading needs the store's id. If the segment's header is damaged, take it from the first record.
         let front = self.read_at(0..2 * BLOCK as u64).ok()?;
-        let by_record = || Some(RecordHeader::decode(front.get(BLOCK..)?).ok()?.store);
-        let store = SegmentHeader::decode(&front).ok().map(|header| header.store).or_else(by_record)?;
+        let store = match SegmentHeader::decode(&front) {
+            Ok(header) => header.store,
+            Err(_) => RecordHeader::decode(front.get(BLOCK..)?).ok()?.store,
+        };
         let contents = read_segment(self, store, number).unwrap_or_default();
         Some([contents.records, contents.damaged_shards].concat())
     }

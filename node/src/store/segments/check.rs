@@ -232,7 +232,8 @@ pub fn check_store(
     }
 
     let Checker { mut segments, mut table, kinds, superseded, last_incomplete_segment, .. } = checker;
-    // As in recovery: a lost record may have taken a shard out of the trash. This changes only the table in memory.
+    // A lost record may have taken a shard out of the trash. So, like recovery, treat the shards that were trashed up
+    // to the last segment with lost records as live. This changes only the table in memory.
     if let Some(segment) = last_incomplete_segment {
         table.revive_trash_up_to(segment);
     }
@@ -275,13 +276,17 @@ fn assess_impact(segments: &mut [SegmentReport], table: &LogTable, superseded: &
     for segment in segments {
         for part in &mut segment.parts {
             let location = RecordLocation { segment: segment.segment, offset: part.offset };
+            // An older record is no substitute if it is damaged too.
             part.previous_location = part.previous_location.filter(|older| !damaged.contains(older));
             let PartKind::Record { kind, key, .. } = part.kind else { continue };
-            // The table knows a damaged record only if a footer lists it.
-            let is_current = match (segment.state == SegmentState::Sealed, part.shard()) {
-                (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.location == location),
-                (true, None) => table.fact(kind, key).is_some_and(|fact| fact.location == location),
-                (false, _) => !superseded.contains(&location),
+            let is_current = if segment.state != SegmentState::Sealed {
+                // The table knows a damaged record only if a footer lists it, so it cannot answer here.
+                !superseded.contains(&location)
+            } else if let Some(shard) = part.shard() {
+                table.entry(&shard).is_some_and(|entry| entry.location == location)
+            } else {
+                // A *fact* is a head, member record or live set.
+                table.fact(kind, key).is_some_and(|fact| fact.location == location)
             };
             if part.impact == DamageImpact::Unknown {
                 part.impact = if is_current { DamageImpact::Current } else { DamageImpact::Dead };

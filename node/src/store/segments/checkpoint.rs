@@ -139,7 +139,7 @@ pub(super) struct Checkpoint {
     pub(super) unverified: BTreeMap<u64, SegmentFingerprint>,
     /// The segments that turned out to differ from their lists.
     pub(super) mismatched_segments: BTreeSet<u64>,
-    /// The files that still contain such an outdated list.
+    /// The files that still contain the list of a mismatched segment.
     pub(super) outdated_files: BTreeSet<CheckpointFile>,
     /// The segments that get no list in this run: they are unsealed or damaged, or their file is full.
     pub(super) unlistable: BTreeSet<u64>,
@@ -160,9 +160,10 @@ impl<'a> CheckpointLoader<'a> {
     pub(super) fn new(disk: &'a dyn Disk, store: StoreId, names: &[String], next_segment: u64) -> io::Result<Self> {
         let mut checkpoint = Checkpoint::default();
         for file in names.iter().filter_map(|name| CheckpointFile::from_name(name)) {
-            let ends_before_next =
-                |lists: RecordLists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
-            if file.segments().end <= next_segment || ends_before_next(file.read(disk, store)) {
+            // The file has to be read only if its range reaches `next_segment`.
+            let lists_only_older_segments = file.segments().end <= next_segment
+                || file.read(disk, store).last_key_value().is_some_and(|(last, _)| *last < next_segment);
+            if lists_only_older_segments {
                 checkpoint.list_counts.insert(file, 0);
             } else {
                 file.remove(disk)?;
@@ -175,7 +176,9 @@ impl<'a> CheckpointLoader<'a> {
     pub(super) fn take_rows(&mut self, segment: u64) -> Option<Rows> {
         let file = CheckpointFile::of(segment);
         let count = self.checkpoint.list_counts.get_mut(&file)?;
-        if self.loaded.replace(file) != Some(file) {
+        if self.loaded != Some(file) {
+            self.loaded = Some(file);
+            // Free the previous file's lists before reading the next.
             self.lists.clear();
             self.lists = file.read(self.disk, self.store);
             *count = self.lists.len();

@@ -54,11 +54,11 @@ fn next_file_to_write(
         let is_range_closed = eligible.last().is_some_and(|last| CheckpointFile::of(*last) > file);
         let should_grow = new_segments.len() == batch_size || (is_range_closed && !new_segments.is_empty());
 
-        let existing_segment_count =
+        let still_needed_list_count =
             segments_of(file, finished).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
         // The file shrinks once at least half of its lists are of removed segments.
         let should_shrink =
-            checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * existing_segment_count <= *list_count);
+            checkpoint.list_counts.get(&file).is_some_and(|list_count| 2 * still_needed_list_count <= *list_count);
 
         if should_grow || should_shrink || checkpoint.outdated_files.contains(&file) {
             return Some((file, new_segments));
@@ -217,13 +217,13 @@ impl<'a> Checkpointer<'a> {
         }
     }
 
-    /// Compares a segment with its unverified list. Returns false if the segment has changed since the list was made,
-    /// and then also excludes it from compaction (see `set_aside`). Returns true if they match, and also if the segment
-    /// has no unverified list or no file.
+    /// Returns false if a segment differs from the list that recovery has trusted, and records that mismatch. Returns
+    /// true if they match, or if there is nothing to compare: the list is verified already, or there is none, or the
+    /// segment's file is gone.
     ///
     /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards call this
-    /// first. The list still counts as unverified afterwards. That leaves it to `verify_some_segments`, which also
-    /// checks the segment's shards after a mismatch.
+    /// first. Only `verify_some_segments` marks a list as verified, because it must also check the segment's shards
+    /// after a mismatch.
     pub(super) fn matches_checkpoint(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.store.checkpoint) {
             checkpoint if checkpoint.mismatched_segments.contains(&segment) => return Ok(false),
@@ -238,13 +238,13 @@ impl<'a> Checkpointer<'a> {
             Err(error) if is_transient(&error) => return Err(error),
             _ => tracing::error!(segment, "a segment has changed while the node was stopped: checking its shards"),
         }
-        self.set_aside(segment);
+        self.record_mismatch(segment);
         Ok(false)
     }
 
     /// Handles a segment that differs from its list. The segment is not compacted until the next startup has read it,
     /// and the next write of the checkpoint drops the wrong list.
-    fn set_aside(&self, segment: u64) {
+    fn record_mismatch(&self, segment: u64) {
         lock(&self.store.table).exclude_from_compaction(segment);
         let mut checkpoint = lock(&self.store.checkpoint);
         checkpoint.mismatched_segments.insert(segment);

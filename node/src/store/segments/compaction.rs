@@ -100,6 +100,7 @@ impl SegmentStore {
                 compactor.begin(segment)
             }
         };
+        // Once the records that the segment lists are copied, look once for further ones in the table.
         if compaction.pending_keys.is_empty() && !compaction.has_searched_table {
             compactor.add_unlisted_keys(&mut compaction);
         }
@@ -136,9 +137,9 @@ impl<'a> Compactor<'a> {
             chosen = self.next_segment_to_move()?;
         }
         let Some(segment) = chosen else { return Ok(None) };
-        // At startup the table may have taken this segment's records from a cache, the checkpoint. If that was wrong,
-        // the table does not know what is in the segment. `matches_checkpoint` then excludes the segment from
-        // compaction, and the next step chooses another.
+        // At startup the table may have taken this segment's records from the *checkpoint*, a cache of record lists.
+        // If the cached list was wrong, removing the segment could lose records. `matches_checkpoint` then excludes
+        // the segment from compaction, and the next step chooses another.
         let does_table_know_contents = Checkpointer::new(store).matches_checkpoint(segment)?;
         Ok(does_table_know_contents.then_some(segment))
     }
@@ -194,9 +195,10 @@ impl<'a> Compactor<'a> {
         }
         let mut shards_to_forget: Vec<ShardKey> =
             record_keys.iter().filter(|key| key.is_shard()).map(RecordKey::shard_key).collect();
-        // Only a sealed segment has a footer that lists all its records. In any other, a failed write may have left
-        // more.
-        if contents.is_none_or(|contents| !contents.sealed) {
+        // A *sealed* segment ends with a footer that lists all its records. In any other, a failed write may have left
+        // records that were not read here, but that the table remembers.
+        let is_sealed = contents.is_some_and(|contents| contents.sealed);
+        if !is_sealed {
             shards_to_forget.extend(lock(&self.store.table).tombstones.shards_with_records_in(segment));
         }
         let pending_keys = record_keys.into_iter().collect();

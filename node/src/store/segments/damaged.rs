@@ -94,7 +94,9 @@ impl SegmentStore {
             };
             let read = shard.read(widened);
             // Compaction may have moved the shard and removed its segment meanwhile.
-            if ImpairedShard::find(self, key).is_none_or(|current| current.entry.location == shard.entry.location) {
+            let has_moved =
+                ImpairedShard::find(self, key).is_some_and(|current| current.entry.location != shard.entry.location);
+            if !has_moved {
                 return read.map_err(|error| StoreError::Unreadable(error.to_string()));
             }
         }
@@ -161,6 +163,7 @@ impl<'a> ImpairedShard<'a> {
         Ok(ShardRead { header, tree: recomputed_tree, offset, data })
     }
 
+    /// Reads and verifies the front. The tree counts as intact only if the stripe header, which has its root, is too.
     fn intact_front(&self) -> IntactFront {
         let Self { key, entry, .. } = self;
         let Ok(mut header_bytes) = self.read_padded(RecordRanges::of(entry).stripe_and_tree) else {

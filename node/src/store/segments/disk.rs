@@ -114,7 +114,7 @@ pub struct FolderDisk {
     io: Arc<unbuffered::Disk>,
     /// The data directories on additional disks, including retired ones.
     data_dirs: Vec<DataDir>,
-    /// The folders that receive new segments, which may include `folder`.
+    /// The folders that receive new segments: data directories, and possibly `folder` itself.
     writable: Vec<PathBuf>,
     /// The folders that were draining when the disk was opened.
     draining: Vec<DrainingFolder>,
@@ -239,7 +239,8 @@ fn open_data_dirs(
 fn find_draining_folders(store: &Path, writable: &[PathBuf]) -> io::Result<Vec<DrainingFolder>> {
     let mut folders = data_dirs::listed(store)?;
     folders.push(store.into());
-    // Drain nothing if no target is left: its disk may have been removed since the move was requested.
+    // Drain nothing if no data directory is writable: the target's disk may have been removed since the move was
+    // requested.
     if writable == [store] {
         return Ok(Vec::new());
     }
@@ -270,7 +271,8 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut io) = self.find(name)?;
-        // A new segment goes to the folder with the most free space.
+        // A new segment goes to the writable folder with the most free space. If that is no data directory, it is the
+        // store's own folder, which `find` has returned.
         if data_dirs::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
             let emptiest = self.writable.iter().max_by_key(|folder| free(folder));

@@ -216,7 +216,9 @@ impl<'a> Record<'a> {
         header.expect_at(store, segment, offset)?;
         let bytes = bytes.get(..header.record_len() as usize).ok_or(FormatError::Truncated)?;
         let (payload, zeros) = bytes[header.payload_at() as usize..].split_at(header.payload_len as usize);
-        let digest = if header.kind == RecordKind::Shard && header.damaged {
+        // The front of a damaged shard's copy may be corrupt, so it is hashed as it is instead of being decoded.
+        let is_copy_of_damaged_shard = header.kind == RecordKind::Shard && header.damaged;
+        let digest = if is_copy_of_damaged_shard {
             damaged_digest(
                 &bytes[RECORD_HEADER_LEN..][..(header.stripe_header_len + header.tree_len) as usize],
                 payload,

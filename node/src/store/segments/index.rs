@@ -90,8 +90,9 @@ impl SegmentIndex {
         }
     }
 
-    /// Runs `work` on sled. An error or a panic disables the index until the next startup.
-    fn with<T>(&self, work: impl FnOnce(&sled::Db) -> Result<T, sled::Error>) -> Option<T> {
+    /// Runs `work` on sled, which it reopens if necessary. An error or a panic disables the index until the next
+    /// startup. Returns `None` if the index is disabled.
+    fn with_db<T>(&self, work: impl FnOnce(&sled::Db) -> Result<T, sled::Error>) -> Option<T> {
         let mut db = lock(&self.db);
         if matches!(*db, Db::Closed) {
             // Sled would create a missing folder again, where the store's disk may only be unmounted.
@@ -113,10 +114,11 @@ impl SegmentIndex {
         None
     }
 
-    /// Returns a segment's records, if the index has an intact entry with this fingerprint.
+    /// Returns a segment's records, if the index has an intact entry with this fingerprint. From then on, `covers`
+    /// returns true for the segment.
     #[must_use]
     pub(crate) fn get(&self, segment: u64, fingerprint: SegmentFingerprint) -> Option<Rows> {
-        let parts = self.with(|db| {
+        let parts = self.with_db(|db| {
             db.range(key(segment, 0)..key(segment + 1, 0)).map(|pair| pair.map(|(_, value)| value)).collect()
         });
         let parts: Vec<sled::IVec> = parts?;
@@ -137,7 +139,7 @@ impl SegmentIndex {
     pub(crate) fn put(&self, segment: u64, fingerprint: SegmentFingerprint, records: &[RecordHeader]) {
         let rows = encode_rows(records);
         let header = encode_header(self.store, segment, fingerprint, Digest::of(&rows));
-        let put = self.with(|db| {
+        let put = self.with_db(|db| {
             let mut batch = sled::Batch::default();
             for old in db.range(key(segment, 0)..key(segment + 1, 0)).keys() {
                 batch.remove(old?);
@@ -157,7 +159,7 @@ impl SegmentIndex {
     /// Forgets a segment.
     pub(crate) fn remove(&self, segment: u64) {
         lock(&self.covered).remove(&segment);
-        let _ = self.with(|db| {
+        let _ = self.with_db(|db| {
             let mut batch = sled::Batch::default();
             for old in db.range(key(segment, 0)..key(segment + 1, 0)).keys() {
                 batch.remove(old?);
@@ -168,7 +170,7 @@ impl SegmentIndex {
 
     /// Forgets all segments but these.
     pub(crate) fn retain(&self, segments: &BTreeSet<u64>) {
-        let indexed_segments = self.with(|db| {
+        let indexed_segments = self.with_db(|db| {
             let mut indexed_segments = BTreeSet::new();
             // Skip from one segment's first key to the next segment's. Keys that are too short are removed.
             let mut at = 0;

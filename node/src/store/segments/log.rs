@@ -205,13 +205,15 @@ impl Log {
         self.cannot_create_segments() && self.was_disk_at_fault.load(Ordering::Acquire)
     }
 
-    /// Classifies a failure to create a file. Later, a disk that was merely full may have space again.
-    fn note_cause(&self, error: &io::Error) {
+    /// Records whether a failure to create a file was the disk's fault. It was not if the disk reports that it is full,
+    /// and really has little space.
+    fn record_whether_disk_at_fault(&self, error: &io::Error) {
         let is_disk_full = AppendError::from_io(error) == AppendError::Full && !self.has_space_for_spare();
         self.was_disk_at_fault.store(!is_disk_full, Ordering::Release);
     }
 
-    /// Probes whether segments can be created again. Blocks on the disk.
+    /// If a segment could not be created, tests with a temporary file of the same length whether that works again.
+    /// Blocks on the disk.
     pub(crate) fn probe_disk(&self) {
         let failed_len = self.shortest_failed_len.load(Ordering::Acquire);
         if failed_len == 0 {
@@ -231,7 +233,7 @@ impl Log {
             Ok(()) => self.note_creation_works(failed_len),
             Err(error) => {
                 tracing::debug!(%error, "still cannot create a segment");
-                self.note_cause(&error);
+                self.record_whether_disk_at_fault(&error);
             }
         }
     }
@@ -327,7 +329,7 @@ impl Log {
         let padding = padding_for(batch.short_bytes());
         let bytes = batch.short_bytes() + padding + batch.long_bytes();
         self.rotate_if_needed(writer, bytes, batch.count())?;
-        // It is put back only on success, so a panic also abandons the segment.
+        // The segment is put back into `writer` only on success, so a panic also abandons it.
         let Some(mut active) = writer.active.take() else { return Err(AppendError::Closed) };
 
         let written = self.fill_headers(&mut active, batch, padding);
@@ -388,7 +390,8 @@ impl Log {
     }
 }
 
-/// Returns the bytes of padding from `bytes` to a block boundary. Padding is a record, so it must fit a header.
+/// Returns the bytes of padding from `bytes` to a block boundary. Padding is a record, so if the gap is smaller than a
+/// record header, it extends to the boundary after that.
 fn padding_for(bytes: u64) -> u64 {
     let block = BLOCK as u64;
     let rest = bytes.next_multiple_of(block) - bytes;

@@ -51,9 +51,11 @@ impl Losses {
 impl SegmentStore {
     /// Returns the store's lineage.
     ///
-    /// If either half changes, peers drop what they have cached of this node's shards. If the first half changes, they
-    /// also lower the node's score. That happens with a new disk, when recovery finds records missing, and after many
-    /// losses. `renew_lineage` changes only the second half.
+    /// On any change, peers drop what they have cached of this node's shards. It changes in two ways:
+    ///
+    /// - Both halves change with a new disk, when recovery finds records missing, and after each `MAX_LOST_STRIPES`
+    ///   losses. Peers then also lower the node's score.
+    /// - Only the second half changes with `renew_lineage`.
     #[must_use]
     pub fn lineage(&self) -> Bytes {
         let losses_found_at_startup = self.recovery_report.loss_fingerprint();

@@ -8,11 +8,11 @@
 //! An unsealed segment is scanned and fully verified, because a crash may have torn its last write. Its file is then
 //! truncated after its records. No existing segment is appended to.
 //!
-//! If part of the log is lost, recovery errs on the side of keeping data that is wanted:
+//! If part of the log is lost, recovery takes two precautions:
 //!
 //! - A lost record may have taken a shard out of the trash. So all shards that were trashed before it count as live.
-//! - A lost record may be a deleted shard, and may become readable again. So all deletion records (*tombstones*) are
-//!   kept.
+//! - A lost record may hold a shard that was deleted since, and may become readable again. So all deletion records
+//!   (*tombstones*) are kept.
 
 mod scan;
 mod segment;
@@ -84,7 +84,8 @@ impl SegmentContents {
         self.gaps.is_empty() && !self.unreadable
     }
 
-    /// Returns whether acknowledged records may be missing. A gap at the end counts as an unacknowledged, torn write.
+    /// Returns whether acknowledged records may be missing. A gap after the last record does not count, since it is
+    /// taken for a torn write that was never acknowledged.
     #[must_use]
     pub(crate) fn may_lack_records(&self) -> bool {
         let last = self.records.last().map_or(0, |header| header.offset);
@@ -272,11 +273,10 @@ fn read_in_order(
     index_folder: Option<&Path>,
     mut on_segment: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
 ) -> io::Result<Option<SegmentIndex>> {
-    let contents_of = |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| match loader
-        .take_rows(segment)
-    {
-        Some(rows) => Ok(SegmentContents { sealed: true, cached_records: Some(rows), ..SegmentContents::default() }),
-        None => read_and_truncate(disk, store, segment, index),
+    // A segment is opened only if the checkpoint lacks its list.
+    let contents_of = |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| {
+        let Some(rows) = loader.take_rows(segment) else { return read_and_truncate(disk, store, segment, index) };
+        Ok(SegmentContents { sealed: true, cached_records: Some(rows), ..SegmentContents::default() })
     };
     let Some(folder) = index_folder else {
         for segment in segment_numbers {
@@ -294,13 +294,9 @@ fn read_in_order(
                 }
             }
             // The index keeps only the existing segments that the checkpoint lacks.
-            index.retain(
-                &segment_numbers
-                    .iter()
-                    .copied()
-                    .filter(|segment| !loader.checkpoint.listed.contains(segment))
-                    .collect(),
-            );
+            let unlisted =
+                segment_numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment));
+            index.retain(&unlisted.collect());
             index.close_until_needed();
             index
         };

@@ -76,6 +76,7 @@ impl<'a> Scrubber<'a> {
             segments.next().map(|(segment, _)| *segment)
         };
         let Some(segment) = segment else {
+            // No segment is left, so the pass is over.
             *lock(&self.store.scrub_listing) = None;
             return Ok(result);
         };
@@ -110,8 +111,8 @@ impl<'a> Scrubber<'a> {
 
     /// Lists a segment's records in order. Includes shards that the table has there but the segment no longer lists.
     fn list_records(&self, segment: u64) -> Vec<RecordHeader> {
-        // The active segment is still growing. It and any unreadable one get empty, unsealed contents, so that their
-        // shards come from the table.
+        // The active segment is still growing, and is not read. Like an unreadable segment, it is treated as empty and
+        // unsealed, so that all its shards come from the table below.
         let is_finished = self.store.log.active() != Some(segment);
         let contents = match self.store.reader.open_segment(segment) {
             Ok(file) if is_finished => recovery::read_segment(&*file, self.store.id, segment).unwrap_or_default(),
@@ -146,7 +147,9 @@ impl<'a> Scrubber<'a> {
     /// Verifies a shard if this record is its current one, and adds the outcome to `result`.
     fn scrub_shard(&self, header: &RecordHeader, result: &mut ScrubResult) -> Result<(), StoreError> {
         let key = header.shard_key();
-        if readable_entry(self.store, &key).is_none_or(|entry| entry.location != RecordLocation::of(header)) {
+        let is_current =
+            readable_entry(self.store, &key).is_some_and(|entry| entry.location == RecordLocation::of(header));
+        if !is_current {
             return Ok(());
         }
         match self.store.verify(key) {

@@ -46,9 +46,9 @@ impl SegmentStore {
             return Err(StoreError::Io(io::Error::other("a shard that its stripe's header does not name")));
         };
         let _key_lock = self.locks.lock(RecordKey::shard(key));
-        // This put may replace a record that is damaged or unreadable. A writer may rely on that shard, so its
-        // protection from garbage collection carries over. Look first, because `revive_existing` may find it damaged
-        // and forget it.
+        // If this put replaces a damaged or unreadable record, the new record inherits its flag `complete` and its live
+        // set number, on which an earlier writer may rely. Read them now: `revive_existing` may find the old record
+        // damaged and drop it from the table.
         let replaced = {
             let table = lock(&self.table);
             table.entry(&key).or_else(|| table.damaged_entry(&key)).map(|entry| entry.info)
@@ -68,7 +68,7 @@ impl SegmentStore {
             payload_hash: *hash,
             ..RecordHeader::about_shard(RecordKind::Shard, key)
         };
-        self.space.check_put(record_header.record_len())?;
+        self.space.claim_headroom(record_header.record_len())?;
         let record =
             PendingRecord::without_copying_payload(&*self.disk, record_header, header.bytes(), tree.as_bytes(), shard);
         match self.log.append(record) {
@@ -93,8 +93,8 @@ impl SegmentStore {
         if is_trashed {
             self.revive(key)?;
         } else if needs_rewrite && let Err(error) = self.revive(key) {
-            // The table has the shard as live, but the log may disagree, for example after a failed write. So `revive`
-            // tried to record that state. Serve the shard anyway, like any live shard on a disk that refuses writes.
+            // The table has the shard as live, but the log may disagree, for example after a failed write. `revive`
+            // could not correct the log. That is no reason to fail the read of a live shard.
             tracing::warn!(stripe = %key.stripe, index = key.index, %error, "cannot record that a shard is live");
         }
         Ok(read)

@@ -5,7 +5,14 @@
 //! frees its *dead* (deleted or superseded) records.
 //!
 //! *Headroom* is what puts may still use, within both the configured capacity and the disk. The *reserve* is the free
-//! disk space that they must leave.
+//! disk space that they must leave. The less headroom there is, the harder the node tries to free space:
+//!
+//! | headroom below | effect |
+//! |---|---|
+//! | a quarter of the capacity (`is_short`) | old copies of moved shards may be deleted early |
+//! | the *target*, a twentieth of it | trash is freed, and compaction also takes segments that are a quarter dead |
+//! | two segments | compaction also takes segments that are a tenth dead |
+//! | one shard, even after freeing what can be freed (`is_full`) | the node reports that it is full |
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -119,7 +126,7 @@ fn full_threshold(capacity: u64) -> u64 {
     longest_record.min(capacity / HEADROOM_DIVISOR)
 }
 
-/// Returns the dead percentage from which a segment is worth compacting. It falls as space gets short.
+/// Returns the dead percentage from which a segment is worth compacting. It falls as the pressure rises.
 fn dead_percent(pressure: SpacePressure) -> u64 {
     match pressure {
         SpacePressure::None => 50,
@@ -207,8 +214,8 @@ impl SpaceAccounting {
         choose(lock(&self.table).segments(), self.log.active(), pressure, space_for_copies)
     }
 
-    /// Returns whether deleting `bytes` of a segment's records would return their space. Both the capacity and the disk
-    /// get it back only by compaction, which skips a segment with few dead records even when puts need the space.
+    /// Returns whether deleting `bytes` of a segment's records would free their space. Only compaction frees space, so
+    /// enough of the segment must then be dead for compaction to take it under urgent pressure.
     #[must_use]
     pub(crate) fn would_free(&self, segment: u64, bytes: u64) -> bool {
         let mut stats = lock(&self.table).sizes.of_segment(segment);
@@ -217,7 +224,7 @@ impl SpaceAccounting {
     }
 
     /// Takes `bytes` for a put from the headroom, or fails if they do not fit.
-    pub(super) fn check_put(&self, bytes: u64) -> Result<(), StoreError> {
+    pub(super) fn claim_headroom(&self, bytes: u64) -> Result<(), StoreError> {
         if self.log.cannot_create_segments() {
             return Err(StoreError::Full);
         }
@@ -289,7 +296,7 @@ impl SpaceAccounting {
         (self.capacity().min(total) / HEADROOM_DIVISOR).max(self.urgent_threshold())
     }
 
-    /// Returns how short space is. The higher the pressure, the more eagerly compaction works.
+    /// Returns how urgently space is needed. The higher the pressure, the more eagerly compaction works.
     #[must_use]
     pub(crate) fn pressure(&self) -> SpacePressure {
         let Ok(space) = self.disk.space() else { return SpacePressure::Urgent };
@@ -320,12 +327,12 @@ impl SpaceAccounting {
         self.reclaimable_garbage.store(bytes, Ordering::Relaxed);
     }
 
-    /// The same for old copies of moved shards.
+    /// Like `set_reclaimable_trash`, for old copies of moved shards.
     pub(crate) fn set_reclaimable_copies(&self, bytes: u64) {
         self.reclaimable_copies.store(bytes, Ordering::Relaxed);
     }
 
-    /// Lowers that figure. Only the task that sets it may call this.
+    /// Lowers the bytes of reclaimable old copies. Only the task that sets it may call this.
     pub(crate) fn subtract_reclaimable_copies(&self, bytes: u64) {
         self.set_reclaimable_copies(self.reclaimable_copies.load(Ordering::Relaxed).saturating_sub(bytes));
     }
@@ -389,7 +396,7 @@ impl SegmentStore {
         self.space.reclaimable_trash()
     }
 
-    /// Returns whether a put of the largest shard would be refused: space is short, no segment can be created, or the
+    /// Returns whether a put of the largest shard would be refused: it would not fit, no segment can be created, or the
     /// store is closed. Space that can soon be freed counts as free.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -62,7 +62,7 @@ pub struct LogTable {
     facts: BTreeMap<(RecordKind, [u8; 32]), FactEntry>,
     /// The shards that may have a conflicting record on disk, from a write that failed. Their next state change is
     /// written as a full copy with a new generation, which overrides that record.
-    uncertain: BTreeSet<ShardKey>,
+    with_failed_write: BTreeSet<ShardKey>,
     /// The shards that recovery has taken out of the trash, because their `Restore` record may have been lost. Their
     /// next state change is written even if it looks redundant.
     presumed_live: BTreeSet<ShardKey>,
@@ -121,7 +121,7 @@ impl LogTable {
         let key = header.shard_key();
         if let Some(entry) = self.entry(&key).filter(|entry| entry.generation <= header.generation) {
             self.remove(key, &entry);
-            self.uncertain.remove(&key);
+            self.with_failed_write.remove(&key);
             self.presumed_live.remove(&key);
             // Add the shard to the damaged ones for now. `DamagedShards::apply_tombstone` below removes it again,
             // unless the tombstone marks it as damaged.
@@ -146,13 +146,13 @@ impl LogTable {
             match header.kind {
                 RecordKind::Shard => {
                     self.tombstones.add_dead_record(key, header.generation, header.segment);
-                    // After a restart it would override the current record.
+                    // If the failed record has another generation, it would override the current one after a restart.
                     if self.shards.get(&key).is_some_and(|entry| entry.generation != header.generation) {
-                        self.uncertain.insert(key);
+                        self.with_failed_write.insert(key);
                     }
                 }
                 RecordKind::Delete | RecordKind::Trash | RecordKind::Restore | RecordKind::Complete => {
-                    self.uncertain.insert(key);
+                    self.with_failed_write.insert(key);
                 }
                 _ => {}
             }
@@ -172,7 +172,7 @@ impl LogTable {
             self.subtract_from_counters(&key, &older);
             self.tombstones.add_dead_record(key, older.generation, older.location.segment);
             if older.generation != entry.generation {
-                self.uncertain.remove(&key);
+                self.with_failed_write.remove(&key);
             }
         }
         self.presumed_live.remove(&key);
@@ -202,8 +202,8 @@ impl LogTable {
             self.trash.insert(key, since_ms);
         }
         let shard = PackedShard::pack(key, &entry);
-        // The inventory also tracks a shard's "protection": after an upload that had seen live set 7, only live set 8
-        // or a later one can trash it. The value is `None` for a trashed or unreadable shard.
+        // Report a change if the shard has become live, has stopped being live (`None`), or has a new *protection*: the
+        // number of the last live set that must not trash it.
         let previous = self.shards.insert(shard).and_then(|replaced| replaced.protection_if_live());
         let current = shard.protection_if_live();
         if previous != current {
@@ -227,7 +227,8 @@ impl LogTable {
         let trashed: Vec<ShardKey> = self.trash.keys().copied().collect();
         for key in trashed {
             let Some(mut entry) = self.entry(&key) else { continue };
-            if entry.state_record.unwrap_or(entry.location).segment <= segment {
+            let trashed_in_segment = entry.state_record.unwrap_or(entry.location).segment;
+            if trashed_in_segment <= segment {
                 self.subtract_from_counters(&key, &entry);
                 entry.info.state = ShardState::Live;
                 self.store_and_count(key, entry);

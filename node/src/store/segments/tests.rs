@@ -277,7 +277,7 @@ fn a_failed_copy_does_not_outlive_the_shards_deletion() {
         disk.set_faults(Faults::default());
         put(&store, &other, 0).unwrap();
         disk.set_faults(Faults { sync: 1.0, ..Faults::default() });
-        // The shard is now uncertain, so its state is written as a full copy.
+        // A write of the shard has now failed, so its state is written as a full copy.
         assert!(store.revive(key(&stripe, 0)).is_err());
         disk.set_faults(Faults::default());
         assert!(store.delete(key(&stripe, 0), 5).unwrap());

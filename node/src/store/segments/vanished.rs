@@ -1,15 +1,13 @@
-//! Handles *segments*, the files of the store's log, that were deleted while the store was open, for example by
-//! somebody who wanted to free space. They have *vanished*: the in-memory *table* still refers to them.
+//! Recovers from the deletion of *segments*, the files of the store's log, while the store is open. Somebody may
+//! delete one to free space, for example. Such a segment has *vanished*: the store's in-memory *table* of current
+//! records still refers to it. A background task calls these two entry points:
 //!
-//! A deleted file stays readable while it is open, so the store would go on serving it until the next start. Its
-//! records are copied to a new segment instead. The shards of a file that was not open are lost.
+//! 1. `FolderWatch::detect_vanished_if_due` lists the folder, and returns the vanished segments.
+//! 2. `salvage` handles one of them. If the store still has the deleted file open, it can still read it, and copies its
+//!    records to a new segment. Otherwise the segment's shards are lost, and repair and the peers are informed.
 //!
 //! If the whole folder is gone, its disk may only be unmounted. Then nothing is copied or forgotten, and the node
 //! stops. This module never unlinks anything.
-//!
-//! After a loss the store's *lineage* is renewed. That is an id whose change makes peers ask again which shards this
-//! node holds. The nonce for that is the number of losses since startup, so a lineage may recur after a restart. That
-//! is harmless, because peers ask again after every restart too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -23,14 +21,14 @@ use super::log::{lock, segment_name, segment_number};
 use super::recovery::STORE_NAME;
 use super::table::RecordKey;
 
-/// How many records are processed together.
+/// The most keys that are passed to the copier at once.
 const BATCH_SIZE: usize = 1024;
 
-/// While the folders' modification times are unchanged, a store lists them less often the larger it is. With 30,000
-/// segments, it skips 30 checks after each listing.
+/// A store may skip one listing in a row for each this many segments: up to 30 with 30,000 segments, and none with 999.
 const SEGMENTS_PER_SKIPPED_CHECK: usize = 1000;
 
-/// Lets a large store skip most checks for vanished segments. Listing 30,000 files takes 30 ms.
+/// Lets a large store skip most listings of its folders (one on each disk) while their modification times are
+/// unchanged. Listing 30,000 files takes 30 ms.
 #[derive(Debug, Default)]
 pub(crate) struct FolderWatch {
     /// The folders' modification times at the last check, or `None` to force a listing.
@@ -40,8 +38,9 @@ pub(crate) struct FolderWatch {
 }
 
 impl FolderWatch {
-    /// Returns whether a listing is due. Some file systems miss changes in a folder's time, so the skips are limited.
-    fn is_due(&mut self, segment_count: usize, mtimes: Option<Vec<SystemTime>>) -> bool {
+    /// Records a check that has found these `mtimes`, and returns whether the folders must be listed. Only a limited
+    /// number of listings is skipped, because some file systems do not always update a folder's time.
+    fn record_check(&mut self, segment_count: usize, mtimes: Option<Vec<SystemTime>>) -> bool {
         let is_unchanged = mtimes.is_some() && self.mtimes == mtimes;
         self.mtimes = mtimes;
         let may_skip = is_unchanged && self.skipped_checks < segment_count / SEGMENTS_PER_SKIPPED_CHECK;
@@ -53,11 +52,13 @@ impl FolderWatch {
     /// listing found nothing.
     pub(crate) fn detect_vanished_if_due(&mut self, store: &SegmentStore) -> io::Result<Vec<u64>> {
         let segment_count = lock(&store.table).segments().len();
-        if !self.is_due(segment_count, store.disk.folder_mtimes()) {
+        let must_list = self.record_check(segment_count, store.disk.folder_mtimes());
+        if !must_list {
             return Ok(Vec::new());
         }
         let vanished = store.detect_vanished();
-        if !vanished.as_ref().is_ok_and(Vec::is_empty) {
+        let are_all_present = vanished.as_ref().is_ok_and(Vec::is_empty);
+        if !are_all_present {
             // Force a listing at the next check.
             self.mtimes = None;
         }
@@ -78,7 +79,8 @@ pub(crate) struct Salvaged {
 }
 
 impl SegmentStore {
-    /// Returns the segments that are in the table but no longer in the folder, and stops writing to such a segment.
+    /// Returns the segments that are in the table but no longer in the folder. If the log is writing to one of them, it
+    /// is made to continue in a new segment.
     ///
     /// # Errors
     /// `NotFound` if the folder itself is gone or was emptied.
@@ -86,16 +88,16 @@ impl SegmentStore {
         // Lock out compaction, which unlinks a segment before the table forgets it. New segments cause no such race,
         // since they are created before the table lists them.
         let _compaction_lock = lock(&self.compaction);
-        let mut segments: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
+        let in_table: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
         let names = match self.disk.list() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             names => names?,
         };
-        let listed: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
-        segments.retain(|segment| !listed.contains(segment));
+        let in_folder: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+        let vanished: Vec<u64> = in_table.into_iter().filter(|segment| !in_folder.contains(segment)).collect();
 
         // Stop writing to a deleted segment, or the copies would go there too. Keep its handle for reading.
-        if let Some(active) = self.log.active().filter(|active| segments.contains(active))
+        if let Some(active) = self.log.active().filter(|active| vanished.contains(active))
             && let Some(file) = self.log.abandon(active)
         {
             self.reader.files.insert(active, file);
@@ -104,12 +106,14 @@ impl SegmentStore {
         if !names.iter().any(|name| name == STORE_NAME) {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the store's folder is gone"));
         }
-        Ok(segments)
+        Ok(vanished)
     }
 }
 
-/// Copies what can still be read of a vanished segment, and forgets the shards that cannot. The segment counts as
-/// vanished until all its other records have been stored again.
+/// Copies what can still be read of a vanished segment, and drops the lost shards from the table.
+///
+/// The table forgets the segment only once it has no current record there. So `detect_vanished` returns the segment
+/// again if a copy could not be written, or until the caller has stored `Salvaged::lost_metadata` again.
 pub(crate) fn salvage(store: &SegmentStore, segment: u64) -> Salvaged {
     // Lock out compaction, and cancel it if it is working on this segment.
     let mut compaction = lock(&store.compaction);
@@ -129,25 +133,40 @@ struct Salvager<'a> {
 impl Salvager<'_> {
     fn run(&mut self) {
         let Self { store, segment, .. } = *self;
+        // Do nothing unless the file is still missing.
         let is_gone =
             store.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_gone {
             return;
         }
+
+        // The file cannot be opened by its name, so this succeeds only if the reader has cached a handle to it.
         let is_still_open = store.reader.open_segment(segment).is_ok();
-        if is_still_open && !self.copy_all(self.live_keys().into()) {
-            // The disk is probably full. The shards are served from the open file, and the next call tries again.
-            return;
+        if is_still_open {
+            let has_written_all = self.copy_readable_records(self.live_keys().into());
+            if !has_written_all {
+                // The disk is probably full. The shards are served from the open file, and the next call tries again.
+                return;
+            }
         }
-        let rewritable_keys = self.forget_lost_records();
-        self.copy_all(rewritable_keys);
+
+        // Whatever the table still has in the segment cannot be read. Drop the lost shards, and write the records that
+        // need only the table again. If that write fails, the next call repeats it.
+        let rewritable_keys = self.drop_lost_shards();
+        self.copy_readable_records(rewritable_keys);
+
+        // Peers cache which shards this node holds, until the store's *lineage* (an id) changes. The number of losses
+        // since startup makes it new. It may recur after a restart, which is harmless: peers then ask again anyway.
         if self.result.lost_shards > 0 {
             store.renew_lineage(store.lost_count());
         }
+
         if self.live_keys().is_empty() {
-            // The segment is now in the same state as one that compaction has emptied and unlinked.
+            // The segment is now like one that compaction has emptied and unlinked, so compaction's code removes it
+            // from the table. Its `begin` only collects the shards whose dead records the table must forget.
             let compactor = Compactor::new(store);
-            if let Err(error) = compactor.forget_segment(&compactor.begin(segment)) {
+            let emptied = compactor.begin(segment);
+            if let Err(error) = compactor.forget_segment(&emptied) {
                 tracing::debug!(segment, %error, "a deleted segment cannot be forgotten yet");
             }
         }
@@ -158,22 +177,26 @@ impl Salvager<'_> {
         lock(&self.store.table).keys_in(self.segment)
     }
 
-    /// Drops the segment's remaining shards from the table, including those that were kept as damaged, and reports its
-    /// heads, member records and live sets as lost.
+    /// Sorts the current records that remain in the segment by their kind:
     ///
-    /// Returns the keys of the other records, which only change a shard's state or delete it. Those can be rewritten
-    /// from the table.
-    fn forget_lost_records(&mut self) -> VecDeque<RecordKey> {
+    /// - A head, member record or live set (a *fact*) is added to `lost_metadata`.
+    /// - A shard is dropped from the table, and counted as lost.
+    /// - Any other record only changes a shard's state or deletes it, and can be written again from the table. The keys
+    ///   of these records are returned.
+    fn drop_lost_shards(&mut self) -> VecDeque<RecordKey> {
         let Self { store, segment, .. } = *self;
         let mut rewritable_keys = VecDeque::new();
         for record_key in self.live_keys() {
+            // For a fact, this key matches no shard, so the next two calls find nothing.
             let shard = record_key.shard_key();
             let location = lock(&store.table).entry(&shard).map(|entry| entry.location);
+            // A damaged shard already counts as missing, and was kept only for its intact blocks.
             lock(&store.table).forget_damaged_in(&shard, segment);
             if record_key.kind.is_fact() {
                 self.result.lost_metadata.insert((record_key.kind, record_key.id));
             } else if let Some(location) = location.filter(|location| location.segment == segment) {
                 let _key_lock = store.locks.lock(record_key);
+                // No deletion is written to the log, so the shard returns at the next start if its file does.
                 lock(&store.table).remove_until_restart(shard, location);
                 store.losses.add(shard);
                 self.result.lost_shards += 1;
@@ -184,26 +207,30 @@ impl Salvager<'_> {
         rewritable_keys
     }
 
-    /// Copies the readable records of these keys out of the segment. Returns false if a write has failed.
-    fn copy_all(&mut self, mut record_keys: VecDeque<RecordKey>) -> bool {
+    /// Copies the records of these keys to the end of the log, and skips those that cannot be read. Stops and returns
+    /// false if a write fails.
+    fn copy_readable_records(&mut self, mut record_keys: VecDeque<RecordKey>) -> bool {
         let copier = RecordCopier::new(self.store, self.segment);
         let mut batch_size = BATCH_SIZE;
         while !record_keys.is_empty() {
             let mut batch: VecDeque<RecordKey> = record_keys.iter().take(batch_size).copied().collect();
             let batch_len = batch.len();
-            // `copy_some` removes from `batch` the keys that it has handled.
-            match copier.copy_some(&mut batch) {
-                Ok(bytes) => self.result.copied_bytes += bytes,
+            let handled_count = match copier.copy_some(&mut batch) {
+                Ok(bytes) => {
+                    self.result.copied_bytes += bytes;
+                    // `copy_some` may stop early, and leaves the keys that it has not reached in `batch`.
+                    batch_len - batch.len()
+                }
                 Err(CompactError::Append(_)) => return false,
-                // One bad record has failed the whole batch, so continue one by one.
+                // One unreadable record has failed the whole batch. Try its keys again, and from now on one at a time.
                 Err(_) if batch_size > 1 => {
                     batch_size = 1;
                     continue;
                 }
-                // Skip the bad record.
-                Err(_) => batch.clear(),
-            }
-            record_keys.drain(..batch_len - batch.len());
+                // The batch is only the unreadable record, so skip it.
+                Err(_) => batch_len,
+            };
+            record_keys.drain(..handled_count);
         }
         true
     }

@@ -43,7 +43,7 @@ pub(super) struct Checker {
 struct DamagedRecord {
     location: RecordLocation,
     kind: RecordKind,
-    /// Identifies the put that stored the shard.
+    /// The sequence number of the put that stored the shard.
     generation: u64,
     /// The record's position in the log's order.
     sequence: u64,
@@ -125,8 +125,8 @@ impl Checker {
         *self.kinds.entry(header.kind).or_default() += 1;
         self.table.apply(header);
         let Some(damaged) = self.damaged.get(&subject(header.kind, header.key, header.index)) else { return };
-        self.superseded
-            .extend(damaged.iter().filter(|older| older.is_superseded_by(header)).map(|older| older.location));
+        let superseded = damaged.iter().filter(|older| older.is_superseded_by(header));
+        self.superseded.extend(superseded.map(|older| older.location));
     }
 
     /// Notes a damaged part, and stores in it the location of the record's previous version. Call it before applying
@@ -249,10 +249,11 @@ fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut
     note_missing_records(checker, segment, contents);
 }
 
-/// Tells the table that a segment may hold records which it does not know. Recovery does the same, so the check reports
-/// the state that the node would have.
+/// Takes the same precautions as the node's startup if a segment has gaps, so that the check reports the state that the
+/// node would have.
 fn note_missing_records(checker: &mut Checker, segment: u64, contents: &SegmentContents) {
     if !contents.gaps.is_empty() {
+        // A gap may hide records of deleted shards, so all tombstones must be kept.
         checker.table.tombstones.add_unread_segment(segment);
         if contents.unreadable {
             checker.table.exclude_from_compaction(segment);

@@ -53,8 +53,9 @@ impl RecordCopy {
 struct StoredShard {
     key: ShardKey,
     entry: ShardEntry,
-    /// Whether a failed write may have left a conflicting record. A copy with a new generation overrides that record.
-    is_uncertain: bool,
+    /// Whether a write for this shard has failed, and may have left a record that contradicts the table. The whole
+    /// shard is then copied with a new generation, which overrides that record.
+    has_failed_write: bool,
 }
 
 /// Copies records out of one segment.
@@ -106,11 +107,15 @@ impl<'a> RecordCopier<'a> {
         let key = record_key.shard_key();
         let (shard, needed_tombstone) = {
             let table = lock(&self.store.table);
-            let shard =
-                table.entry(&key).map(|entry| StoredShard { key, entry, is_uncertain: table.has_failed_write(&key) });
+            let shard = table.entry(&key).map(|entry| StoredShard {
+                key,
+                entry,
+                has_failed_write: table.has_failed_write(&key),
+            });
             (shard, table.tombstones.needed_in(&key, self.segment))
         };
 
+        // A key can have three things to copy: an intact shard or its state, a damaged shard, and a tombstone.
         let mut copies = Vec::new();
         if let Some(shard) = shard {
             copies.extend(self.copy_of_shard_or_state(&shard)?);
@@ -147,19 +152,20 @@ impl<'a> RecordCopier<'a> {
         Ok(Some(RecordCopy { payload, ..RecordCopy::header_only(header) }))
     }
 
-    /// Returns a copy of the shard or of its state record, whichever is in the segment. A copy of the shard includes
-    /// its state.
+    /// Returns a copy of the shard or of its state record, whichever is in the segment, or `None` if neither is. A copy
+    /// of the shard includes its state.
     fn copy_of_shard_or_state(&self, shard: &StoredShard) -> Result<Option<RecordCopy>, CompactError> {
         let entry = &shard.entry;
         let is_state_here = entry.state_record.is_some_and(|location| location.segment == self.segment);
-        if entry.location.segment == self.segment || (is_state_here && shard.is_uncertain) {
+        let is_shard_here = entry.location.segment == self.segment;
+        if is_shard_here || (is_state_here && shard.has_failed_write) {
             return self.copy_of_shard(shard);
         }
         if !is_state_here {
             return Ok(None);
         }
-        // `Complete` records that k shards of the stripe were confirmed. `Restore` only says that the shard is not in
-        // the trash.
+        // Each kind of state record carries all flags. `Complete` says that k shards of the stripe were confirmed, and
+        // `Restore` only that the shard is not in the trash.
         let kind = match entry.info.state {
             ShardState::Trash { .. } => RecordKind::Trash,
             ShardState::Live if entry.info.complete => RecordKind::Complete,
@@ -170,13 +176,13 @@ impl<'a> RecordCopier<'a> {
 
     /// Reads and verifies a whole shard. If it is damaged, marks it so and returns `None`.
     fn copy_of_shard(&self, shard: &StoredShard) -> Result<Option<RecordCopy>, CompactError> {
-        let StoredShard { key, entry, is_uncertain } = *shard;
+        let StoredShard { key, entry, has_failed_write } = *shard;
         if entry.unreadable {
             return Err(self.give_up_compaction(&"a shard in it cannot be read"));
         }
         match self.store.reader.read_verified_shard(&key, &entry) {
             Ok((metadata, payload)) => {
-                let generation = if is_uncertain { NEW_GENERATION } else { entry.generation };
+                let generation = if has_failed_write { NEW_GENERATION } else { entry.generation };
                 Ok(Some(RecordCopy {
                     header: RecordHeader { generation, ..with_state(metadata.header, &entry.info) },
                     stripe_header: metadata.stripe_header.bytes().clone(),

@@ -147,7 +147,7 @@ pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let folders = if dirs.is_empty() { vec![store] } else { dirs.iter().map(PathBuf::as_path).collect() };
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
     // A segment cannot span disks, so up to a segment's length may stay unused on each. Count that remainder as free on
-    // only one disk. With a single disk, the result is then its true free space.
+    // only one disk. With segments of 256 MiB, two disks with 1000 MiB each give 1744 MiB, and a single one gives 1000.
     let largest_remainder = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
     let free = largest_remainder + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
     Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })

@@ -128,7 +128,7 @@ fn missing_and_corrupt_entries_are_detected() {
     for lose in lose {
         index.put(5, mark(), &records(5, 1_000));
         assert!(given(&index, 5).is_some());
-        let done = index.with(|db| {
+        let done = index.with_db(|db| {
             lose(db);
             Ok(())
         });
@@ -143,7 +143,7 @@ fn a_panic_disables_the_index_and_moves_it_aside() {
     let path = folder.path().join("index");
     let index = SegmentIndex::open(&path, STORE);
     index.put(1, mark(), &records(1, 10));
-    assert_eq!(index.with(|_| -> Result<(), sled::Error> { panic!("as sled does") }), None);
+    assert_eq!(index.with_db(|_| -> Result<(), sled::Error> { panic!("as sled does") }), None);
     assert!(!index.works() && !index.covers(1) && given(&index, 1).is_none());
     assert!(!path.exists());
     drop(index);

@@ -39,6 +39,7 @@ struct Waiters {
 }
 
 impl Waiters {
+    /// Blocks until the outcome is known. Then wakes up to `WAKE_FAN_OUT` other callers, who do the same.
     fn wait(&self) -> &BatchResult {
         let mut waiting = lock(&self.count);
         loop {
@@ -147,6 +148,7 @@ impl<W> Queue<W> {
                 self.0.close();
                 let mut state = lock(&self.0.state);
                 state.bytes = 0;
+                // Dropping a batch's `Promise` fails its callers. Do that after the state is unlocked.
                 let dropped = std::mem::take(&mut state.batches);
                 drop(state);
                 drop(dropped);
@@ -225,6 +227,7 @@ impl<W> Queue<W> {
             if state.closed {
                 return Err(AppendError::Closed);
             }
+            // An empty queue accepts a record of any size.
             if state.bytes == 0 || state.bytes + record.len() <= LIMITS.max_queued_bytes {
                 break;
             }

@@ -44,7 +44,7 @@ impl Log {
             Err(error) => {
                 tracing::error!(%error, "cannot create a new segment");
                 if !self.is_out_of_files() {
-                    self.note_cause(&error);
+                    self.record_whether_disk_at_fault(&error);
                     self.note_creation_failed(BLOCK as u64 + bytes);
                 }
                 Err(AppendError::from_io(&error))

@@ -65,9 +65,11 @@ impl<'a> Quarantine<'a> {
         let location = failed_entry.location;
         let Some(entry) = readable_entry(store, &key).filter(|current| current.location == location) else { return };
         store.losses.add(key);
-        // If the segment (log file) differs from what the checkpoint said at startup, the table may lack an intact copy
-        // of the shard. A tombstone would delete that copy too, so the shard is only dropped from the table.
-        if !Checkpointer::new(store).matches_checkpoint(location.segment).unwrap_or(false) {
+        // At startup the table may have been filled from the *checkpoint*, a cached list of each log file's records. If
+        // that list is wrong, the log may have an intact copy of the shard that the table does not know. A tombstone
+        // would delete that copy too, so the shard is then only dropped from the table.
+        let is_table_reliable = Checkpointer::new(store).matches_checkpoint(location.segment).unwrap_or(false);
+        if !is_table_reliable {
             return lock(&store.table).remove_until_restart(key, location);
         }
         let tombstone = damaged_tombstone(key, &entry.info);

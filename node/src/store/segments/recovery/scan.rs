@@ -128,6 +128,7 @@ impl Scanner {
     fn add_record(&mut self, header: RecordHeader) {
         let segment = self.segment;
         let are_records_missing = header.sequence > self.expected_sequence;
+        // Zeros before this record are a gap only if sequence numbers were skipped.
         if let Some(offset) = self.zeros_from.take()
             && are_records_missing
         {
@@ -175,9 +176,11 @@ enum ScanItem {
     Record(RecordHeader),
     Seal,
     Zeros,
-    /// The record's length, if it is known, and the error.
+    /// Bytes that fail verification and are not known to be a shard: the record's length, if known, and the error.
     Damaged(Option<u64>, FormatError),
+    /// A shard record with an intact header, whose remainder fails verification.
     DamagedShard(RecordHeader, FormatError),
+    /// A shard record with an intact header, whose remainder the disk cannot read.
     UnreadableShard(RecordHeader, io::Error),
 }
 

@@ -74,12 +74,13 @@ fn read_record_list(
 ) -> Result<SegmentContents, UnusableSegment> {
     let len = file.len()?;
     let seal = read_seal(file, store, segment, len);
+    // Check the segment's header. The outer result is that of the read, and the inner one that of decoding.
     match file.read_at(0..BLOCK as u64).map(|first_block| SegmentHeader::decode(&first_block)) {
         Ok(Ok(header)) if header.store != store => return Err(UnusableSegment::Foreign),
         // The file has the wrong name or the wrong contents.
         Ok(Ok(header)) if header.segment != segment => return Err(UnusableSegment::Foreign),
         Ok(Err(error @ FormatError::Version(_))) => return Err(UnusableSegment::Newer(error)),
-        // If the next block is unreadable too, give up on the file.
+        // Give up on the file if neither its header, nor a seal, nor its first record can be read.
         Err(error) if seal.is_none() && file.read_at(BLOCK as u64..2 * BLOCK as u64).is_err() => {
             return Err(error.into());
         }

@@ -10,7 +10,7 @@ use crate::store::segments::disk::{self, Disk};
 use crate::store::segments::format::{BLOCK, FormatError, RecordHeader, SegmentHeader, StoreId};
 use crate::store::segments::log::segment_name;
 
-/// Reads the store's id from its own file.
+/// Reads the store's id from its own file. The outer error is the disk's, and the inner one means bad contents.
 pub(crate) fn read_id_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
     let block = disk.open(STORE_NAME)?.read_at(0..BLOCK as u64)?;
     Ok(SegmentHeader::decode(&block).map(|header| header.store))

@@ -56,9 +56,8 @@ impl DamagedShards {
         if !header.damaged {
             return self.remove(&key, sizes);
         }
-        // The tombstones of version 0.6 lack two values: whether k shards of the stripe were confirmed, and the number
-        // of the last live set that must not trash the shard. Both only increase, so keep the greater of the old and
-        // the new.
+        // The tombstones of version 0.6 lack `complete` (k shards of the stripe were confirmed) and the number of the
+        // last live set that must not trash the shard. Neither ever decreases, so keep the greater value of each.
         let complete = header.complete || entry.info.complete;
         let protected_through_live_set = header.protected_through_live_set.max(entry.info.protected_through_live_set);
         entry.set_state(&RecordHeader { complete, protected_through_live_set, ..*header }, trash_retention_ms);

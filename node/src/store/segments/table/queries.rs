@@ -49,7 +49,7 @@ impl LogTable {
     /// Returns whether a failed write may have left a conflicting record of the shard.
     #[must_use]
     pub(crate) fn has_failed_write(&self, key: &ShardKey) -> bool {
-        self.uncertain.contains(key)
+        self.with_failed_write.contains(key)
     }
 
     /// Returns whether the log may have another state for the shard than the table, so that its next state change must
@@ -63,7 +63,7 @@ impl LogTable {
     /// Returns whether `may_differ_from_log` is true for any shard.
     #[must_use]
     pub(crate) fn may_any_differ_from_log(&self) -> bool {
-        !self.uncertain.is_empty() || !self.presumed_live.is_empty()
+        !self.with_failed_write.is_empty() || !self.presumed_live.is_empty()
     }
 
     /// Returns the shards that cannot be read, in order.

@@ -85,7 +85,8 @@ fn a_large_folder_is_listed_after_each_change_and_otherwise_seldom() {
     let at = |seconds| Some(vec![SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds)]);
     let looks = |segments| {
         let mut watch = FolderWatch::default();
-        [at(1), at(1), at(1), at(1), at(1), at(2), at(2), None, None].map(|it| u8::from(watch.is_due(segments, it)))
+        [at(1), at(1), at(1), at(1), at(1), at(2), at(2), None, None]
+            .map(|it| u8::from(watch.record_check(segments, it)))
     };
     assert_eq!(looks(999), [1; 9]);
     assert_eq!(looks(2000), [1, 0, 0, 1, 0, 1, 0, 1, 1]);
