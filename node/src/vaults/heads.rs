@@ -53,8 +53,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of exchanges of one vault's heads at once.
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
 
-/// The maximum number of bytes of superseded heads in one reply. These are heads of guests, and the wire calls them
-/// `former`.
+/// The maximum number of bytes of *superseded* heads in one reply: earlier heads of guests, which a replica keeps
+/// because the owner's devices may not have merged them yet. The wire calls them `former`.
 const MAX_FORMER_HEADS_BYTES: usize = 512 << 10;
 
 /// The maximum number of nodes that the caller of an exchange may name as its list.
@@ -207,8 +207,8 @@ impl HeadReplicas {
         self.persist(vault, &replica).await
     }
 
-    /// Updates a replica's list from the current ring. For a new replica, the list from before this node joined becomes
-    /// a past one.
+    /// Updates a replica's list from the current ring. A new replica also records, as a past list, the nodes that
+    /// replicated the vault before this node joined, since they may have heads that it lacks.
     fn update_list(view: &View, vault: &VaultId, replica: &mut Replica) {
         let list = view.head_replicas(vault);
         let before = replica.list().is_empty().then(|| view.head_replicas_before_joining(vault));
@@ -264,7 +264,9 @@ impl HeadReplicas {
         let mut replica = slot.lock().await;
         Self::update_list(&view, &vault, &mut replica);
         check_list(&replica, &call.list)?;
-        if !replica.list().contains(&view.me) && !replica.past().iter().any(|list| list.contains(&view.me)) {
+        let is_or_was_replica =
+            replica.list().contains(&view.me) || replica.past().iter().any(|list| list.contains(&view.me));
+        if !is_or_was_replica {
             return Err(wire::Error::new(Code::StaleList, "this node does not replicate the vault's heads"));
         }
         let mut updated_replica = replica.clone();
@@ -323,8 +325,8 @@ impl HeadReplicas {
         if !call.digest.is_empty() {
             return Ok(self.answer_digest(caller, call).await);
         }
-        // The caller may have restarted, and lost the value of this node's step counter. So do not skip the next call
-        // to it.
+        // The caller may have restarted, and forgotten this node's step counter. Forgetting the last comparison of
+        // digests with the caller makes this node repeat that comparison, which sends the counter again.
         self.last_comparisons.lock().remove(&caller);
         let vault = wire::id("vault", &call.vault)?;
         // In this call `list` has the nodes themselves. In a read or a write, it has only the list's id.

@@ -56,7 +56,8 @@ impl KeyBundles {
     /// Stores a key bundle; durable on return.
     pub(crate) fn store(&self, vault: VaultId, name: PublicKey, sealed: &[u8]) -> Result<(), wire::Error> {
         let mut key_bundles = self.key_bundles.lock();
-        if sealed.len() > MAX_SEALED_BYTES || key_bundles.iter().any(|old| old.name == name && old.vault != vault) {
+        let is_name_of_other_vault = || key_bundles.iter().any(|old| old.name == name && old.vault != vault);
+        if sealed.len() > MAX_SEALED_BYTES || is_name_of_other_vault() {
             return Err(wire::Error::new(Code::BadRequest, "the parcel is too long, or has the name of another"));
         }
         let mut changed: Vec<KeyBundle> = key_bundles.iter().filter(|old| old.name != name).cloned().collect();

@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | needed | the live set lists it, or it is protected | |
 //! | in its grace period | a live set omits it, but the owner can still undelete it | `is_in_grace_period` |
-//! | garbage, or condemned | the grace period is over, or its vault has ended | `condemns` |
+//! | condemned (`Garbage`) | the grace period is over, or its vault has *ended* (was deleted) | `condemns` |
 //! | trashed as garbage | its shards here are in the trash for that reason | `was_trashed_as_garbage` |
 //!
 //! The node *follows* one live set for each vault, which means that it collects garbage by it. `agreement` decides
@@ -114,8 +114,8 @@ impl LiveSets {
     #[must_use]
     pub(crate) fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = GcState::default();
-        // If the log has lost records, recovery presumes trashed shards to be live. All live sets are then applied
-        // again.
+        // If the store's log has lost records, the store has taken shards out of the trash as a precaution. All live
+        // sets must then be applied again.
         let is_log_complete = !store.with_table(LogTable::may_any_differ_from_log);
         for vault in store.fact_keys(RecordKind::LiveSet).into_iter().map(VaultId) {
             let record = store.read_fact(RecordKind::LiveSet, vault.0).map_err(|error| error.to_string());
@@ -169,8 +169,9 @@ impl LiveSets {
 
     /// Reads a local shard. That revives a trashed one, unless a live set condemns it: then only a hold revives it.
     pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: VerifyBy) -> Result<ShardRead, StoreError> {
-        let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
-            && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_local_shards(&header));
+        let is_in_trash = self.store.with_table(|table| table.in_trash(&key)).is_some();
+        let is_condemned =
+            is_in_trash && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_local_shards(&header));
         if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
     }
 
@@ -194,14 +195,16 @@ impl LiveSets {
     /// already over on most other nodes, which would refuse its shards.
     pub(crate) fn is_abandoned(&self, stripe: &StripeId, shards: &[ShardInfo]) -> bool {
         let state = self.state.lock();
-        state.trashed_as_garbage.contains_key(stripe)
-            || state
-                .omitted_in_grace_period(stripe, shards)
-                // The stripe is garbage elsewhere if the grace period of a live set after its last one has ended there.
-                .is_some_and(|(followed, last_needed)| last_needed < followed.grace_ended_elsewhere_through)
+        if state.trashed_as_garbage.contains_key(stripe) {
+            return true;
+        }
+        let Some((followed, last_needed)) = state.omitted_in_grace_period(stripe, shards) else { return false };
+        // If live set 5 last needed the stripe, it is garbage on the nodes where the grace period of 6 has ended.
+        last_needed < followed.grace_ended_elsewhere_through
     }
 
-    /// Accepts a hint that the live set with this number exists, or that its grace period is over. `task` verifies it.
+    /// Accepts a hint that the live set with this number exists, or that its grace period is over. Unless this node is
+    /// already that far, `task` then checks the vault with its head replicas.
     pub fn hint(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
         if state.followed.get(&vault).map_or(0, FollowedLiveSet::newest_past_grace_period) < number {
@@ -242,6 +245,7 @@ impl LiveSets {
     pub(crate) fn set_ended(&self, vaults: BTreeSet<VaultId>) {
         let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.ended, vaults);
+        // The ending of these vaults was cancelled, so their stripes are no longer all condemned.
         for vault in before.difference(&state.ended.clone()) {
             state.trashed_as_garbage.retain(|_, owner| owner != vault);
             // Apply its own live set again.
@@ -334,14 +338,14 @@ impl LiveSets {
         followed.encode().map_or(Ok(()), |record| self.store.put_fact(RecordKind::LiveSet, vault.0, &record))
     }
 
-    /// Returns whether a live set should replace the followed one: it has a higher number, or the same number and
-    /// another stripe. The latter happens if two devices prune at once. One of them then merges the other's commit, and
-    /// the replicas come to agree on the live set that its head names.
+    /// Returns whether a live set that the head replicas agree on should replace the followed one. It should if it has
+    /// a higher number, or the same number and is stored in another stripe. The latter happens if two devices prune at
+    /// once, and one of them later merges the other's commit.
     pub(crate) fn is_newer(&self, vault: &VaultId, number: u64, live_set_stripe: StripeId) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
-            let known = followed.live_set.number();
-            number > known || (number == known && live_set_stripe != followed.stripe)
+            let followed_number = followed.live_set.number();
+            number > followed_number || (number == followed_number && live_set_stripe != followed.stripe)
         })
     }
 
@@ -351,8 +355,8 @@ impl LiveSets {
         let mut state = self.state.lock();
         if is_newer {
             tracing::info!(vault = %vault.short(), live_set = live_set.number(), "following a newer sweep");
-            // The stripes that it lists are needed again, so they lose their mark as garbage. Their shards then leave
-            // the trash for good only if another node proves that it has a copy.
+            // The stripes that it lists are needed again, so they lose their mark as garbage. The trash then deletes
+            // their shards only if another node proves that it has a copy.
             state.trashed_as_garbage.retain(|stripe, owner| *owner != vault || !live_set.contains(stripe));
             let followed = FollowedLiveSet::follow(state.followed.get(&vault), live_set_stripe, live_set, now);
             state.followed.insert(vault, followed);

@@ -72,7 +72,8 @@ impl Voter {
         self.last_rejection.take_if(|rejection| rejection.is_outdated(view));
         self.last_rejection.is_none()
             && view.has_majority()
-            // Otherwise a dead node and its successor could count as two, and the scheme would need too many nodes.
+            // A dead node and the successor that replaces it must not both count, or the scheme would need too many
+            // nodes. So every voter must be up, or have voted on this ring.
             && model.has_seen_all_voters(|node| view.is_up(node))
             && model.has_better_scheme()
     }

@@ -50,11 +50,12 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
     let before = vaults.endings.countdowns.lock().clone();
     let running_ms = vaults.ctx.running_ms();
     let (countdowns, expired) = update_countdowns(ended_vaults(&view.table), &before, running_ms);
-    // An ended vault is *expired* once its 90 days are over. One that was expired and no longer is has had its ending
-    // cancelled. The live sets treat only the expired vaults as ended.
-    let was_expired =
+    // An ended vault is *expired* once its 90 days are over. If an expired vault stops being so, its ending has been
+    // cancelled, and its shards must be revived.
+    let previously_expired =
         before.iter().filter(|(_, countdown)| countdown.remaining(running_ms).is_zero()).map(|(vault, _)| *vault);
-    let cancelled: BTreeSet<VaultId> = was_expired.filter(|vault| !expired.contains(vault)).collect();
+    let cancelled: BTreeSet<VaultId> = previously_expired.filter(|vault| !expired.contains(vault)).collect();
+    // From now on, garbage collection treats all stripes of the expired vaults as garbage.
     vaults.live_sets.set_ended(expired.clone());
     trashed.retain(|vault| expired.contains(vault));
     if !cancelled.is_empty() {
@@ -70,7 +71,8 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
     // Saved after the revival, so that a node which is stopped midway resumes it.
     vaults.blocking(move |vaults| vaults.endings.set(countdowns)).await??;
     // A node without a majority may have an outdated table, so it trashes nothing.
-    if !expired.is_subset(trashed) && view.has_majority() {
+    let has_newly_expired = !expired.is_subset(trashed);
+    if has_newly_expired && view.has_majority() {
         let ended = expired.clone();
         let shards = for_each_batch(vaults, &expired, move |vaults, stripes| {
             vaults.live_sets.trash_ended(&ended, stripes, running_ms)

@@ -43,9 +43,8 @@ pub(super) fn fingerprint(vault: &VaultId, replica: &Replica) -> u64 {
 
 /// Returns one hash over the fingerprints of several vaults.
 fn digest(fingerprints: &BTreeMap<VaultId, u64>) -> Bytes {
-    Bytes::copy_from_slice(
-        &Digest::of(&Vec::from_iter(fingerprints.values().flat_map(|fingerprint| fingerprint.to_le_bytes()))).0[..16],
-    )
+    let bytes = Vec::from_iter(fingerprints.values().flat_map(|fingerprint| fingerprint.to_le_bytes()));
+    Bytes::copy_from_slice(&Digest::of(&bytes).0[..16])
 }
 
 impl HeadReplicas {
@@ -62,7 +61,7 @@ impl HeadReplicas {
         fingerprints
     }
 
-    /// Answers a peer's digest: either "same", or the fingerprints of all shared vaults.
+    /// Answers a peer's digest: either "same", or the fingerprints of all shared vaults (`marks` on the wire).
     pub(super) async fn answer_digest(&self, caller: NodeId, call: &wire::ExchangeHeads) -> wire::HeadsReply {
         let fingerprints = self.shared_fingerprints([self.membership.view().me, caller]).await;
         let is_same = digest(&fingerprints) == call.digest;

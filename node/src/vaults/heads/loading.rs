@@ -72,8 +72,8 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let report = store.recovery_report();
     let fact = store.with_table(|table| table.fact(RecordKind::Head, vault.0));
     let Some(location) = fact.map(|fact| fact.location) else { return true };
-    // `segments_with_possible_loss` has the log's files that have lost records, in order. `gaps` has the positions of
-    // all damage. Damage in any other file has cost no record, and so does not count.
+    // Records may be lost in a later *segment* (log file), or in a gap after the head record. A gap counts only in a
+    // segment with a possible loss, since any other is an unacknowledged write that a crash has torn.
     let has_loss_in_later_segment =
         report.segments_with_possible_loss.last().is_some_and(|segment| *segment > location.segment);
     let mut gaps_with_loss = report.gaps.iter().filter(|gap| report.segments_with_possible_loss.contains(&gap.segment));
@@ -94,7 +94,7 @@ pub(super) fn load_step_counters(store: &SegmentStore, me: NodeId, leap: u32) ->
     let saved = match store.read_fact(RecordKind::Head, me.0) {
         Ok(bytes) => Some(bytes),
         Err(StoreError::NotFound) => None,
-        // Peers remember this node's last step.
+        // Start afresh. Peers remember this node's last value, so this is then handled like an older copy.
         Err(error) if error.is_shard_lost() => None,
         Err(error) => return Err(io::Error::other(error)),
     };

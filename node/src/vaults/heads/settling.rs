@@ -54,9 +54,8 @@ enum Round {
 /// The state of a replica after a round.
 struct ReplicaStatus {
     is_settled: bool,
-    /// It has settled although so many replicas were lost at once that acknowledged heads may be missing. `Replica`
-    /// calls this `has_lost_heads`.
-    is_behind: bool,
+    /// It has settled although so many replicas were lost at once that acknowledged heads may be missing.
+    has_lost_heads: bool,
 }
 
 /// One peer's reply in an exchange.
@@ -97,6 +96,7 @@ impl HeadReplicas {
     /// Updates the replicas of all vaults once.
     async fn run_round(&self, endpoint: &Endpoint, round: Round) {
         self.handle_rollback().await;
+        // Once a minute, advance and save the step counter if heads were accepted, and save the peers' counters.
         let pending_save = if round == Round::Refresh { self.steps.lock().take_pending_save() } else { None };
         if let Some(pending_save) = pending_save {
             self.persist_steps(pending_save).await;
@@ -104,6 +104,7 @@ impl HeadReplicas {
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
             view.table.vaults().map(|cert| cert.vault()).chain(self.slots.lock().keys().copied()).collect();
+        // Before a refresh, one call to each peer finds the vaults in which it has the same heads. Those are skipped.
         let agreed =
             if round == Round::Refresh { self.compare_digests(endpoint, &view).await } else { AgreedVaults::new() };
         // Run several at once, because one silent member delays each vault by seconds.
@@ -115,7 +116,7 @@ impl HeadReplicas {
             let Some(status) = status else { continue };
             counts.settled += u64::from(status.is_settled);
             counts.unsettled += u64::from(!status.is_settled);
-            counts.behind += u64::from(status.is_behind);
+            counts.behind += u64::from(status.has_lost_heads);
         }
         *self.counts.lock() = counts;
     }
@@ -126,9 +127,8 @@ impl HeadReplicas {
         tracing::warn!(
             "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
         );
-        // The shards that were stored after the copy was made are gone too. The store's lineage id tells peers whether
-        // it is still the store that they know, so a new id makes them ask again which shards it has. The counter's new
-        // value (`now` on the wire) serves to make that id unique.
+        // The shards that were stored after the copy was made are gone too. Changing the store's *lineage*, an id,
+        // makes peers ask again which shards this node has. The counter's new value makes that id unique.
         let lineage_nonce = new_steps.to_wire().now;
         self.store.renew_lineage(lineage_nonce);
         self.mark_forgotten().await;
@@ -164,7 +164,7 @@ impl HeadReplicas {
             VaultExchange { replicas: self, endpoint, view, vault, slot: &slot, before }.run(agreed).await;
         }
         let replica = slot.lock().await;
-        Some(ReplicaStatus { is_settled: replica.settled(), is_behind: replica.has_lost_heads() })
+        Some(ReplicaStatus { is_settled: replica.settled(), has_lost_heads: replica.has_lost_heads() })
     }
 
     /// Returns whether a node of the list is up and was not asked since the start. Each must be asked once, because the
@@ -174,16 +174,18 @@ impl HeadReplicas {
     }
 }
 
-/// Returns whether this node must keep refreshing its replica of a vault with this `list`. A request for any vault
-/// creates a replica here, even if this node is not on its list. Most such replicas are of no use.
+/// Returns whether this node must keep refreshing its replica of a vault with this `list`. It must if it is on the
+/// list, and in two further cases. Other replicas exist only because some request has named the vault, and are unused.
 fn must_stay_fresh(view: &View, list: &ReplicaList, has_heads: bool) -> bool {
     if list.contains(&view.me) {
         return true;
     }
     // A leaving node's shards still count as redundancy, and are useless without a head.
     let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-    // A former replica stays in use if it was pushed off the list by nodes that are too new to be trusted (vetted).
-    is_leaving || (has_heads && view.can_avoid_new_nodes() && list.members().any(|node| !view.is_vetted(&node)))
+    // A former replica stays in use if it was pushed off the list by nodes that are too new to be trusted (vetted),
+    // provided that the cluster has enough older nodes to do without those.
+    let has_unvetted_replica = || view.can_avoid_new_nodes() && list.members().any(|node| !view.is_vetted(&node));
+    is_leaving || (has_heads && has_unvetted_replica())
 }
 
 /// One attempt to settle or refresh the replica of one vault.
@@ -220,7 +222,10 @@ impl VaultExchange<'_> {
     async fn collect_answers(&self, agreed: &AgreedVaults) -> Option<BTreeMap<NodeId, ReplicaAnswer>> {
         let lists: BTreeSet<ReplicaList> = self.before.past().iter().chain([self.before.list()]).cloned().collect();
         let mut wanted: BTreeSet<NodeId> = lists.iter().flat_map(|list| list.members()).collect();
-        wanted.retain(|node| !self.before.settled() || !agreed.contains(&(*node, self.vault)));
+        // A refresh skips the nodes that are known to have the same heads. Settling needs their answers too.
+        if self.before.settled() {
+            wanted.retain(|node| !agreed.contains(&(*node, self.vault)));
+        }
         let mut asked = BTreeSet::from([self.view.me]);
         let mut answers = BTreeMap::new();
         let mut revoked_heads = BTreeMap::new();
@@ -250,12 +255,11 @@ impl VaultExchange<'_> {
             if self.before.settled() {
                 return Some(answers);
             }
-            // The replica may do without a list's quorum only when all or nearly all nodes that are up have answered,
-            // even those that are on no list. So if it would settle with no silent node, but not with many, ask all
-            // nodes that are up.
-            let settles_despite_silent_nodes = self.would_settle(&answers, usize::MAX);
-            let no_silent_nodes = 0;
-            if !settles_despite_silent_nodes && self.would_settle(&answers, no_silent_nodes) {
+            // If a list's quorum is lost, the replica can still settle, but only after all or nearly all nodes that are
+            // up have answered, even those on no list. Ask them if that would make the difference.
+            let settles_with_many_unanswered = self.would_settle(&answers, usize::MAX);
+            let settles_with_none_unanswered = || self.would_settle(&answers, 0);
+            if !settles_with_many_unanswered && settles_with_none_unanswered() {
                 wanted.extend(self.view.others_up());
             }
         }
@@ -313,10 +317,16 @@ impl VaultExchange<'_> {
         let requirements = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
         let has_pending_rollback = || replicas.steps.lock().is_rollback_pending();
         if requirements(&replica) != requirements(&self.before) || has_pending_rollback() {
-            // The replica has changed meanwhile, and needs answers from more nodes.
+            // The replica's lists have changed during the exchange, or it has forgotten heads. These answers may no
+            // longer suffice, so leave it to the next round.
             return;
         }
-        let is_behind = match replica.settle_progress(view.me, answers, |node| view.is_gone(node), unanswered_count) {
+        let has_lost_heads = match replica.settle_progress(
+            view.me,
+            answers,
+            |node| view.is_gone(node),
+            unanswered_count,
+        ) {
             SettleProgress::Done => false,
             SettleProgress::HeadsLost => {
                 tracing::warn!(%vault, "too many of its replicas were lost at once: acknowledged heads may be missing");
@@ -329,7 +339,7 @@ impl VaultExchange<'_> {
         };
         replicas.stalls.lock().end(&vault);
         let mut changed = replica.clone();
-        if changed.settle(self.before.list(), is_behind)
+        if changed.settle(self.before.list(), has_lost_heads)
             && changed != *replica
             && replicas.persist(vault, &changed).await.is_ok()
         {

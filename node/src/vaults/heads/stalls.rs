@@ -52,7 +52,8 @@ impl Stalls {
         let is_up = |node: &NodeId| *node == view.me || view.is_up(node);
         let awaited = Vec::from_iter(list.members().filter(|node| !is_up(node) && !view.is_gone(node)));
         // It is no stall if no node is absent, or a node that is up has yet to answer.
-        if awaited.is_empty() || answered < list.members().filter(is_up).count() {
+        let up_count = list.members().filter(is_up).count();
+        if awaited.is_empty() || answered < up_count {
             return;
         }
         let report = wire::Stall {

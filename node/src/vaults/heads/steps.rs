@@ -110,11 +110,13 @@ impl StepCounters {
     /// and returned, so that the peer learns of that.
     pub(super) fn exchange_peer_step(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let remembered = self.peer_steps.get(&node).copied().unwrap_or(0);
-        if steps.now == remembered || !Steps::from_wire(steps).knows(remembered) {
+        let is_unchanged = steps.now == remembered;
+        let is_peer_rolled_back = !Steps::from_wire(steps).knows(remembered);
+        if is_unchanged || is_peer_rolled_back {
             return remembered;
         }
-        let is_tracked = remembered > 0;
-        if is_tracked || self.peer_steps.len() < NODES_LIMIT {
+        let has_entry = remembered > 0;
+        if has_entry || self.peer_steps.len() < NODES_LIMIT {
             self.peer_steps.insert(node, steps.now);
             self.has_unsaved_peers = true;
         }
@@ -157,7 +159,7 @@ impl StepCounters {
         self.forgotten_step = self.forgotten_step.filter(|step| !steps.knows(*step));
     }
 
-    /// Records a failed write, so that it is retried.
+    /// Records a failed write, so that it is retried. The retry also takes a step, in case the failed write had one.
     pub(super) fn mark_unsaved(&mut self) {
         self.has_new_heads = true;
         self.has_unsaved_peers = true;

@@ -1,15 +1,13 @@
 //! The earlier heads of one vault (its *timeline*), from which the owner can get back deleted or overwritten data. It
 //! is limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
-//! Over the budget, heads are dropped. A head's *span* is the time from the arrival of its device's previous head to
-//! that of the next one. For example, of heads at 1:00, 2:00 and 9:00, the second has a span of eight hours. Its *gap*
-//! is measured in the same way, but between the heads that are still kept, so it grows as its neighbours are dropped.
-//! Two rules apply, which use only this node's clock:
+//! Over the budget, heads are dropped. Two rules choose them, by this node's clock alone:
 //!
-//! - Half of the budget protects the recent heads with the longest spans. A device that floods the vault with commits
-//!   makes only short spans, and so cannot push out the earlier heads.
-//! - Of the other heads, those go first whose gap is shortest relative to its age. So the timeline gets sparser with
-//!   age.
+//! - Half of the budget protects the recent heads with the longest *spans*. A head's span is the time between the
+//!   arrivals of its device's previous and next heads: of heads at 1:00, 2:00 and 9:00, the second has eight hours. A
+//!   device that floods the vault with commits makes only short spans, and so cannot push out the earlier heads.
+//! - Dropping any other head leaves a *gap* between its neighbours that are still kept. The head goes first whose gap
+//!   is shortest relative to its age, so the timeline gets sparser with age.
 //!
 //! Each prune publishes a numbered *live set*, the list of stripes that are still needed. A head expires once a later
 //! live set has had its data deleted.
@@ -109,6 +107,7 @@ impl Timeline {
     /// Returns how much each head is worth keeping: the gap that dropping it would leave now, divided by that gap's age
     /// and by the head's size.
     fn keep_values(&self, now_ms: u64) -> Vec<f64> {
+        // A gap reaches back to time 0 for a device's first head, and up to now for its last.
         let mut gaps = vec![0..now_ms; self.0.len()];
         let mut last_index_of_device = BTreeMap::new();
         for (index, entry) in self.0.iter().enumerate() {
@@ -134,7 +133,8 @@ impl Timeline {
         // older one comes first.
         recent.sort_by_key(|(_, entry)| {
             let span_ms = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
-            Reverse((span_ms / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
+            let size_kib = 1 + entry.head.len() as u64 / 1024;
+            Reverse((span_ms / size_kib).checked_ilog2())
         });
         let mut is_protected = vec![false; self.0.len()];
         let mut bytes = 0;

@@ -1,8 +1,8 @@
 //! Decides by which live set, a prune's list of needed stripes, this node may safely collect a vault's garbage.
 //!
-//! Each head names a live set, and a replica has several heads if devices have written concurrently. Only the replicas
-//! vote that are *settled*, which means that they have caught up with the others. It is safe to use the live set that a
-//! quorum of them votes for:
+//! Each head names a live set, and a replica has several heads if devices have written concurrently. A replica votes
+//! only if it is *settled*, which means that it has caught up with the others. It is safe to use the live set that a
+//! quorum votes for:
 //!
 //! 1. A replica votes only if all its heads name that live set. A head that names another might need stripes that this
 //!    live set omits.
@@ -51,9 +51,9 @@ pub(super) async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: Vau
 
 /// Returns the numbers and hashes of the live sets that one replica's heads name. The replica votes only if they agree.
 ///
-/// A guest may not introduce a live set, so only the heads of the vault's other devices, its owner's, can propose one.
-/// But a guest's head that names an older live set is included, in order to spoil the vote. For example, if the owner's
-/// heads name 5 and a guest's names 4, live set 5 may omit that guest's stripes.
+/// Only the owner's devices may introduce a live set, so a guest's head is normally ignored. The exception is one that
+/// names an older live set, which makes the replica abstain. For example, if the owner's heads name 5 and a guest's
+/// names 4, live set 5 may omit that guest's stripes.
 fn named_live_sets(view: &View, vault: VaultId, heads: Vec<Bytes>) -> BTreeSet<(u64, Digest)> {
     let decoded = heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
     let genuine = decoded.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
@@ -72,9 +72,10 @@ pub(crate) fn agreed_on(
     let mut votes: BTreeMap<(u64, Digest), usize> = BTreeMap::new();
     // A replica whose heads name several live sets abstains.
     for mut named in replicas.into_iter().filter(|named| named.len() < 2) {
-        *votes.entry(named.pop_first().unwrap_or((0, Digest([0; ID_LEN])))).or_default() += 1;
+        let no_live_set = (0, Digest([0; ID_LEN]));
+        *votes.entry(named.pop_first().unwrap_or(no_live_set)).or_default() += 1;
     }
-    let ((number, list), _) = votes.into_iter().find(|(_, votes)| *votes >= quorum)?;
+    let ((number, hash), _) = votes.into_iter().find(|(_, votes)| *votes >= quorum)?;
     // The hash by which a head names a live set is the id of the stripe that contains it.
-    Some((number, StripeId(list.0)))
+    Some((number, StripeId(hash.0)))
 }

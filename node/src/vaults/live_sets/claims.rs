@@ -58,7 +58,10 @@ impl ClaimCache {
         let mut answers = self.0.lock();
         if answers.len() >= MAX_VAULTS && !answers.contains_key(&vault) {
             // Evict the expired answers. Keep the locked ones, which are being refreshed.
-            answers.retain(|_, answer| !answer.try_lock().is_ok_and(|answer| !answer.is_fresh(now)));
+            answers.retain(|_, answer| match answer.try_lock() {
+                Ok(answer) => answer.is_fresh(now),
+                Err(_) => true,
+            });
         }
         let has_room = answers.len() < MAX_VAULTS || answers.contains_key(&vault);
         has_room.then(|| answers.entry(vault).or_default().clone())

@@ -62,7 +62,9 @@ pub(super) fn list_status(
 }
 
 impl LiveSets {
-    /// Trashes those of `stripes` that these vaults' live sets condemn. Blocks on the disk.
+    /// Trashes those of `stripes` that these vaults' live sets condemn, and updates their marks in
+    /// `trashed_as_garbage`. A stripe that is still in its grace period gets its protection raised instead. Blocks on
+    /// the disk.
     pub(crate) fn collect_garbage(
         &self,
         vaults: &BTreeSet<VaultId>,
@@ -126,9 +128,11 @@ impl LiveSets {
         Ok(trashed_count)
     }
 
-    /// If a stripe is in its grace period, protects its live shards through the last live set that needed it. That
-    /// number tells which live set's grace period applies, and it is stored with each shard, so the period survives a
-    /// restart or a move. Returns the bytes of those shards. Blocks on the disk.
+    /// If a stripe is in its grace period, protects its live shards through the last live set that needed it, and
+    /// returns their bytes. Blocks on the disk.
+    ///
+    /// If live set 6 is the first to omit the stripe, its shards get the number 5. That records that the grace period
+    /// of 6 applies, even after a restart or a move to another node.
     fn protect_for_grace_period(&self, header: &SignedHeader, shards: &[ShardInfo]) -> Result<u64, StoreError> {
         let protected_through = self.max_protected_through(&header.id());
         let mut bytes = 0;

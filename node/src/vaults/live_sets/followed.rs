@@ -101,8 +101,8 @@ impl FollowedLiveSet {
     /// Begins to follow a live set, in place of the `previous` one. `stripe` contains the live set.
     pub(crate) fn follow(previous: Option<&Self>, stripe: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
         let number = live_set.number();
-        // Two devices that prune at once can publish different live sets with the same number. The later one must wait
-        // for a whole grace period of its own, so `last_needed` is at least the number of the previous one.
+        // The stripes that this live set omits were normally last needed by `number - 1`. But two devices that prune at
+        // once can publish different live sets with the same number, so the previous one may have `number` itself.
         let last_needed = number.saturating_sub(1).max(previous.map_or(0, |previous| previous.live_set.number()));
         let previously_applied = previous.and_then(Self::last_applied_live_set).cloned();
         let mut grace_periods = previous.map(|previous| previous.grace_periods.clone()).unwrap_or_default();
@@ -143,12 +143,16 @@ impl FollowedLiveSet {
     /// Ends the grace periods that have lasted for `length`. It also ends those of the live sets up to
     /// `waived_through`, as when the owner has asked for an immediate prune.
     ///
-    /// Returns whether `correct_starts` has changed anything, which must then be saved.
+    /// It first corrects the periods' start times, and returns whether that changed any. They must then be saved.
     pub(crate) fn advance_grace_period(&mut self, length: Duration, waived_through: u64, now: DualTimestamp) -> bool {
         let has_corrected_start = self.correct_starts(now);
         let elapsed_periods = self.grace_periods.iter().filter(|period| period.since.has_elapsed(length, now));
-        let ended_through = elapsed_periods.map(|period| period.live_set_number).fold(waived_through, u64::max);
-        let ended_through = if length.is_zero() { NO_GRACE_PERIOD } else { ended_through.min(self.live_set.number()) };
+        let newest_elapsed = elapsed_periods.map(|period| period.live_set_number).max().unwrap_or(0);
+        let ended_through = if length.is_zero() {
+            NO_GRACE_PERIOD
+        } else {
+            newest_elapsed.max(waived_through).min(self.live_set.number())
+        };
         if ended_through > self.grace_ended_through {
             self.grace_ended_through = ended_through;
             self.is_applied = false;
@@ -204,10 +208,9 @@ impl FollowedLiveSet {
 
     /// Returns the record for the store. Layout: FORMAT.md, "History".
     ///
-    /// Returns `None` while a pending raise still keeps stripes from being garbage. The record has no place for the
-    /// raise, so a restart from it would end their grace period early. The caller then leaves the older record on disk.
-    /// For example, a raise from 3 to 5 is pending, and the grace period of live set 4 is over. After a restart, the
-    /// stripe would have the number 3 and be garbage at once.
+    /// Returns `None` if a pending raise still protects stripes, and the caller then leaves the older record on disk.
+    /// The record has no place for the raise, so a restart would lose it. For example, a raise from 3 to 5 is pending,
+    /// and the grace period of live set 4 is over. After a restart, the stripe would have the number 3 and be garbage.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let would_lose_raise =
             self.pending_raise.as_ref().is_some_and(|raise| raise.last_needed >= self.grace_ended_through);
@@ -230,6 +233,7 @@ impl FollowedLiveSet {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let stripe: StripeId = decoder.id("list")?;
+        // A tag follows the id only if a grace period was running. Otherwise the live set follows directly.
         let after_id = &bytes[stripe.0.len()..];
         let has_starts = after_id.starts_with(TAG_WITH_STARTS);
         let is_legacy = after_id.starts_with(TAG_WITHOUT_STARTS);

@@ -105,16 +105,17 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     }
     loop {
         tokio::select! {
-                    biased;
-                    _ = stop.wait_for(|stop| *stop) => return,
-        () = tokio::time::sleep_until(schedule.next_full_check) => {}
-                    () = vaults.live_sets.wake.notified() => {}
-                }
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = tokio::time::sleep_until(schedule.next_full_check) => {}
+            () = vaults.live_sets.wake.notified() => {}
+        }
         let began = Instant::now();
         let view = vaults.membership.view();
         let is_full_check = began >= schedule.next_full_check;
         let pass = check_vaults(&vaults, &view, is_full_check).await;
         let has_pending = || !vaults.live_sets.pending_versions().is_empty();
+        // A node that reaches at most half the ring deletes nothing.
         if has_pending() && view.has_majority() {
             tokio::select! {
                 biased;
@@ -152,20 +153,23 @@ async fn reclassify_trash(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut after = None;
     let vault_ids = Arc::new(vaults.live_sets.followed_vaults());
     let running_ms = vaults.ctx.running_ms();
-    while !vault_ids.is_empty() {
+    if vault_ids.is_empty() {
+        return Ok(());
+    }
+    loop {
         let vault_ids = Arc::clone(&vault_ids);
         let batch = vaults.blocking(move |vaults| {
-            let trashed = vaults.store.trashed_until(u64::MAX, after, BATCH_SIZE);
+            let any_time = u64::MAX;
+            let trashed = vaults.store.trashed_until(any_time, after, BATCH_SIZE);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
             vaults.live_sets.collect_garbage(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
         });
         after = batch.await??;
         if after.is_none() {
-            break;
+            return Ok(());
         }
     }
-    Ok(())
 }
 
 /// Applies the pending live sets to all local stripes.

@@ -39,6 +39,18 @@ struct Growth {
     days: u64,
 }
 
+impl Growth {
+    /// Returns the figures after a sample of `bytes`. The daily growth is a moving average, in which the sample is
+    /// weighted by the days that it covers: after two weeks, one day's growth has a weight of 1/14.
+    fn after_sample(&self, bytes: u64, elapsed_days: f64) -> Self {
+        let days = self.days.saturating_add(elapsed_days as u64).min(GROWTH_DAYS);
+        let recent_daily = (bytes as f64 - self.bytes as f64) / elapsed_days;
+        let weight = (elapsed_days / days as f64).min(1.0);
+        let daily = (self.daily as f64 * (1.0 - weight) + recent_daily * weight).round() as i64;
+        Self { bytes, daily, days }
+    }
+}
+
 /// The smoothed figures as of the last sample.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UsageHistory {
@@ -71,27 +83,19 @@ impl UsageHistory {
     /// growth.
     pub(crate) fn after_sample(&self, UsageSample { taken, mut earned }: UsageSample, at_ms: u64) -> Self {
         let elapsed_days = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
-        // The daily growth is a moving average, in which this sample is weighted by the days that it covers.
-        let grown = |(vault, bytes): (u64, u64)| {
-            let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
-            let days = old.days.saturating_add(elapsed_days as u64).min(GROWTH_DAYS);
-            let recent_daily = (bytes as f64 - old.bytes as f64) / elapsed_days;
-            let weight = (elapsed_days / days as f64).min(1.0);
-            (
-                vault,
-                Growth {
-                    bytes,
-                    daily: (old.daily as f64 * (1.0 - weight) + recent_daily * weight).round() as i64,
-                    days,
-                },
-            )
+        let growth_of = |vault: u64, bytes: u64| match self.taken.get(&vault) {
+            Some(previous) => previous.after_sample(bytes, elapsed_days),
+            None => Growth { bytes, daily: 0, days: 0 },
         };
+        let taken = taken.into_iter().map(|(vault, bytes)| (vault, growth_of(vault, bytes))).collect();
+
+        // Each new floor is the member's present contribution, less the most that it may fall until the next sample.
         self.raise_to_floors(&mut earned);
         let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(MAX_FALL_DIVISOR)));
-        Self { at_ms, taken: taken.into_iter().map(grown).collect(), floors: floors.filter(|it| it.1 > 0).collect() }
+        Self { at_ms, taken, floors: floors.filter(|(_, floor)| *floor > 0).collect() }
     }
 
-    /// The history begins anew if its file is missing or damaged.
+    /// Reads the history. It begins anew if its file is missing or damaged.
     pub(crate) fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
         let read = Self::decode(&bytes);

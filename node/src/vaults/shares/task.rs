@@ -53,22 +53,17 @@ pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId
 /// Returns the balance of each vault whose member has a limited allowance.
 async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, ShareBalance> {
     let measured_at = Instant::now();
-    let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
+    let local_usage =
+        BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
     let reports = collect_reports(vaults, view).await;
     let reports = reports.iter().map(|(node, report)| (*node, report));
     let mut balances = BTreeMap::new();
     for account in Shares::of(&view.table, &view.capacity_model().usable_space(), reports).accounts() {
         let Some(member_limit) = account.allowed_bytes else { continue };
-        for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
-            balances.insert(
-                *vault,
-                ShareBalance {
-                    local_bytes: *here,
-                    member_used: account.stored_bytes.max(*here),
-                    member_limit,
-                    measured_at,
-                },
-            );
+        for vault in account.vaults.iter() {
+            let Some(&local_bytes) = local_usage.get(vault) else { continue };
+            let member_used = account.stored_bytes.max(local_bytes);
+            balances.insert(*vault, ShareBalance { local_bytes, member_used, member_limit, measured_at });
         }
     }
     balances
