@@ -136,7 +136,7 @@ impl InventoryState {
     }
 
     /// Returns the vaults whose holders this node tracks, as many as fit into a status. Leaves out the *ended* vaults,
-    /// which their owners have asked the cluster to delete.
+    /// which are scheduled for deletion.
     fn vaults_to_report(&self, view: &View) -> Vec<VaultTag> {
         let vaults = view.table.vaults().map(|cert| cert.vault());
         let ended = vaults.filter(|vault| view.table.vault_states().has_ended(vault));
